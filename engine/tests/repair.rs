@@ -366,7 +366,7 @@ fn shard_that_moves_back_does_not_replay_its_old_wal_entries() {
     returning.deliver(0, &write(1, 1));
     for shard in shards() {
         run(&returning.store, returning.store.drop_shard(shard)).expect("failed to drop the shard");
-        returning.store.set_joining([shard.shard].into_iter().collect());
+        returning.store.reopen_shard(shard.shard);
     }
     returning.repair(&source, true).expect("repair failed");
     returning.crash();

@@ -66,7 +66,7 @@ section! {
 section! {
     /// Authentication between nodes.
     Nodes {
-        zone: String,
+        zone: String, move_rate: Size,
         shared_secret: String, accepted_secret: String, certificate: PathBuf, private_key: PathBuf,
         ca: PathBuf,
     }

@@ -26,6 +26,12 @@ pub enum FileRequest {
     InstallTransfer { shard: ShardRef, transfer: Box<Transfer>, before: Box<ReplicaState> },
     /// Also removes the incoming files in `uploads` that were not installed.
     EndRepair { shard: ShardRef, uploads: Vec<u64> },
+    /// Returns the state of a replica.
+    State { shard: ShardRef },
+    /// Drops a replica that has moved away. Returns whether this core has no files of it left.
+    RemoveReplica { shard: ShardRef },
+    /// Lets a shard return, because all cores have removed the replica that left at metadata `index`.
+    FinishRemoval { shard: ShardRef, index: u64 },
     /// Returns the free disk space in bytes.
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.

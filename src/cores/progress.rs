@@ -111,11 +111,12 @@ impl ClusterProgress {
     /// nodes. A replica that is cut off from one of them may lack writes that the query must return.
     pub(crate) fn staleness_for_reader(&self, node: NodeId, shard: &ShardInfo, steady: &[NodeId]) -> u64 {
         let Some(health) = self.health.get(&node) else { return 0 };
-        if shard.serving_replicas().any(|owner| health.awaited.contains(&owner)) {
+        // A leaving owner may have acknowledged writes until it learned that it no longer serves.
+        if shard.complete_replicas().any(|owner| health.awaited.contains(&owner)) {
             return Self::MAX_STALENESS;
         }
         // A write at `quorum` may be only on the absent owners if there are that many of them.
-        let absent = || shard.serving_replicas().filter(|owner| health.absent.contains(owner));
+        let absent = || shard.complete_replicas().filter(|owner| health.absent.contains(owner));
         let may_lack_writes = absent().count() > shard.serving_replicas().count() / 2
             || absent().any(|owner| steady.contains(&owner));
         let position = health.stale_shards.binary_search_by_key(&shard.id, |(id, _)| *id);
@@ -136,7 +137,7 @@ impl ClusterProgress {
             let health = self.health.get(&node);
             health.is_some_and(|health| health.absent.contains(&peer) || health.awaited.contains(&peer))
         };
-        let mut owners = shard.serving_replicas();
+        let mut owners = shard.complete_replicas();
         match (owners.next(), owners.next(), owners.next()) {
             (Some(first), Some(second), None) => misses(first, second) && misses(second, first),
             _ => false,

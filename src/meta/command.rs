@@ -169,6 +169,11 @@ pub enum Command {
         shard: ShardId,
         node: NodeId,
     },
+    /// Like `FinishCopy`, for many shards. Skips each shard whose epoch differs from the given one.
+    FinishCopies {
+        node: NodeId,
+        shards: Vec<(ShardGroupId, ShardId, u64)>,
+    },
     /// Removes an owner, if another has a complete replica. Only the logs of earlier releases contain it.
     DropReplica {
         group: ShardGroupId,
@@ -338,6 +343,7 @@ impl Command {
     /// Returns the feature level that the cluster must have before this command is logged.
     pub(crate) fn feature_level(&self) -> u32 {
         match self {
+            Self::FinishCopies { .. } => OPERATIONS_LEVEL,
             Self::SetZone { .. } | Self::PauseRebalancing { .. } | Self::ChangeOwners { .. } => {
                 OPERATIONS_LEVEL
             }

@@ -337,15 +337,6 @@ impl ClusterMeta {
         dropped.map(|(group, shard)| (group.id, shard.id)).collect()
     }
 
-    /// Returns the shards that `node` owns in this state and that are still live, but not on `node`, in
-    /// `newer`.
-    pub fn shards_moved_away_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
-        let live: hashbrown::HashMap<ShardId, bool> =
-            newer.live_shards().map(|(_, shard)| (shard.id, shard.has_replica_on(node))).collect();
-        let moved = self.shards_on(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
-        moved.map(|(group, shard, _)| (group.id, shard.id)).collect()
-    }
-
     pub fn user(&self, name: &str) -> Option<&UserInfo> {
         self.users.iter().find(|user| user.name == name)
     }
@@ -512,6 +503,18 @@ impl ShardInfo {
     #[inline]
     pub fn serving_replicas(&self) -> impl Iterator<Item = NodeId> {
         self.owners.iter().filter(|owner| self.serves(owner)).map(|owner| owner.node)
+    }
+
+    /// Returns the nodes that have a complete replica, including leaving ones that no longer serve queries.
+    #[inline]
+    pub fn complete_replicas(&self) -> impl Iterator<Item = NodeId> {
+        self.owners.iter().filter(|owner| owner.state != OwnerState::Joining).map(|owner| owner.node)
+    }
+
+    /// Returns the leaving owners that no longer serve queries, and only wait to be removed.
+    pub fn replaced_owners(&self) -> impl Iterator<Item = NodeId> {
+        let leaving = self.owners.iter().filter(|owner| owner.state == OwnerState::Leaving);
+        leaving.filter(|owner| !self.serves(owner)).map(|owner| owner.node)
     }
 
     /// Returns whether `owner` serves queries. A leaving owner does so until its replacement has copied the

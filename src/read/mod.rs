@@ -73,6 +73,9 @@ const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
 const OWN_WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
 const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// How often a read is routed again with newer metadata. Rebalancing changes it several times a second.
+const REROUTES_MAX: u32 = 8;
+
 /// The error of a read that [needs current replicas](FanOut::for_statement).
 pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
 
@@ -285,7 +288,7 @@ impl FanOut {
         selector.set_lags(self.own_writes.lags(&self.cores).await?);
         // A statement does not wait once it is certain to carry a warning.
         let may_wait = self.stale_range().is_none();
-        let (mut deadline_ns, mut may_wait_for_comparison, mut may_wait_for_owners) = (None, may_wait, true);
+        let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
         loop {
             let shards = self.route_shards(policy, time, &selector, may_wait_for_comparison);
             if shards.awaits_writes && may_wait {
@@ -319,11 +322,11 @@ impl FanOut {
                 Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
                 Err(_) if has_local_fallback && selector.take_changed() => {}
                 // The shard may have moved, in a metadata change that has yet to arrive here.
-                Err(error) if may_wait_for_owners && selector.has_met_non_serving_owner() => {
+                Err(error) if reroutes < REROUTES_MAX && selector.has_met_non_serving_owner() => {
                     if !self.wait_for_meta_index(meta_index + 1).await {
                         return Err(error);
                     }
-                    may_wait_for_owners = false;
+                    reroutes += 1;
                     selector.forget_refusals();
                 }
                 Err(error) => return Err(error),

@@ -15,7 +15,7 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::meta::{apply_barrier, clock_sync, membership};
 use crate::cluster::placement::usage;
-use crate::cluster::repair::{anti_entropy, backup_source, shard_files};
+use crate::cluster::repair::{anti_entropy, backup_source, confirmation, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
 use crate::cluster::{Responder, RpcError, RpcMethod, Service, admin};
@@ -127,6 +127,10 @@ impl RpcDispatcher {
             RpcMethod::DiskUsage => usage::serve(&data()?.cores).await,
             RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,
             RpcMethod::CheckReplica => anti_entropy::replicas::serve(&data()?.cores, &body).await,
+            RpcMethod::ConfirmReplicas => {
+                data()?;
+                self.forward(async move |meta| confirmation::serve(meta.cores()?, &body).await).await?
+            }
             RpcMethod::ImportFiles => backup_source::serve(&data()?.cores, &body).await,
 
             // Statements. The handlers that take the responder stream their responses.

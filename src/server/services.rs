@@ -22,7 +22,7 @@ use crate::cluster::admin::decommission::leader::Decommissioner;
 use crate::cluster::admin::single_replica;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
-use crate::cluster::repair::{self, reconcile};
+use crate::cluster::repair::{departure, reconcile};
 use crate::cluster::{Nodes, Peers, placement};
 use crate::cores::Cores;
 use crate::http::HttpDependencies;
@@ -222,7 +222,7 @@ pub async fn attach_to_cluster<D: Disk>(
     if let Some(meta) = meta {
         cores
             .runtime()
-            .spawn(Priority::Control, repair::placement::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+            .spawn(Priority::Control, departure::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         let zone = placement::publish_zone(cores.clone(), config.nodes.zone.clone());
         cores.runtime().spawn(Priority::Control, zone);
         let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone());
@@ -238,7 +238,9 @@ pub async fn attach_to_cluster<D: Disk>(
             runs_continuous_queries: config.continuous_queries.enabled,
         };
         cores.runtime().spawn(Priority::Control, decommissioner.run());
-        cores.runtime().spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta));
+        cores
+            .runtime()
+            .spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta, config.nodes.move_rate.0));
         executor.meta_changed();
     }
     Ok(hints)

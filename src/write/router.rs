@@ -131,10 +131,14 @@ impl RoutedBatch {
         true
     }
 
-    /// Returns a copy of this batch for the shard's owners in `meta`, if they have changed.
-    pub(crate) fn for_new_owners(&self, meta: &ClusterMeta) -> Option<Self> {
-        let epoch = meta.live_group(self.group.id)?.shard(self.write.shard)?.epoch;
-        let mut copy = (epoch != self.shard().epoch).then(|| self.with_batch(self.write.batch.clone()))?;
+    pub(crate) fn has_new_owners_in(&self, meta: &ClusterMeta) -> bool {
+        let shard = meta.live_group(self.group.id).and_then(|group| group.shard(self.write.shard));
+        shard.is_some_and(|shard| shard.epoch != self.shard().epoch)
+    }
+
+    /// Returns a copy of this batch for the shard's owners in `meta`, or `None` if the shard was dropped.
+    pub(crate) fn for_owners_in(&self, meta: &ClusterMeta) -> Option<Self> {
+        let mut copy = self.with_batch(self.write.batch.clone());
         copy.refresh_owners(meta).then_some(copy)
     }
 

@@ -38,3 +38,28 @@ fn shards_follow_zones_and_the_replication_factor() {
     assert_eq!(points(&second, "d").len(), 60);
     assert_eq!(first.client().request("POST", "/cluster/rebalance?action=stop", &[], b"").status, 400);
 }
+
+#[test]
+fn pause_stops_slow_copies_and_removes_their_files() {
+    let first = node_in_zone("", "");
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 1");
+    write_series(&first, "d");
+    let configuration = "[engine]\ncores = 1\n[nodes]\nmove-rate = 1\n";
+    let second = Node::start_member_at("127.0.0.1", free_port(), &first.bind_address, configuration, |_| {});
+    let status =
+        || -> Value { serde_json::from_str(&cluster(&first, "status -json").text).expect("invalid JSON") };
+    wait_until("two copies are running", || status()["copies"][1].is_object());
+    cluster(&first, "rebalance pause").succeeds();
+    wait_until("the copies and their files are gone", || {
+        let list = |path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let shards = list(second.data_root().join("data/data"))
+            .flat_map(list)
+            .filter(|path| !path.ends_with("fields"));
+        let status = status();
+        status["copies"][0].is_null()
+            && status["moving"]["count"] == 0
+            && status["nodes"][1]["shards"] == shards.count()
+    });
+    assert_eq!(points(&second, "d").len(), 60);
+    assert!(!second.log().contains("failed to copy"));
+}

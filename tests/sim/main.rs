@@ -14,6 +14,7 @@ mod field_types;
 mod first_start;
 mod lagging;
 mod lease;
+mod moves;
 mod node;
 #[path = "../oracle/mod.rs"]
 mod oracle;

@@ -90,8 +90,6 @@ fn old_owner_keeps_its_files_while_the_new_owner_is_down() {
         };
         let are_copied = || count(OwnerState::Leaving) > 0 && count(OwnerState::Joining) == 0;
         wait_until(&world, "the shards are copied", are_copied).await;
-        // The new owner catches up, so that it does not count as behind when it stops.
-        world.simulation.runtime().sleep(Duration::from_secs(30)).await;
         world.kill(1, false);
         world.simulation.runtime().sleep(SETTLE_TIME).await;
         assert_eq!(data_files(&world.disk(0)).len(), WEEKS as usize, "the last live replica was deleted");

@@ -39,6 +39,12 @@ const SPARSE_ROWS: u64 = 512;
 /// Multiplies the snapshot threshold when the caches are sparse.
 const SPARSE_FACTOR: u64 = 4;
 
+/// Approximate cost of checking whether one shard needs a compaction.
+const PLANNING_COST_NS: u64 = 1_000;
+/// A search for work examines every shard, and each installed or dropped shard asks for one. A search that
+/// finds nothing is therefore followed by a pause of about 50 times its cost.
+const SEARCH_PAUSE_PER_1000_SHARDS_NS: u64 = 50 * 1_000 * PLANNING_COST_NS;
+
 /// Specifies when to run the next background step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
@@ -80,6 +86,9 @@ impl<D: Disk> Store<D> {
                 return Ok(Step::More);
             }
         }
+        if now_ns < inner.next_search_ns.get() {
+            return Ok(Step::IdleUntil(inner.next_search_ns.get()));
+        }
         if let Some(shard) = self.coldest_shard(now_ns) {
             match self.should_compact_cache(&shard) {
                 true => self.compact_cache(&shard).await?,
@@ -96,6 +105,10 @@ impl<D: Disk> Store<D> {
         }
         if self.scrub_next_chunk_if_due(now_ns).await {
             return Ok(Step::More);
+        }
+        let pause_ns = inner.shards.borrow().len() as u64 / 1_000 * SEARCH_PAUSE_PER_1000_SHARDS_NS;
+        if pause_ns > 0 {
+            inner.next_search_ns.set(now_ns.saturating_add(pause_ns));
         }
         Ok(Step::IdleUntil(self.next_due(now_ns)))
     }
@@ -371,6 +384,7 @@ impl<D: Disk> Store<D> {
             inner.shards.borrow().values().filter(|shard| shard.needs_planning.get()).cloned().collect();
         candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
+            inner.yield_budget.consume(PLANNING_COST_NS).await;
             let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
             if shard.written_at_ns.get() == 0 {
                 shard.written_at_ns.set(now_ns);

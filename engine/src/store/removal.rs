@@ -12,7 +12,7 @@ use super::Store;
 use super::state::removal::FileCleanupProblem;
 use crate::disk::{Disk, RemovalOutcome};
 use crate::error::{Error, Result};
-use crate::model::ShardRef;
+use crate::model::{ShardId, ShardRef};
 use crate::shard::{Shard, remove_directory};
 
 const RETRY_INTERVAL_NS: u64 = 10 * 1_000_000_000;
@@ -26,11 +26,12 @@ impl<D: Disk> Store<D> {
     /// fails.
     ///
     /// Replay skips the shard's remaining WAL entries because `placement` returns `Gone`. A shard that has
-    /// moved to another node may return once its files are removed, and then starts empty.
+    /// moved to another node may [return](Self::reopen_shard).
     pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
         let inner = &*self.0;
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
         inner.dropped_shards.borrow_mut().insert(shard.shard);
+        inner.unremoved_shards.borrow_mut().insert(shard.shard);
         dropped.is_dropped.set(true);
         self.announce_replica(shard.shard);
         self.record_schema_change();
@@ -44,6 +45,28 @@ impl<D: Disk> Store<D> {
         inner.background_signal.raise();
         self.stop_on_write_error(self.cancel_compaction(shard.shard).await)?;
         self.stop_on_write_error(self.remove_unused(inner.latest_time_ns.get()).await)
+    }
+
+    /// Treats a shard as dropped in all later requests, even if this core has never stored it.
+    pub fn close_shard(&self, shard: ShardId) {
+        self.0.dropped_shards.borrow_mut().insert(shard);
+    }
+
+    /// Like [`drop_shard`](Self::drop_shard), but returns whether the files are gone. Repeat it until then.
+    pub async fn remove_shard(&self, shard: ShardRef) -> Result<bool> {
+        let is_removed = || !self.0.unremoved_shards.borrow().contains(&shard.shard);
+        if is_removed() {
+            self.drop_shard(shard).await?;
+        } else {
+            self.0.background_signal.raise();
+        }
+        Ok(is_removed())
+    }
+
+    /// Lets a closed or dropped shard start again, empty. Every core must have
+    /// [removed](Self::remove_shard) it, because they all use the same directory for it.
+    pub fn reopen_shard(&self, shard: ShardId) {
+        self.0.dropped_shards.borrow_mut().remove(&shard);
     }
 
     /// Removes and returns the pending notices about files that remain on disk, for the caller to log.
@@ -130,8 +153,7 @@ impl<D: Disk> Store<D> {
                             directory: shard.dir.clone(),
                         });
                     }
-                    inner.removed_shards.borrow_mut().insert(shard.id);
-                    self.readmit_joining_shards();
+                    inner.unremoved_shards.borrow_mut().remove(&shard.id);
                 }
                 Err(error) => {
                     inner.removals.shards.borrow_mut().push(shard);

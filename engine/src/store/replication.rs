@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::state::commit::version_min;
 use super::{ShardWrite, Store};
 use crate::disk::Disk;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::replica_state::{ReplicaState, WatermarkAdvance};
 use crate::model::{ShardId, ShardRef};
 use crate::shard::ChangeLog;
@@ -92,6 +92,17 @@ impl<D: Disk> Store<D> {
         Ok(shard.replica_state())
     }
 
+    /// Like [`replica_state`](Self::replica_state), but also works while the store is read-only.
+    pub async fn read_replica_state(&self, shard: ShardRef) -> Result<ReplicaState> {
+        self.wait_for_wal_replay().await?;
+        if !self.has_peers() || self.0.dropped_shards.borrow().contains(&shard.shard) {
+            return Err(Error::Closed);
+        }
+        let shard = self.shard(shard);
+        shard.file_set(&self.0.disk, &self.0.block_cache).await?;
+        Ok(shard.replica_state())
+    }
+
     /// Returns a timestamp above every write and delete in the replicas and in the WALs that were replayed.
     pub fn stored_until(&self) -> u64 {
         let shards = self.0.shards.borrow();
@@ -134,6 +145,9 @@ impl<D: Disk> Store<D> {
     /// Loads the manifests of the shards in `writes`, which [`admission`](Self::admission) depends on.
     pub(super) async fn load_manifests_for(&self, writes: &[ShardWrite]) -> Result<()> {
         for write in writes.iter().filter(|_| self.has_peers()) {
+            if self.0.dropped_shards.borrow().contains(&write.shard) {
+                return Err(Error::Closed);
+            }
             let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
             if shard.loaded_files().is_none() {
                 shard.file_set(&self.0.disk, &self.0.block_cache).await?;

@@ -24,15 +24,13 @@
 
 use std::ops::Range;
 
-use hashbrown::HashSet;
-
 use super::Store;
 use crate::cache::InsertCounts;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
 use crate::disk::Disk;
 use crate::model::coverage::Span;
-use crate::model::{Batch, BatchBuilder, ShardId, TimeRange, Version};
+use crate::model::{Batch, BatchBuilder, TimeRange, Version};
 use crate::shard::{FileSet, PartialRecord, Shard};
 
 /// While a snapshot waits for the watermark, the caches may exceed the snapshot threshold by 1/N.
@@ -42,23 +40,6 @@ impl<D: Disk> Store<D> {
     /// Returns the number of values written since startup.
     pub fn values_written(&self) -> u64 {
         self.0.stats.borrow().values_written
-    }
-
-    /// Sets the shards that are moving to this node. They accept writes even if they were dropped here
-    /// before.
-    pub fn set_joining(&self, joining: HashSet<ShardId>) {
-        self.0.joining_shards.replace(joining);
-        self.readmit_joining_shards();
-    }
-
-    /// Lets shards that are moving back to this node accept writes once their previous files have been
-    /// removed.
-    pub(super) fn readmit_joining_shards(&self) {
-        let inner = &*self.0;
-        let (joining, mut removed) = (inner.joining_shards.borrow(), inner.removed_shards.borrow_mut());
-        for shard in joining.iter().filter(|shard| removed.remove(*shard)) {
-            inner.dropped_shards.borrow_mut().remove(shard);
-        }
     }
 
     /// Returns the lowest version that may still arrive in a shard. WAL entries that have not been applied

@@ -274,7 +274,12 @@ impl<D: Disk> HintQueues<D> {
         };
         let meta = self.0.context.view.current();
         let unstored = meta.live_shards().filter(|(_, shard)| {
-            shards.remove(&shard.id) && (queue.is_oversized() || shard.serving_replicas().all(is_hinted))
+            // If the shard has moved, its new owner never got a hint for these writes.
+            let has_moved = || {
+                !shard.has_replica_on(queue.node) || shard.replaced_owners().any(|node| node == queue.node)
+            };
+            shards.remove(&shard.id)
+                && (queue.is_oversized() || has_moved() || shard.serving_replicas().all(is_hinted))
         });
         let unstored: Vec<ShardId> = unstored.map(|(_, shard)| shard.id).collect();
         if !unstored.is_empty() {

@@ -7,7 +7,7 @@
 //!
 //! Like any other queue, it holds back this node's promise, so that the replicas keep accepting its hints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -220,8 +220,8 @@ impl<D: Disk> HintQueues<D> {
         })
     }
 
-    /// Sends hints to the queue's node. If that node no longer owns a hint's shard, queues the hint for the
-    /// current owners instead. Returns the hints that must be kept, or `None` if all must be sent again.
+    /// Sends hints to the queue's node. If that node has been replaced as an owner, forwards them to the
+    /// current owners. Returns the hints that must be kept, or `None` if all must be sent again.
     async fn deliver<'a>(
         &self,
         queue: &Queue<D>,
@@ -231,7 +231,7 @@ impl<D: Disk> HintQueues<D> {
         let inner = &*self.0;
         add(&queue.counts.bytes_read, bytes);
         let meta = inner.context.view.current();
-        let mut to_send = Vec::new();
+        let (mut to_send, mut to_forward) = (Vec::new(), BTreeMap::<NodeId, Vec<_>>::new());
         for hint in hints {
             if hint.shard.0 > meta.last_shard_id {
                 // The local metadata does not include this shard yet.
@@ -241,14 +241,20 @@ impl<D: Disk> HintQueues<D> {
             let Some(shard) = group.and_then(|group| group.shard(hint.shard)) else { continue };
             if shard.has_replica_on(queue.node) {
                 to_send.push((hint, shard.epoch));
-                continue;
             }
             if meta.discards_hints_for(queue.node) {
                 continue;
             }
-            for owner in &shard.owners {
-                self.enqueue(owner.node, &[hint.entry()]).await?;
+            // A replaced owner may delete its replica before the others have fetched this write from it.
+            if !shard.has_replica_on(queue.node) || shard.replaced_owners().any(|node| node == queue.node) {
+                let is_staying = |node: &NodeId| shard.replaced_owners().all(|other| other != *node);
+                for node in shard.owners.iter().map(|owner| owner.node).filter(is_staying) {
+                    to_forward.entry(node).or_default().push((hint, shard.epoch));
+                }
             }
+        }
+        for (node, hints) in to_forward {
+            self.forward(queue, node, &hints).await?;
         }
         let mut undelivered =
             UndeliveredHints { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
@@ -292,6 +298,21 @@ impl<D: Disk> HintQueues<D> {
             inner.context.runtime.sleep(Duration::from_nanos(pause)).await;
         }
         Ok(Some(undelivered))
+    }
+
+    /// Passes hints to another owner. Queues only those that it does not store, because a node counts as
+    /// behind while it has old hints.
+    async fn forward(&self, queue: &Queue<D>, node: NodeId, hints: &[(&Hint, u64)]) -> Result<()> {
+        let results = match self.is_unreachable_member(node) {
+            true => Vec::new(),
+            false => self.write_to(queue, node, hints).await.unwrap_or_default(),
+        };
+        for (at, (hint, _)) in hints.iter().enumerate() {
+            if results.get(at) != Some(&ReplicaWriteResult::Stored) {
+                self.enqueue(node, &[hint.entry()]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends hints from `queue` to `node`, split into several RPCs if necessary. Each hint is paired with its

@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_meta::{ClusterMeta, MetaStore, OwnerState};
 
 use super::majority::{OUTAGE_MIN_NS, live_leader, node_list};
 use super::moves::{self, Move};
 use crate::cores::{ClusterProgress, Cores};
 
-/// Estimated CPU time to log one line, in nanoseconds.
-const LOG_LINE_NS: u64 = 5_000;
+/// If more replicas change within a tick, only their numbers are logged.
+const LOGGED_MOVES_MAX: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leadership {
@@ -58,7 +57,7 @@ pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
         let old = std::mem::replace(&mut observer.meta, view.current());
         if old.index != observer.meta.index {
             log_membership(&old, &observer.meta);
-            log_moves(&old, &observer.meta, NodeId(cores.node())).await;
+            log_moves(&old, &observer.meta, NodeId(cores.node()));
         }
         observer.observe_voters(meta_store.voters());
         observer.observe_peers(&cores.cluster_progress());
@@ -141,9 +140,21 @@ fn log_membership(old: &ClusterMeta, new: &ClusterMeta) {
     }
 }
 
-async fn log_moves(old: &ClusterMeta, new: &ClusterMeta, local_node: NodeId) {
-    let yield_budget = YieldBudget::new();
-    for Move { database, shard, state } in moves::between(old, new, local_node) {
+fn log_moves(old: &ClusterMeta, new: &ClusterMeta, local_node: NodeId) {
+    let moves = moves::between(old, new, local_node);
+    if moves.len() > LOGGED_MOVES_MAX {
+        let [joining, serving, leaving, removed] =
+            [Some(OwnerState::Joining), Some(OwnerState::Serving), Some(OwnerState::Leaving), None]
+                .map(|state| moves.iter().filter(|it| it.state == state).count());
+        return tracing::info!(
+            joining,
+            serving,
+            leaving,
+            removed,
+            "replicas are moving to or from this node"
+        );
+    }
+    for Move { database, shard, state } in moves {
         let message = match state {
             Some(OwnerState::Joining) => "a replica is moving to this node",
             Some(OwnerState::Serving) => "a replica is now served by this node",
@@ -152,6 +163,5 @@ async fn log_moves(old: &ClusterMeta, new: &ClusterMeta, local_node: NodeId) {
         };
         let owners = node_list(shard.owners.iter().map(|owner| owner.node));
         tracing::info!(shard = shard.id.0, database, owners, "{message}");
-        yield_budget.consume(LOG_LINE_NS).await;
     }
 }

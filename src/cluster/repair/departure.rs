@@ -1,68 +1,182 @@
-//! Decides which leaving owners may delete their replicas at the end of a move.
+//! Removes the leaving owners of shards, on the leader, once their replicas are no longer needed.
 //!
-//! A finished copy is not enough, because the new owner may have failed since. The leader asks each replica
-//! that will remain to confirm that it is healthy, and keeps the leaving owner unless all of them do.
+//! 1. The leaving owner returns its state after it has applied the epoch in which it no longer serves.
+//!    That state has every write that it has acknowledged, or still can, on behalf of the other owners.
+//! 2. Each remaining replica returns its state at the same epoch, if it is healthy ([`confirmation`]).
+//! 3. If they all contain the first state, the leaving owner is removed, unless the shard has changed since.
+//!
+//! Running queries need no wait. A scan that has begun keeps its files, and a replica refuses later ones.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_engine::Error;
+use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::ClusterMeta;
-use tidemark_meta::apply::rebalance;
+use tidemark_meta::{
+    ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL, OwnerChange, OwnerState, ShardInfo,
+};
 
-use super::shard_files::{FileResult, ShardFilesOp, call_owner};
-use crate::cluster::{NodeState, Nodes};
-use crate::cores::{CoreRequest, Cores};
+use super::confirmation::{self, CONFIRM_TIMEOUT};
+use super::shard_files::{ShardFilesOp, call_replica};
+use crate::cluster::Nodes;
+use crate::cores::{Cores, Replica};
 
-/// Short, because the confirmations must still be true when the leader proposes the removal.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shards of one pass, which keeps its command near 50 KB.
+const BATCH_MAX: usize = 1_024;
 
-/// Returns the leaving owners whose shards are healthy on all remaining replicas. No running query uses
-/// metadata older than `drained_index`.
-pub(super) async fn removable_owners(
+/// Under continuous writes, a leaving owner can always be a little ahead. The remaining replicas get
+/// several chances to reach the same state of it.
+const COMPARISONS_MAX: usize = 4;
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Nodes of feature level 1 confirm only that they are current, and do not refuse reads of a removed replica.
+/// This delay outlasts their writes and the start of their scans.
+const LEVEL_1_DELAY_NS: u64 = 60_000_000_000;
+
+/// A shard with leaving owners that no longer serve.
+#[derive(Clone)]
+struct Departure {
+    group: ShardGroupId,
+    shard: ShardInfo,
+    /// Since when all reachable nodes have known the shard's epoch.
+    known_since_ns: Option<u64>,
+}
+
+/// The departures in one version of the metadata.
+#[derive(Default)]
+struct Departures {
+    meta: Arc<ClusterMeta>,
+    by_shard: BTreeMap<ShardId, Departure>,
+    /// Where the next batch starts, so that shards that cannot finish do not block the others.
+    cursor: ShardId,
+}
+
+impl Departures {
+    fn update(&mut self, meta: Arc<ClusterMeta>) {
+        let previous = std::mem::replace(&mut self.meta, meta);
+        if previous.index == self.meta.index {
+            return;
+        }
+        for change in self.meta.groups_changed_since(&previous) {
+            for old in change.old.iter().flat_map(|group| &group.shards) {
+                if change.new.and_then(|group| group.shard(old.id)) != Some(old) {
+                    self.by_shard.remove(&old.id);
+                }
+            }
+            let shards = change.new.iter().flat_map(|group| &group.shards);
+            for shard in shards.filter(|shard| shard.replaced_owners().next().is_some()) {
+                let new = || Departure { group: change.id, shard: shard.clone(), known_since_ns: None };
+                self.by_shard.entry(shard.id).or_insert_with(new);
+            }
+        }
+    }
+
+    /// `applied_index` is the metadata index that all reachable nodes have applied.
+    fn next_batch(&mut self, applied_index: u64, now_ns: u64) -> Vec<Departure> {
+        let mut remaining = self.by_shard.range_mut(self.cursor..).map(|(_, departure)| departure);
+        let batch = remaining.by_ref().take(BATCH_MAX).map(|departure| {
+            if departure.shard.epoch <= applied_index {
+                departure.known_since_ns.get_or_insert(now_ns);
+            }
+            departure.clone()
+        });
+        let batch = batch.collect();
+        self.cursor = remaining.next().map(|departure| departure.shard.id).unwrap_or_default();
+        batch
+    }
+}
+
+/// Runs on core 0 until shutdown.
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
+    let (runtime, mut departures) = (cores.runtime(), Departures::default());
+    loop {
+        let meta = cores.view().current();
+        match meta.nodes.len() > 1 && meta_store.leader() == Leader::Local {
+            true => departures.update(meta),
+            false => departures = Departures::default(),
+        }
+        // Meanwhile, the reads that a leaving owner has admitted open their files, so that none fails.
+        runtime.housekeeping_tick().await;
+        let batch =
+            departures.next_batch(cores.cluster_progress().reachable_applied_index, runtime.monotonic_ns());
+        match departures.meta.feature_level >= OPERATIONS_LEVEL {
+            true => remove_confirmed(&cores, &*nodes, batch).await,
+            false => remove_at_level_1(&cores, &*nodes, batch).await,
+        }
+    }
+}
+
+async fn remove_confirmed(cores: &Cores, nodes: &dyn Nodes, mut batch: Vec<Departure>) {
+    let leaving = confirmed_states(cores, nodes, &batch, OwnerState::Leaving).await;
+    batch.retain(|it| it.shard.replaced_owners().all(|node| leaving.contains_key(&(it.shard.id, node))));
+    for _ in 0..COMPARISONS_MAX {
+        let serving = confirmed_states(cores, nodes, &batch, OwnerState::Serving).await;
+        batch.retain(|it| it.shard.serving_replicas().all(|node| serving.contains_key(&(it.shard.id, node))));
+        let confirmed = batch.extract_if(.., |Departure { shard, .. }| {
+            shard.serving_replicas().all(|new| {
+                shard
+                    .replaced_owners()
+                    .all(|old| contains(&serving[&(shard.id, new)], &leaving[&(shard.id, old)]))
+            })
+        });
+        let changes = Vec::from_iter(confirmed.map(|Departure { group, shard, .. }| {
+            let owners = shard.owners.iter().filter(|owner| owner.state == OwnerState::Serving);
+            OwnerChange { group, owners: owners.copied().collect(), before: shard }
+        }));
+        // After a failed proposal, the next pass starts over.
+        let has_failed =
+            !changes.is_empty() && cores.propose(Command::ChangeOwners { changes }).await.is_err();
+        if has_failed || batch.is_empty() {
+            return;
+        }
+        cores.runtime().sleep(COMPARISON_INTERVAL).await;
+    }
+}
+
+fn contains(remaining: &ReplicaState, leaving: &ReplicaState) -> bool {
+    remaining.contains(&leaving.coverage)
+        && remaining.watermark >= leaving.base
+        && remaining.imports.contains_all(&leaving.imports)
+}
+
+/// Returns the states that the owners in `state` confirm, with one request per node.
+async fn confirmed_states(
     cores: &Cores,
     nodes: &dyn Nodes,
-    meta: &ClusterMeta,
-    drained_index: u64,
-) -> Vec<(ShardGroupId, ShardId, NodeId)> {
-    let mut leaving = rebalance::removable_owners(meta, drained_index);
-    let confirmations = leaving.iter().flat_map(|&(group, shard, _)| {
-        let info = meta.live_group(group).and_then(|group| group.shard(shard));
-        info.into_iter().flat_map(|info| info.serving_replicas()).map(move |node| async move {
-            (shard, is_confirmed(cores, nodes, ShardRef { shard, group }, node).await)
-        })
-    });
-    let responses = join_all(confirmations.collect()).await;
-    let unconfirmed: BTreeSet<ShardId> =
-        responses.into_iter().filter_map(|(shard, is_confirmed)| (!is_confirmed).then_some(shard)).collect();
-    leaving.retain(|(_, shard, _)| !unconfirmed.contains(shard));
-    leaving
-}
-
-async fn is_confirmed(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, node: NodeId) -> bool {
-    let request = async {
-        match node == nodes.local_id() {
-            true => confirm_healthy(cores, shard).await.is_ok(),
-            false if nodes.state(node) == NodeState::Unreachable => false,
-            false => call_owner(nodes, node, shard, ShardFilesOp::ConfirmHealthy).await.is_ok(),
+    batch: &[Departure],
+    state: OwnerState,
+) -> BTreeMap<Replica, ReplicaState> {
+    let mut requests = BTreeMap::<NodeId, confirmation::Request>::new();
+    for Departure { group, shard, .. } in batch {
+        for owner in shard.owners.iter().filter(|owner| owner.state == state) {
+            requests.entry(owner.node).or_default().push((*group, shard.id, shard.epoch));
         }
-    };
-    cores.runtime().timeout(CONFIRM_TIMEOUT, request).await == Some(true)
+    }
+    let responses = requests.into_iter().map(|(node, shards)| async move {
+        let states = confirmation::request(cores, nodes, node, &shards).await;
+        shards.into_iter().zip(states).filter_map(move |((_, shard, _), state)| Some(((shard, node), state?)))
+    });
+    join_all(responses.collect()).await.into_iter().flatten().collect()
 }
 
-/// Succeeds if the local replica accepts writes and has caught up with every other owner, including the
-/// leaving one.
-pub(super) async fn confirm_healthy(cores: &Cores, shard: ShardRef) -> FileResult {
-    let (meta, progress) = (cores.view().current(), cores.cluster_progress());
-    let info =
-        meta.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or(Error::Closed)?;
-    let core = cores.core_of(info).ok_or(Error::Closed)?;
-    let is_recent = progress.valid_until_ns.is_some_and(|until_ns| cores.runtime().monotonic_ns() < until_ns);
-    if !is_recent || !progress.is_verified(NodeId(cores.node()), info) {
-        return Err(Error::Invalid("the replica may be missing writes".to_owned()));
+/// Finishes the moves that a leader of the previous release has started.
+async fn remove_at_level_1(cores: &Cores, nodes: &dyn Nodes, mut batch: Vec<Departure>) {
+    let runtime = cores.runtime();
+    batch.retain(|it| it.known_since_ns.is_some_and(|ns| runtime.monotonic_ns() >= ns + LEVEL_1_DELAY_NS));
+    for Departure { group, shard, .. } in batch {
+        let reference = ShardRef { shard: shard.id, group };
+        let confirm = |node| call_replica(cores, nodes, node, reference, ShardFilesOp::ConfirmHealthy);
+        let responses =
+            runtime.timeout(CONFIRM_TIMEOUT, join_all(shard.serving_replicas().map(confirm).collect())).await;
+        let is_unchanged =
+            cores.view().current().live_group(group).is_some_and(|it| it.shards.contains(&shard));
+        if is_unchanged && responses.is_some_and(|responses| responses.iter().all(Result::is_ok)) {
+            let owners = shard.replaced_owners().map(|node| (group, shard.id, node)).collect();
+            // If this fails, the next pass tries again.
+            let _ = cores.propose(Command::FinishMoves { owners }).await;
+        }
     }
-    cores.execute(core, CoreRequest::CheckWritable).await?;
-    Ok(Vec::new())
 }

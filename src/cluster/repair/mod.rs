@@ -4,8 +4,10 @@
 
 pub(crate) mod anti_entropy;
 pub(crate) mod backup_source;
-mod departure;
-pub(crate) mod placement;
+pub(crate) mod confirmation;
+pub(crate) mod departure;
+mod joins;
+mod move_rate;
 pub(crate) mod reconcile;
 pub(crate) mod shard_files;
 mod transfer;

@@ -14,6 +14,7 @@ use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};
 use tidemark_runtime::Priority;
 
 use super::anti_entropy::AntiEntropy;
+use super::joins::{Joins, is_joining};
 use super::transfer;
 use crate::cluster::Nodes;
 use crate::cluster::replication::status::{ReplicationStatus, local_status, peer_status};
@@ -50,15 +51,17 @@ struct Reconciler {
     tracker: Tracker,
     anti_entropy: AntiEntropy,
     inbox: Rc<Inbox>,
+    joins: Rc<Joins>,
     /// The peers whose status has been requested but not recorded.
     polled: BTreeSet<NodeId>,
 }
 
-/// Runs on core 0 until shutdown.
-pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
+/// Runs on core 0 until shutdown. `move_rate` is in bytes per second, and 0 means no limit.
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore, move_rate: u64) {
     let (runtime, tracker) = (cores.runtime().clone(), Tracker::new(NodeId(cores.node())));
     let (inbox, anti_entropy) = (Rc::<Inbox>::default(), AntiEntropy::new(cores.clone(), Rc::clone(&nodes)));
     let mut reconciler = Reconciler {
+        joins: Joins::new(cores.clone(), Rc::clone(&nodes), move_rate),
         cores,
         nodes,
         meta_store,
@@ -97,7 +100,7 @@ impl Reconciler {
     /// Returns whether the next step is urgent.
     async fn step(&mut self, meta: &ClusterMeta) -> bool {
         self.poll_peers(meta).await;
-        for (shard, has_succeeded) in self.inbox.repairs.take() {
+        for (shard, has_succeeded) in self.inbox.repairs.take().into_iter().chain(self.joins.take_results()) {
             self.tracker.finish_repair(shard, has_succeeded, self.now_ns());
         }
         for (shard, source) in self.inbox.exhausted_sources.take() {
@@ -138,7 +141,7 @@ impl Reconciler {
             .map(|(core, advances)| self.cores.execute(core, CoreRequest::AdvanceWatermarks(advances)));
         // Errors can be ignored, because the process exits if a core stops.
         let _ = join_all(requests.collect()).await;
-        repairs.into_iter().for_each(|(shard, repair)| self.spawn_repair(shard, repair));
+        self.start_repairs(repairs).await;
         self.anti_entropy.step(activity);
         is_urgent
     }
@@ -204,6 +207,22 @@ impl Reconciler {
         downtimes.map(|(node, time)| (node, self.now_ns().saturating_sub(time.as_nanos() as u64))).collect()
     }
 
+    async fn start_repairs(&self, repairs: Vec<(ShardRef, Repair)>) {
+        let mut joined = Vec::new();
+        for repairs in repairs.chunks(REPLICAS_PER_YIELD) {
+            for &(shard, repair) in repairs {
+                match repair {
+                    Repair::Rebuild(source, RebuildCause::Joining) => self.joins.enqueue(shard, source),
+                    Repair::FinishJoining(epoch) => joined.push((shard.group, shard.shard, epoch)),
+                    _ => self.spawn_repair(shard, repair),
+                }
+            }
+            yield_now().await;
+        }
+        self.joins.start_copies();
+        self.joins.finish(joined);
+    }
+
     fn spawn_repair(&self, shard: ShardRef, repair: Repair) {
         let (cores, nodes, inbox) = (self.cores.clone(), Rc::clone(&self.nodes), Rc::clone(&self.inbox));
         self.cores.runtime().spawn(Priority::Background, async move {
@@ -252,15 +271,13 @@ async fn run_repair(
             );
             return Ok(());
         }
-        Repair::FinishJoining => {
-            let command =
-                Command::FinishCopy { group: shard.group, shard: shard.shard, node: nodes.local_id() };
-            return cores.propose(command).await.map(drop).map_err(|error| error.to_string());
-        }
+        Repair::FinishJoining(_) => unreachable!("BUG: joining replicas finish in batches"),
     };
     let transfer::Installed { bytes, is_whole } =
         transfer::fetch(cores, nodes, shard, source, cause.is_some()).await?;
     match cause {
+        // A joining replica has acknowledged nothing, and may have data from an earlier time as an owner.
+        _ if is_joining(cores, shard) => {}
         // Whatever rolled back this replica has probably affected the others too. Those whose peers have
         // lost the same writes would never show it.
         None if is_whole => report_rollback(cores, |_| true),
@@ -273,10 +290,7 @@ async fn run_repair(
             tracing::info!(shard, %source, bytes, "fetched missing writes from another replica");
             return Ok(());
         }
-        Some(RebuildCause::Joining) => {
-            tracing::info!(shard, %source, bytes, "this node now has a copy of a shard");
-            return Ok(());
-        }
+        Some(RebuildCause::Joining) => unreachable!("BUG: new replicas are copied from their queue"),
         None => "it had lost writes, as after a rollback or a corrupt WAL",
         Some(RebuildCause::Corrupt) => "it had a corrupt file",
         Some(RebuildCause::Diverged) => "one of the two had a write that the other could no longer accept",

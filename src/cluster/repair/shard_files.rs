@@ -24,7 +24,7 @@ use tidemark_engine::model::binary::{
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 
-use super::departure;
+use super::confirmation;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
 use crate::cores::{Cores, FileRequest, RepairRequest};
 
@@ -47,7 +47,7 @@ pub(crate) enum ShardFilesOp {
     RequestRepair(RepairRequest),
     /// Starts verifying the replica's files, because the caller has received a corrupt one.
     Verify,
-    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own.
+    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own. For level 1.
     ConfirmHealthy,
 }
 
@@ -181,7 +181,7 @@ async fn run(cores: &Cores, shard: ShardRef, op: ShardFilesOp) -> FileResult {
         }
         ShardFilesOp::Digest(first_key) => FileRequest::Digest { shard, first_key },
         ShardFilesOp::Verify => FileRequest::Verify { shard },
-        ShardFilesOp::ConfirmHealthy => return departure::confirm_healthy(cores, shard).await,
+        ShardFilesOp::ConfirmHealthy => return confirmation::confirm_healthy(cores, shard).await,
         ShardFilesOp::RequestRepair(request) => {
             return cores.run_file_request(0, FileRequest::RequestRepair { shard, request }).await;
         }

@@ -5,8 +5,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::future::{or, zip};
 use tidemark_engine::Error;
-use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::model::binary::{decode_exact, decode_prefix};
 use tidemark_engine::model::replica_state::ReplicaState;
@@ -14,11 +15,12 @@ use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::{Transfer, upload_id};
 use tidemark_runtime::Runtime;
 
+use super::move_rate::{MoveRate, Rank};
 use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{CopyProgress, Cores, FileRequest};
 
-/// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
+/// The size of a chunk, and the pause before each one in a repair, which leaves capacity for client traffic.
 const CHUNK_BYTES: u64 = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(5);
 
@@ -29,6 +31,8 @@ const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// must not exceed the time for which the source retains the files.
 const RETRY_WINDOW_MIN_NS: u64 = 10_000_000_000;
 const RETRY_WINDOW_MAX_NS: u64 = 240_000_000_000;
+
+const REPLICA_GONE: &str = "the shard no longer exists on this node";
 
 /// The result of [`fetch`].
 pub(super) struct Installed {
@@ -46,7 +50,22 @@ pub(super) async fn fetch(
     source: NodeId,
     is_rebuild: bool,
 ) -> Result<Installed, String> {
-    let replica = SourceReplica::new(cores, nodes, shard, source)?;
+    fetch_from(SourceReplica::new(cores, nodes, shard, source)?, is_rebuild).await
+}
+
+/// Like a [`fetch`] that rebuilds, but at the rate for new replicas. Returns the bytes fetched.
+pub(super) async fn copy(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    source: NodeId,
+    rate: (&MoveRate, Rank),
+) -> Result<u64, String> {
+    let replica = SourceReplica { rate: Some(rate), ..SourceReplica::new(cores, nodes, shard, source)? };
+    Ok(fetch_from(replica, true).await?.bytes)
+}
+
+async fn fetch_from(replica: SourceReplica<'_>, is_rebuild: bool) -> Result<Installed, String> {
     let fetch = async |before: ReplicaState| {
         let transfer = replica.export((!is_rebuild).then(|| before.clone())).await?;
         let installed = Installed {
@@ -127,31 +146,51 @@ struct SourceReplica<'a> {
     core: usize,
     /// If set, the missing parts of its files arrive as zeros, which fail their checksums.
     may_be_corrupt: bool,
+    /// Set for the first copy of a new replica.
+    rate: Option<(&'a MoveRate, Rank)>,
     /// The IDs of the files whose download has begun.
     uploads: Rc<RefCell<Vec<u64>>>,
 }
 
 impl<'a> SourceReplica<'a> {
     fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
-        let core =
-            local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-        Ok(Self { cores, nodes, node, index: 0, shard, core, may_be_corrupt: false, uploads: Rc::default() })
+        let core = local_core(cores, shard.shard, shard.group).ok_or(REPLICA_GONE)?;
+        Ok(Self {
+            cores,
+            nodes,
+            node,
+            index: 0,
+            shard,
+            core,
+            may_be_corrupt: false,
+            rate: None,
+            uploads: Rc::default(),
+        })
     }
 
-    /// Calls `work` with the local replica's state, and holds its watermark meanwhile.
+    /// Calls `work` with the local replica's state, and holds its watermark meanwhile. Cancels the work if
+    /// the replica is removed.
     async fn repair<T>(
         &self,
         work: impl AsyncFnOnce(ReplicaState) -> Result<T, String>,
     ) -> Result<T, String> {
         let before = self.run_locally(FileRequest::BeginRepair { shard: self.shard }).await?;
         let result = match decode_exact(&before) {
-            Ok(before) => work(before).await,
+            Ok(before) => or(self.fail_when_removed(), work(before)).await,
             Err(malformed) => Err(malformed.0.to_owned()),
         };
         self.cores.copies().borrow_mut().remove(&self.shard.shard);
         let uploads = if result.is_ok() { Vec::new() } else { self.uploads.take() };
         self.run_locally(FileRequest::EndRepair { shard: self.shard, uploads }).await?;
         result
+    }
+
+    async fn fail_when_removed<T>(&self) -> Result<T, String> {
+        while local_core(self.cores, self.shard.shard, self.shard.group) == Some(self.core) {
+            let next_index = self.cores.view().current().index + 1;
+            self.cores.view().wait_for_index(next_index).await;
+        }
+        Err(REPLICA_GONE.to_owned())
     }
 
     async fn export(&self, receiver: Option<ReplicaState>) -> Result<Transfer, String> {
@@ -188,22 +227,10 @@ impl<'a> SourceReplica<'a> {
 
     /// Fetches all files in a manifest and returns their total size in bytes.
     async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, String> {
-        let (shard, mut fetched_bytes) = (self.shard, 0);
-        let free_space = self.run_locally(FileRequest::FreeSpace).await?;
-        // Use at most half of the free space, to leave the rest for client writes.
+        let (shard, runtime) = (self.shard, self.cores.runtime());
         let needed: u64 = manifest.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
-        if let Ok(free) = decode_exact::<u64>(&free_space)
-            && free / 2 < needed
-        {
-            return Err(format!(
-                "not enough disk space to copy shard {}: it needs {needed} bytes, more than half of the \
-                 {free} bytes free",
-                shard.shard
-            ));
-        }
-        let runtime = self.cores.runtime();
-        let (started_ns, is_reachable) =
-            (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
+        self.check_free_space(needed).await?;
+        let started_ns = runtime.monotonic_ns();
         let publish = |fetched_bytes| {
             let (shard, elapsed_ns) = (shard.shard, runtime.monotonic_ns() - started_ns);
             let progress =
@@ -211,41 +238,77 @@ impl<'a> SourceReplica<'a> {
             self.cores.copies().borrow_mut().insert(shard, progress);
         };
         publish(0);
+        let chunk_bytes = self.rate.map_or(CHUNK_BYTES, |(rate, _)| rate.chunk_bytes_max().min(CHUNK_BYTES));
+        let write = async |chunk: Option<FileRequest>| match chunk {
+            Some(request) => self.run_locally(request).await.map(drop),
+            None => Ok(()),
+        };
+        // Each chunk is written while the next one is read.
+        let (mut unwritten, mut fetched_bytes) = (None, 0);
         for file in &manifest.files {
             let name = upload_id(self.index, file.id);
             self.uploads.borrow_mut().push(name);
-            let mut offset = 0;
-            while offset < file.bytes {
-                let length = CHUNK_BYTES.min(file.bytes - offset);
-                let read = async |length| {
-                    let op = || ShardFilesOp::ReadChunk(file.id, offset, length);
-                    let read_chunk = async || call_owner(self.nodes, self.node, shard, op()).await;
-                    fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await
-                };
-                let chunk = match read(length).await {
-                    Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) if self.may_be_corrupt => {
-                        read_truncated_chunk(length, read).await
-                    }
-                    chunk => chunk,
-                };
-                let mut bytes = chunk.map_err(|failure| failure.to_string())?;
-                if bytes.len() as u64 != length {
-                    return Err(format!(
-                        "node {} returned {} bytes instead of {length}",
-                        self.node,
-                        bytes.len()
-                    ));
-                }
-                bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-                let request = FileRequest::Put { shard, name, offset, bytes };
-                self.run_locally(request).await?;
-                offset += length;
-                publish(fetched_bytes + offset);
-                runtime.sleep(CHUNK_PAUSE).await;
+            for offset in (0..file.bytes).step_by(chunk_bytes as usize) {
+                let length = chunk_bytes.min(file.bytes - offset);
+                let read = self.read_chunk(file, offset, length, started_ns);
+                let (bytes, written) = zip(read, write(unwritten.take())).await;
+                written?;
+                unwritten = Some(FileRequest::Put { shard, name, offset, bytes: bytes? });
+                fetched_bytes += length;
+                publish(fetched_bytes);
             }
-            fetched_bytes += file.bytes;
         }
+        write(unwritten).await?;
         Ok(fetched_bytes)
+    }
+
+    /// All transfers together may use half of the free space, which leaves the rest for client writes.
+    async fn check_free_space(&self, needed: u64) -> Result<(), String> {
+        let free = self.run_locally(FileRequest::FreeSpace).await?;
+        let free: u64 = decode_exact(&free).map_err(|malformed| malformed.0)?;
+        let reserved =
+            self.cores.copies().borrow().values().map(CopyProgress::bytes_left).fold(0, u64::saturating_add);
+        if (free / 2).saturating_sub(reserved) < needed {
+            return Err(format!(
+                "not enough disk space to copy shard {}: it needs {needed} bytes and running copies need \
+                 {reserved}, more than half of the {free} bytes free",
+                self.shard.shard
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits for its turn, and returns a chunk padded to whole blocks. The transfer began at `started_ns`.
+    async fn read_chunk(
+        &self,
+        file: &FileEntry,
+        offset: u64,
+        length: u64,
+        started_ns: u64,
+    ) -> Result<Vec<u8>, String> {
+        let runtime = self.cores.runtime();
+        match self.rate {
+            Some((rate, rank)) => rate.acquire(runtime, rank, length).await,
+            None => runtime.sleep(CHUNK_PAUSE).await,
+        }
+        let is_reachable = || self.nodes.state(self.node) != NodeState::Unreachable;
+        let read = async |length| {
+            let op = || ShardFilesOp::ReadChunk(file.id, offset, length);
+            let read_chunk = async || call_owner(self.nodes, self.node, self.shard, op()).await;
+            fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await
+        };
+        let chunk = match read(length).await {
+            Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) if self.may_be_corrupt => {
+                read_truncated_chunk(length, read).await
+            }
+            chunk => chunk,
+        };
+        let mut bytes = chunk.map_err(|failure| failure.to_string())?;
+        if bytes.len() as u64 != length {
+            return Err(format!("node {} returned {} bytes instead of {length}", self.node, bytes.len()));
+        }
+        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+        Ok(bytes)
     }
 }
 

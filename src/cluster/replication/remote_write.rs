@@ -18,6 +18,9 @@
 //! A shard's epoch is the metadata index at which its owners last changed. The request carries the epoch that
 //! the sender knows. A replica that knows a newer epoch returns it. A replica whose metadata is older than
 //! the epoch waits briefly to catch up.
+//!
+//! The epoch is checked again once a batch is stored. When a node has applied a change of owners, its replica
+//! therefore has every batch that it will ever acknowledge for the previous owners.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -202,6 +205,8 @@ impl ReplicaService {
         batches.iter().for_each(|request| self.cores.observe_timestamp(request.write.batch.version().0));
         let newest_epoch = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
         self.wait_for_meta_index(newest_epoch).await;
+        let admitted_index = self.cores.view().current().index;
+        let epochs = Vec::from_iter(batches.iter().map(|it| (it.write.group, it.write.shard, it.epoch)));
         let mut results = vec![ReplicaWriteResult::ShardDropped; batches.len()];
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();
         for (position, ReplicaWrite { epoch, write }) in batches.into_iter().enumerate() {
@@ -233,6 +238,15 @@ impl ReplicaService {
                 Err(error) => ReplicaWriteResult::Rejected(error.to_string()),
             };
             positions.into_iter().enumerate().for_each(|(at, position)| results[position] = result(at));
+        }
+        let meta = self.cores.view().current();
+        if meta.index != admitted_index {
+            for (result, (group, shard, epoch)) in results.iter_mut().zip(epochs) {
+                let shard = meta.live_group(group).and_then(|group| group.shard(shard));
+                if let Some(changed) = shard.filter(|shard| shard.epoch > epoch) {
+                    *result = ReplicaWriteResult::OwnersChanged(changed.epoch);
+                }
+            }
         }
         let mut response = Vec::with_capacity(results.len());
         results.iter().for_each(|result| result.put(&mut response));

@@ -46,6 +46,8 @@ pub enum RpcMethod {
     ShardFiles,
     /// Imports files and field types into one of the node's shards, for restores and migrations.
     ImportFiles,
+    /// Returns the states of replicas, before the leaving owners of their shards are removed.
+    ConfirmReplicas,
     /// Streams rows or partial aggregates from the node's shards.
     Scan,
     /// Runs a schema query on the node's shards.
@@ -64,7 +66,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 27] = [
+    pub(crate) const ALL: [Self; 28] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -85,6 +87,7 @@ impl RpcMethod {
         Self::KnownFields,
         Self::ShardFiles,
         Self::ImportFiles,
+        Self::ConfirmReplicas,
         Self::Scan,
         Self::Schema,
         Self::Core,
@@ -116,6 +119,7 @@ impl RpcMethod {
             Self::KnownFields => 0x105,
             Self::ShardFiles => 0x106,
             Self::ImportFiles => 0x107,
+            Self::ConfirmReplicas => 0x108,
             Self::Scan => 0x201,
             Self::Schema => 0x202,
             Self::Core => 0x203,
@@ -146,6 +150,7 @@ impl RpcMethod {
             | Self::Discover
             | Self::RecoveryNotice
             | Self::RegisterFields
+            | Self::ConfirmReplicas
             | Self::ReplicationStatus
             | Self::KnownFields
             | Self::DrainReport
@@ -170,6 +175,7 @@ impl RpcMethod {
                 | Self::ReplicationStatus
                 | Self::KnownFields
                 | Self::ShardFiles
+                | Self::ConfirmReplicas
                 | Self::Scan
                 | Self::Schema
                 | Self::DrainReport

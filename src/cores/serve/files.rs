@@ -45,7 +45,18 @@ impl<D: Disk> Server<D> {
                 self.store.discard_uploads(shard, &uploads).await;
                 self.store.end_repair(shard);
             }
-            FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
+            FileRequest::State { shard } => {
+                return Ok(binary::encode(&self.store.read_replica_state(shard).await?));
+            }
+            FileRequest::RemoveReplica { shard } => {
+                return Ok(binary::encode(&self.remove_replica(shard).await?));
+            }
+            FileRequest::FinishRemoval { shard, index } => self.finish_removal(shard, index),
+            FileRequest::List { shard } => {
+                // A caller with old metadata must not back up a replica that is joining or being removed.
+                self.check_serving(shard)?;
+                return self.unless_moved(&[shard], self.store.export_files(shard, self.now_ns())).await;
+            }
             FileRequest::Export { shard, receiver, token } => {
                 let meta = self.cores.view().current();
                 let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
@@ -86,6 +97,13 @@ impl<D: Disk> Server<D> {
             FileRequest::FreeSpace => return Ok(binary::encode(&self.store.free_bytes().await?)),
         }
         Ok(Vec::new())
+    }
+
+    fn check_serving(&self, shard: ShardRef) -> Result<()> {
+        let meta = self.cores.view().current();
+        let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+        let mut serving = info.into_iter().flat_map(|info| info.serving_replicas());
+        serving.any(|node| node.0 == self.cores.node()).then_some(()).ok_or(Error::Closed)
     }
 
     /// Verifies a shard in the background, unless that is already under way.

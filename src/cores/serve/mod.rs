@@ -11,6 +11,7 @@ mod corruption;
 mod digest;
 pub(crate) mod files;
 mod imports;
+mod moved_shards;
 pub(crate) mod observer;
 mod replica_check;
 mod replication;
@@ -95,10 +96,6 @@ pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flu
             return server
                 .cores
                 .fence_as_removed(meta.topology.was_decommissioned(NodeId(server.cores.node())));
-        }
-        let previous_meta = server.cores.view().current();
-        if meta.nodes.len() > 1 {
-            dropped_shards.extend(previous_meta.shards_moved_away_in(&meta, NodeId(server.cores.node())));
         }
         server.install_metadata(meta).await;
         if !dropped_shards.is_empty() {

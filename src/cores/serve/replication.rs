@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
-use tidemark_meta::{ClusterMeta, LossCause, OwnerState, ShardInfo};
+use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use super::Server;
 use crate::cores::report::{Backlog, CoreReport, ReportRequest};
@@ -32,9 +32,6 @@ impl<D: Disk> Server<D> {
     /// Tells the store about its shards in metadata that is about to be installed.
     pub(in crate::cores) fn update_replicas(&self, meta: &ClusterMeta) {
         let node = NodeId(self.cores.node());
-        let owned = meta.shards_on(node);
-        let joining = owned.filter(|(.., owner)| owner.state == OwnerState::Joining);
-        self.store.set_joining(joining.map(|(_, shard, _)| shard.id).collect());
         if meta.nodes.len() < 2 {
             return;
         }
@@ -77,7 +74,8 @@ impl<D: Disk> Server<D> {
         }
         self.cores.lagging().remove_delivered(&pending, self.cores.cluster_progress().watermark, clock);
         let shards = self.reports.shards.borrow();
-        let is_shared = |shard| shards.get(&shard).is_none_or(|shard| shard.has_replica_on(request.caller));
+        // A shard that has left this core may be on another, whose report must not be contradicted.
+        let is_shared = |shard| shards.get(&shard).is_some_and(|shard| shard.has_replica_on(request.caller));
         let spans_max = request.cursor.map_or(0, |_| STATUS_SPANS_MAX / self.cores.count());
         let changes = self.store.replica_changes(request.cursor.unwrap_or(0), spans_max, is_shared)?;
         let index = self.cores.view().current().index;

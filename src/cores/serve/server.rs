@@ -20,6 +20,7 @@ use tidemark_runtime::{LocalFuture, Priority};
 
 use super::digest::DigestThrottle;
 use super::replica_check::CheckState;
+use super::moved_shards::MovedShards;
 use super::replication::ReportState;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
@@ -42,6 +43,7 @@ pub(crate) struct Server<D: Disk> {
     /// The shards whose files are being verified at another node's request.
     pub(super) verifying: RefCell<BTreeSet<ShardId>>,
     pub(super) reports: ReportState,
+    pub(super) moved: MovedShards,
 }
 
 impl<D: Disk> RequestHandler for Rc<Server<D>> {
@@ -80,8 +82,8 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        let (digest_throttle, checks, verifying, reports) = Default::default();
-        Self { store, cores, meta_store: meta, services, digest_throttle, checks, verifying, reports }
+        let (digest_throttle, checks, verifying, reports, moved) = Default::default();
+        Self { store, cores, meta_store: meta, services, digest_throttle, checks, verifying, reports, moved }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -215,7 +217,7 @@ impl<D: Disk> Server<D> {
                 observers.push(observer);
             }
         }
-        let outcomes = self.store.write(writes, self.now_ns()).await?;
+        let outcomes = self.write_to_open_shards(writes).await?;
         observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
         Ok(outcomes)
     }
@@ -291,6 +293,7 @@ impl<D: Disk> Server<D> {
 
     /// Installs newer metadata on this core.
     fn install_metadata_locally(&self, meta: Arc<ClusterMeta>) {
+        self.follow_moves(&meta);
         self.update_replicas(&meta);
         self.cores.view().install(meta);
         self.services.metadata_changed();
@@ -321,13 +324,13 @@ impl<D: Disk> Server<D> {
     }
 
     async fn query_schema(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        let sources = self.store.read_views(&request.shards).await?;
+        let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
         let reservation = self.store.pools().query.reserve(0)?;
         tidemark_engine::scan::query_schema(sources, &request, Some(reservation)).await
     }
 
     async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn OnDemandScan>> {
-        let sources = self.store.read_views(&request.shards).await?;
+        let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
         let reservation = self.store.pools().query.reserve(0)?;
         Ok(Box::new(Scan::<D>::start(sources, request, Some(reservation)).await?))
     }

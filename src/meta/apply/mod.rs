@@ -132,6 +132,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             close_deletes_before_last_removal(meta, *id)?;
             abandon::abandon_node(meta, *id, *accepted_index, successors, *now)
         }
+        Command::FinishCopies { node, shards } => Ok(owner_changes::finish_copies(meta, *node, shards)),
         Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
         Command::DropReplica { group, shard, node } => {
             Ok(rebalance::drop_replica(meta, *group, *shard, *node))

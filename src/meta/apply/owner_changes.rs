@@ -1,6 +1,7 @@
-//! Applies [`Command::ChangeOwners`](crate::Command::ChangeOwners).
+//! Applies [`Command::ChangeOwners`](crate::Command::ChangeOwners) and
+//! [`Command::FinishCopies`](crate::Command::FinishCopies).
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::access::live_group_mut;
 use crate::command::{Outcome, OwnerChange};
@@ -18,6 +19,28 @@ pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) -> 
             && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[])
         {
             group.type_authority = next;
+        }
+    }
+    Outcome::default()
+}
+
+/// A shard's epoch changes only if it has a leaving owner, which may stop serving at this point.
+pub(super) fn finish_copies(
+    meta: &mut ClusterMeta,
+    node: NodeId,
+    shards: &[(ShardGroupId, ShardId, u64)],
+) -> Outcome {
+    let index = meta.index;
+    for &(group_id, id, epoch) in shards {
+        let Some(group) = live_group_mut(meta, |group| group.id == group_id) else { continue };
+        let Some(shard) = group.shards.iter_mut().find(|it| (it.id, it.epoch) == (id, epoch)) else {
+            continue;
+        };
+        let mut joining = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Joining);
+        let Some(owner) = joining.find(|owner| owner.node == node) else { continue };
+        owner.state = OwnerState::Serving;
+        if shard.owners.iter().any(|owner| owner.state == OwnerState::Leaving) {
+            shard.epoch = index;
         }
     }
     Outcome::default()

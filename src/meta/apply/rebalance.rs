@@ -38,18 +38,6 @@ pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) -> Outcom
     Outcome::default()
 }
 
-/// Returns the leaving owners whose replacements have finished copying, for shards last changed at or before
-/// `index`. All nodes must have applied `index`.
-pub fn removable_owners(meta: &ClusterMeta, index: u64) -> Vec<(ShardGroupId, ShardId, NodeId)> {
-    let shards = meta.live_shards().filter(|(_, shard)| shard.epoch <= index);
-    let removable = shards.flat_map(|(group, shard)| {
-        let leaving =
-            shard.owners.iter().filter(|owner| owner.state == OwnerState::Leaving && !shard.serves(owner));
-        leaving.map(|owner| (group.id, shard.id, owner.node))
-    });
-    removable.collect()
-}
-
 pub(crate) fn finish_moves(meta: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, NodeId)]) -> Outcome {
     for (group, shard, node) in owners {
         remove_owner(meta, *group, *shard, *node, OwnerState::Leaving);
@@ -118,7 +106,6 @@ mod tests {
             owners(&meta)[0],
             [(1, OwnerState::Leaving), (2, OwnerState::Serving), (3, OwnerState::Joining)]
         );
-        assert_eq!(removable_owners(&meta, meta.index), [], "the old owner is still needed");
         let removable = vec![(group, shard, NodeId(1))];
         apply(&mut meta, &Command::FinishMoves { owners: removable }).expect("failed to apply the command");
         apply(&mut meta, &Command::RemoveNode { id: NodeId(3) }).expect("failed to remove node 3");

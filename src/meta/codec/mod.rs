@@ -240,6 +240,7 @@ binary_command! {
     65 => SetZone { node, zone },
     66 => PauseRebalancing { is_paused },
     67 => ChangeOwners { changes },
+    68 => FinishCopies { node, shards },
     70 => StartDecommission { node },
     71 => CancelDecommission { node },
     72 => DrainNode { node },

@@ -281,15 +281,21 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             }
             let errors = acks.errors();
             acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
+            // A former owner rejects its batch, which also fails the batches that are still in flight.
+            let should_retry = meta.index != sent_at
+                && peers.runtime.monotonic_ns() < deadline_ns
+                && acks.batches.iter().any(|routed| routed.has_new_owners_in(&meta));
             let outcomes = std::mem::take(&mut result_indexes).into_iter().zip(errors);
             for ((index, error), routed) in outcomes.zip(&acks.batches) {
-                if let Some(error) = error {
-                    results[index] = Err(error);
-                } else if meta.index != sent_at
-                    && let Some(rerouted) = routed.for_new_owners(&meta)
-                {
+                let should_resend = match error {
+                    Some(_) => should_retry,
+                    None => meta.index != sent_at && routed.has_new_owners_in(&meta),
+                };
+                if should_resend && let Some(rerouted) = routed.for_owners_in(&meta) {
                     to_send.push(rerouted);
                     result_indexes.push(index);
+                } else if let Some(error) = error {
+                    results[index] = Err(error);
                 } else {
                     newest_epoch = newest_epoch.max(routed.shard().epoch);
                 }

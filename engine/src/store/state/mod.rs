@@ -60,8 +60,8 @@ pub(super) struct Inner<D: Disk> {
     pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
     /// Shards dropped since startup. In-flight writes must not recreate them.
     pub dropped_shards: RefCell<HashSet<ShardId>>,
-    /// The dropped shards whose files have all been removed.
-    pub removed_shards: RefCell<HashSet<ShardId>>,
+    /// The dropped shards that may still have files.
+    pub unremoved_shards: RefCell<HashSet<ShardId>>,
     /// This core's copy of the field types.
     pub fields: Rc<RefCell<FieldTypes>>,
     pub field_corruptions: CorruptionLog,
@@ -127,8 +127,8 @@ pub(super) struct Inner<D: Disk> {
     pub fence: Cell<u64>,
     /// The lowest version among the operations that the commit loop holds.
     pub committing: Cell<Option<Version>>,
-    /// Shards that are moving to this node; see [`Store::set_joining`].
-    pub joining_shards: RefCell<HashSet<ShardId>>,
+    /// The earliest time for the next search for idle shards and compactions.
+    pub next_search_ns: Cell<u64>,
     /// The highest hybrid logical clock timestamp in the WALs replayed at startup.
     pub max_replayed_hlc: Cell<u64>,
     /// When this core's WAL was last written.

@@ -37,6 +37,12 @@ impl ExpectedDeletes {
         self.recent.iter().copied().chain([self.last]).filter(|delete| state.lacks_delete(*delete)).max()
     }
 
+    /// Returns whether the replica lacks a delete that the other owners may have yet to apply.
+    pub(super) fn lacks_pending(&self, state: &ReplicaState, step: &Step) -> bool {
+        let mut deletes = self.recent.iter().chain([&self.last]);
+        deletes.any(|delete| step.pending_deletes.contains(delete) && state.lacks_delete(*delete))
+    }
+
     /// Returns whether the replica may hold rows that an acknowledged delete has removed.
     pub(super) fn may_have_missed(&mut self, state: &ReplicaState, peers: Peers, step: &Step) -> bool {
         let misses =

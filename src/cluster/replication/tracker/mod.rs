@@ -11,6 +11,7 @@
 
 mod corruption;
 mod deletes;
+mod limits;
 mod member;
 mod metadata;
 mod owners;
@@ -26,6 +27,7 @@ use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
 use super::status::{ReplicationStatus, StatusRequest};
 use crate::cores::{ClusterProgress, RepairRequest, ReplicaHealth};
+use limits::RepairLimits;
 use member::{Contact, Member};
 use owners::Owner;
 pub(crate) use replica::{RebuildCause, Repair};
@@ -40,10 +42,6 @@ const PENDING_AGE_MAX_NS: u64 = 1_000_000_000;
 
 /// Only a node that has reported this recently is expected to deliver its queued writes.
 const DELIVERY_TTL_NS: u64 = 1_500_000_000;
-
-/// Limits on concurrent repairs. Rebuilds take long, and must leave room for the others.
-const REPAIRS_MAX: usize = 6;
-const REBUILDS_MAX: usize = 2;
 
 /// What the caller does after a step.
 #[derive(Default)]
@@ -81,6 +79,7 @@ pub(crate) struct Tracker {
     replicas: BTreeMap<ShardId, TrackedReplica>,
     active: BTreeSet<ShardId>,
     running: BTreeMap<ShardId, Repair>,
+    limits: RepairLimits,
     /// The metadata index that `members` and `replicas` reflect.
     index: Option<u64>,
     /// No member will send a batch below this timestamp.
@@ -116,6 +115,7 @@ impl Tracker {
             replicas,
             active,
             running,
+            limits: RepairLimits::default(),
             index: None,
             fence,
             promise_wanted,
@@ -153,7 +153,9 @@ impl Tracker {
 
     /// Records the end of a repair. The local status must be requested again before the next step.
     pub(crate) fn finish_repair(&mut self, shard: ShardId, has_succeeded: bool, now_ns: u64) {
-        if let Some((repair, replica)) = self.running.remove(&shard).zip(self.replicas.get_mut(&shard)) {
+        let Some(repair) = self.running.remove(&shard) else { return };
+        self.limits.finish(repair);
+        if let Some(replica) = self.replicas.get_mut(&shard) {
             replica.finish_repair(repair, has_succeeded, now_ns);
             self.active.insert(shard);
         }
@@ -204,6 +206,7 @@ impl Tracker {
             now_ns,
             oldest_pending: pending.min().unwrap_or(u64::MAX),
             excused_deletes: excused.map(|delete| delete.version).collect(),
+            pending_deletes: meta.pending_deletes.iter().map(|delete| delete.version).collect(),
             has_had_lease: self.has_had_lease,
         };
         let snapshots = || self.members.values().map(Member::fresh_snapshot);
@@ -347,12 +350,7 @@ impl Tracker {
         evaluation.promise_wanted = evaluation.promise_wanted.max(verdict.promise_wanted);
         evaluation.plan.is_urgent |= verdict.is_catching_up;
         evaluation.plan.advances.extend(verdict.advance.map(|advance| (replica.shard, owner, advance)));
-        let is_rebuild =
-            |repair: &Repair| matches!(repair, Repair::Rebuild(..) | Repair::Merge(_) | Repair::Salvage(_));
-        let has_room = |repair: &Repair| {
-            let rebuilds = self.running.values().filter(|repair| is_rebuild(repair)).count();
-            self.running.len() < REPAIRS_MAX && (!is_rebuild(repair) || rebuilds < REBUILDS_MAX)
-        };
+        let has_room = |repair: &Repair| self.limits.try_start(*repair, evaluation.step.now_ns);
         if let Some(repair) = verdict.repair.filter(has_room) {
             replica.is_repair_running = true;
             self.running.insert(shard, repair);

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
 use tidemark_engine::model::{NodeId, ShardRef, Version};
-use tidemark_meta::ShardInfo;
+use tidemark_meta::{OwnerState, ShardInfo};
 
 use super::corruption::Corruption;
 use super::deletes::{ExpectedDeletes, Peers};
@@ -46,8 +46,8 @@ pub(crate) enum Repair {
     /// Replaces the corrupt local replica with the rows that it and the other owners can supply. This
     /// node has the best of them.
     Salvage(NodeId),
-    /// Records in the metadata that a joining replica is complete.
-    FinishJoining,
+    /// Records in the metadata that a joining replica is complete, if the shard still has this epoch.
+    FinishJoining(u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +66,8 @@ pub(super) struct Step {
     pub oldest_pending: u64,
     /// The deletes that the metadata says this node need not have applied yet.
     pub excused_deletes: Vec<Version>,
+    /// The deletes that some node has yet to apply.
+    pub pending_deletes: Vec<Version>,
     /// Whether the metadata is known to have every delete that was acknowledged before this node started.
     pub has_had_lease: bool,
 }
@@ -109,7 +111,7 @@ pub(super) struct TrackedReplica {
     round: Option<Round>,
     failures: u32,
     retry_at_ns: u64,
-    /// Whether a rebuild has succeeded since this node became an owner or started.
+    /// Whether a rebuild has succeeded since the shard's epoch changed or this node started.
     is_copied: bool,
     /// When a joining replica had its copy and all reachable owners rejected writes that were not sent to it.
     joined_ns: Option<u64>,
@@ -135,6 +137,8 @@ impl TrackedReplica {
 
     pub(super) fn set_owners(&mut self, info: ShardInfo) {
         self.backlogs.retain(|node, _| info.has_replica_on(*node));
+        // The replica may have been removed and added again since the last step.
+        self.is_copied &= info.epoch == self.info.epoch;
         (self.info, self.round, self.joined_ns, self.retry_at_ns) = (info, None, None, 0);
     }
 
@@ -155,7 +159,7 @@ impl TrackedReplica {
         match (repair, &mut self.corruption) {
             (Repair::Rebuild(..), _) => (self.is_copied, self.corruption) = (true, None),
             (Repair::Salvage(_), _) => self.corruption = None,
-            (Repair::FinishJoining, _) => self.is_copied = false,
+            (Repair::FinishJoining(_), _) => self.is_copied = false,
             (Repair::ReportLoss, Some(corruption)) => corruption.is_loss_reported = true,
             _ => {}
         }
@@ -174,6 +178,10 @@ impl TrackedReplica {
     pub(super) fn evaluate(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Verdict {
         let peers = || owners.iter().filter(|owner| owner.node != local.node);
         peers().for_each(|peer| self.update_backlog(local, peer));
+        if local.is_joining && self.is_repair_running && !self.is_copied {
+            // Thousands of copies may be queued. The end of each activates its replica again.
+            return Verdict::default();
+        }
         let known = self.corruption.take();
         self.corruption = local.state.is_corrupt.then(|| known.unwrap_or_else(|| Corruption::new(local)));
         self.requested.take_if(|request| {
@@ -218,7 +226,10 @@ impl TrackedReplica {
             promise_wanted: if is_unsettled { goal } else { 0 },
             caught_up_with: self.backlogs.values().map(|backlog| backlog.caught_up_with).collect(),
             is_catching_up: self.failures == 0
-                && (local.is_joining && self.is_copied || staleness > 0 && !self.backlogs.is_empty()),
+                && match local.is_joining {
+                    true => self.joined_ns.is_some(),
+                    false => staleness > 0 && !self.backlogs.is_empty(),
+                },
             is_active: is_damaged
                 || lacked_delete.is_some()
                 || self.requested.is_some()
@@ -330,7 +341,12 @@ impl TrackedReplica {
                 .rotate(sources.map(|owner| Repair::Rebuild(owner.node, RebuildCause::Joining)).collect());
         }
         let reachable = || others().filter(|owner| owner.member.contact != Contact::Absent);
-        let is_ready = reachable().next().is_some() && reachable().all(|owner| owner.is_in_step);
+        // A replica that takes over from another must not miss the writes that only an absent owner has.
+        let is_move = self.info.owners.iter().any(|owner| owner.state == OwnerState::Leaving);
+        let is_ready = reachable().count() >= if is_move { others().count() } else { 1 }
+            && reachable().all(|owner| owner.is_in_step)
+            // A delete that began before this replica joined is not sent to it.
+            && !self.deletes.lacks_pending(local.state, step);
         self.joined_ns = is_ready.then(|| self.joined_ns.unwrap_or(step.now_ns));
         let has_caught_up = |owner: &Owner<'_>| {
             let backlog = self.backlogs.get(&owner.node);
@@ -340,7 +356,7 @@ impl TrackedReplica {
                 .is_some_and(|(snapshot, joined_ns)| snapshot.requested_ns >= joined_ns)
         };
         match is_ready && !is_damaged && reachable().all(has_caught_up) {
-            true => Some(Repair::FinishJoining),
+            true => Some(Repair::FinishJoining(self.info.epoch)),
             false => self.choose_repair(local, owners, step),
         }
     }
