@@ -1,4 +1,4 @@
-"""Servers, test data and reporting for the benchmarks in replication.py and backup.py."""
+"""Servers, test data and reporting for the benchmarks in replication.py, rebalance.py and backup.py."""
 
 import base64
 import http.client
@@ -48,6 +48,8 @@ class Node:
     def __init__(self, binary: Path, directory: Path, port: int, join: str, cores: int = 1) -> None:
         self.binary, self.directory, self.port, self.join = binary, directory, port, join
         self.cores = cores
+        # In bytes per second. 0 means no limit.
+        self.move_rate = 0
         self.rpc_address = f"127.0.0.1:{port + 2}"
 
     def start(self) -> None:
@@ -60,6 +62,7 @@ class Node:
             "JOIN": self.join,
             "HTTP_LOG_ENABLED": "false",
             "ENGINE_CORES": self.cores,
+            "NODES_MOVE_RATE": self.move_rate,
             "ENGINE_MEMORY": "1g",
             "DATA_CACHE_SNAPSHOT_WRITE_COLD_DURATION": "2s",
             "DATA_COMPACT_FULL_WRITE_COLD_DURATION": "5s",
