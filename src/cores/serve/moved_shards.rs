@@ -4,8 +4,6 @@
 //! when it leaves, and none reopens it before the old files are gone. Scans that have begun keep those files.
 //! Later ones fail, because they would find the replica empty.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
@@ -24,15 +22,6 @@ const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a read waits for metadata that another core has already installed.
 const INSTALL_WAIT_MAX: Duration = Duration::from_millis(200);
-
-/// One core's record of the shards that have left this node since it started.
-#[derive(Default)]
-pub(super) struct MovedShards {
-    /// Those that may still have old files, each with the metadata index at which it last left.
-    removing: RefCell<BTreeMap<ShardId, u64>>,
-    /// Those of which the node has had no complete replica since.
-    unreadable: RefCell<BTreeSet<ShardId>>,
-}
 
 impl<D: Disk> Server<D> {
     /// Closes and reopens shards for metadata that is about to be installed.

@@ -1,7 +1,7 @@
 //! [`Server`], which executes each request and scan against the core's store.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -20,7 +20,6 @@ use tidemark_runtime::{LocalFuture, Priority};
 
 use super::digest::DigestThrottle;
 use super::replica_check::CheckState;
-use super::moved_shards::MovedShards;
 use super::replication::ReportState;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
@@ -30,6 +29,15 @@ use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanB
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One core's record of the shards that have left this node since it started.
+#[derive(Default)]
+pub(super) struct MovedShards {
+    /// Those that may still have old files, each with the metadata index at which it last left.
+    pub removing: RefCell<BTreeMap<ShardId, u64>>,
+    /// Those of which the node has had no complete replica since.
+    pub unreadable: RefCell<BTreeSet<ShardId>>,
+}
 
 /// Serves the requests addressed to one core.
 pub(crate) struct Server<D: Disk> {
