@@ -43,7 +43,10 @@ pub(crate) async fn for_each(cores: &Cores, config: &Config, mut visit: impl FnM
 
 async fn collect_shard_stats(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
     let mut by_core: BTreeMap<usize, Vec<ShardRef>> = BTreeMap::new();
-    for group in database.retention_policies.iter().flat_map(|policy| policy.live_groups()) {
+    let mut groups = Vec::from_iter(database.retention_policies.iter().flat_map(|it| it.live_groups()));
+    // A core opens a limited number of files per request, and the newest give the best estimates.
+    groups.sort_by_key(|group| group.end);
+    for group in groups.into_iter().rev() {
         for shard in &group.shards {
             if let Some(core) = cores.core_of(shard) {
                 by_core.entry(core).or_default().push(ShardRef { shard: shard.id, group: group.id });

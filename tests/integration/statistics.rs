@@ -104,3 +104,18 @@ fn monitor_stores_server_and_continuous_query_statistics() {
     let runs = "SELECT pointsWrittenOK, startTime, endTime FROM cq_query WHERE db = 'db' AND cq = 'cq'";
     client.query_until("_internal", runs, ",1,600000000000,660000000000]]");
 }
+
+#[test]
+fn counts_over_many_files_become_complete_after_restart() {
+    let mut node = Node::start("[engine]\ncores = 1\n");
+    node.client().query("", "CREATE DATABASE db WITH SHARD DURATION 1h");
+    let lines = Vec::from_iter((0..260).map(|hour| format!("m{hour} v=1 {hour}")));
+    for lines in lines.chunks(20) {
+        assert_eq!(node.client().write("db=db&precision=h", &lines.join("\n")).status, 204);
+    }
+    node.stop();
+    node.restart();
+    let first = vars(&node.client());
+    assert!(sum(&first, "database", "numMeasurements") >= 256);
+    assert_eq!(sum(&vars(&node.client()), "database", "numMeasurements"), 260);
+}

@@ -69,6 +69,11 @@ impl<D: Disk> ShardFile<D> {
         Ok(lazy_reader.reader.borrow_mut().get_or_insert(reader).clone())
     }
 
+    /// Returns whether the file is open and its schema is in memory.
+    pub(crate) fn is_schema_loaded(&self) -> bool {
+        self.lazy_reader.reader.borrow().as_ref().is_some_and(TsmReader::is_schema_loaded)
+    }
+
     /// Returns the shared reader if the file is open. Otherwise opens a reader without retaining it.
     pub(crate) async fn temporary_reader(&self) -> Result<TsmReader<D>> {
         let lazy_reader = &*self.lazy_reader;

@@ -16,6 +16,9 @@ const SIZE_COST_NS: u64 = 100;
 /// About how much smaller rows are in a TSM file than in the cache.
 const COMPRESSION_RATIO: u64 = 8;
 
+/// The most files that one request for statistics opens. Each takes about 0.2 ms of CPU time.
+const OPENED_FILES_MAX: usize = 256;
+
 impl<D: Disk> Store<D> {
     /// Estimates the bytes that each shard will have on disk once its cache is flushed. Reads no files.
     pub async fn shard_sizes(&self) -> Vec<(ShardId, u64)> {
@@ -32,12 +35,15 @@ impl<D: Disk> Store<D> {
         sizes
     }
 
-    /// Returns statistics for `shards`, skipping dropped ones. Opens their files.
+    /// Returns statistics for `shards`, skipping dropped ones.
+    ///
+    /// Series and measurements are counted only in open files. Each call opens a limited number of files, in
+    /// the order of `shards`, so after a restart it can take several calls until these counts are complete.
     pub async fn shard_stats(&self, shards: &[ShardRef]) -> Result<ShardsStats> {
         let inner = &*self.0;
         self.wait_for_wal_replay().await?;
         let yield_budget = YieldBudget::new();
-        let mut stats = ShardsStats::default();
+        let (mut stats, mut opened_files) = (ShardsStats::default(), 0);
         for shard in shards {
             if inner.dropped_shards.borrow().contains(&shard.shard) {
                 continue;
@@ -55,6 +61,12 @@ impl<D: Disk> Store<D> {
                 series = cache.index().borrow().len() as u64;
             }
             for file in file_set.files.iter() {
+                if !file.is_schema_loaded() {
+                    if opened_files == OPENED_FILES_MAX {
+                        continue;
+                    }
+                    opened_files += 1;
+                }
                 let reader = file.reader().await?;
                 series = series.max(u64::from(reader.meta().series));
                 let schema = reader.schema().await?;
@@ -72,6 +84,7 @@ impl<D: Disk> Store<D> {
                 tsm_bytes_now: file_set.files.iter().map(|file| file.entry.bytes).sum(),
                 series_now: series,
             });
+            yield_budget.consume(SIZE_COST_NS).await;
         }
         Ok(stats)
     }

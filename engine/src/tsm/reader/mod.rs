@@ -419,6 +419,10 @@ impl<D: Disk> TsmReader<D> {
         Ok(schema)
     }
 
+    pub(crate) fn is_schema_loaded(&self) -> bool {
+        self.inner.schema.get().is_some()
+    }
+
     async fn tag_page(&self, schema: &Schema, at: usize) -> Result<Rc<TagPage>> {
         let inner = &*self.inner;
         let entry = &schema.tag_pages[at];
