@@ -20,6 +20,7 @@ mod directory;
 mod range_writes;
 mod reorder_buffer;
 mod replica;
+pub(crate) mod work_list;
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::rc::Rc;
@@ -87,7 +88,9 @@ pub(crate) struct Shard<D: Disk> {
     /// Set once anti-entropy has asked for a digest.
     pub(crate) range_writes: RefCell<Option<Box<RangeWrites>>>,
     /// True if the files may need compaction.
-    pub(crate) needs_planning: Cell<bool>,
+    needs_planning: Cell<bool>,
+    /// `None` if the shard belongs to no store.
+    work_list: Option<work_list::WorkListLink<D>>,
     /// The current estimate of how many files fit in a compaction's memory.
     pub(crate) merge_files_max: Cell<usize>,
     pub(crate) is_dropped: Cell<bool>,
@@ -246,6 +249,7 @@ impl<D: Disk> Shard<D> {
             spilled_bytes: Cell::new(0),
             range_writes: RefCell::default(),
             needs_planning: Cell::new(true),
+            work_list: None,
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),
             replica: OnceCell::new(),
@@ -509,6 +513,7 @@ impl<D: Disk> Shard<D> {
 
     /// Records that a WAL entry has been applied to the hot generation.
     pub(crate) fn record_sequence(&self, wal_id: u64, sequence: u64) {
+        self.join_work_list();
         advance_sequence(&mut self.hot_sequences.borrow_mut(), wal_id, sequence);
     }
 
@@ -583,6 +588,7 @@ impl<D: Disk> Shard<D> {
             }
         }
         *self.sealed_sequences.borrow_mut() = sealed;
+        self.join_work_list();
         true
     }
 

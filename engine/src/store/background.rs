@@ -263,7 +263,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let sealed_sequences = shard.sealed_sequences();
         shard.install_committed(files, true);
-        shard.needs_planning.set(true);
+        shard.set_needs_planning(true);
         if shard.is_dropped.get() {
             return Ok(());
         }
@@ -318,7 +318,7 @@ impl<D: Disk> Store<D> {
             }
             Err(error) => {
                 // A file is corrupt or the disk is failing. Do not compact this shard again until it changes.
-                running.shard.needs_planning.set(false);
+                running.shard.set_needs_planning(false);
                 inner.stats.borrow_mut().compaction_errors += 1;
                 running.merge.abandon().await?;
                 Err(error)
@@ -380,8 +380,7 @@ impl<D: Disk> Store<D> {
     /// Starts a compaction of the first shard that needs one. Returns false if none does.
     async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
-        let mut candidates: Vec<_> =
-            inner.shards.borrow().values().filter(|shard| shard.needs_planning.get()).cloned().collect();
+        let mut candidates = inner.work_list.filter_map(|shard| shard.needs_planning().then_some(shard));
         candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
             inner.yield_budget.consume(PLANNING_COST_NS).await;
@@ -399,7 +398,7 @@ impl<D: Disk> Store<D> {
                 }
                 // Stop planning for this shard if more idle time cannot make its files eligible.
                 let is_final = file_set.files.len() <= 1 && summary.is_cold || summary.is_overdue;
-                shard.needs_planning.set(!is_final);
+                shard.set_needs_planning(!is_final);
                 continue;
             };
             self.start_plan(&shard, &file_set, plan).await?;
@@ -443,7 +442,7 @@ impl<D: Disk> Store<D> {
         )
         .await;
         let merge = merge.inspect_err(|_| {
-            shard.needs_planning.set(false);
+            shard.set_needs_planning(false);
             inner.stats.borrow_mut().compaction_errors += 1;
         })?;
         *inner.compaction.borrow_mut() = Some(RunningCompaction {

@@ -33,18 +33,18 @@ const EARLY_SNAPSHOT_WAL_SEGMENTS: u64 = 2;
 impl<D: Disk> Store<D> {
     /// Returns the shard written least recently among those whose snapshot is due.
     pub(super) fn coldest_shard(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
-        let (shards, pinning_shard) = (self.0.shards.borrow(), self.shard_pinning_wal());
-        let candidates = || shards.values().filter(|shard| shard.needs_snapshot());
-        for shard in candidates() {
+        let pinning_shard = self.shard_pinning_wal();
+        let due = self.0.work_list.filter_map(|shard| {
+            if !shard.needs_snapshot() {
+                return None;
+            }
             if shard.written_at_ns.get() == 0 {
                 // The cache was filled by WAL replay, so start the idle timer now.
                 shard.written_at_ns.set(now_ns);
             }
-        }
-        candidates()
-            .filter(|shard| now_ns >= self.snapshot_due(shard, pinning_shard))
-            .min_by_key(|shard| (shard.written_at_ns.get(), shard.id))
-            .cloned()
+            (now_ns >= self.snapshot_due(&shard, pinning_shard)).then_some(shard)
+        });
+        due.into_iter().min_by_key(|shard| (shard.written_at_ns.get(), shard.id))
     }
 
     /// Returns the compaction planner's inputs for a shard.
@@ -77,9 +77,9 @@ impl<D: Disk> Store<D> {
             }
             let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
-            times.into_iter().filter(|time| shard.needs_planning.get() && *time > now_ns).min()
+            times.into_iter().filter(|time| shard.needs_planning() && *time > now_ns).min()
         };
-        self.0.shards.borrow().values().filter_map(due).min()
+        self.0.work_list.filter_map(|shard| due(&shard)).into_iter().min()
     }
 
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.

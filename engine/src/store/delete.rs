@@ -166,7 +166,7 @@ impl<D: Disk> Store<D> {
         }
         file_set.manifest.commit(&inner.disk, &shard.dir).await?;
         shard.install_committed(file_set, false);
-        shard.needs_planning.set(true);
+        shard.set_needs_planning(true);
         Ok(())
     }
 

@@ -15,6 +15,7 @@ use crate::index::fields::FieldTypes;
 use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
 use crate::pool::Pools;
 use crate::shard::Shard;
+use crate::shard::work_list::WorkList;
 use crate::stats::Stats;
 use crate::task::{LocalMutex, Signal, YieldBudget};
 use crate::tsm::BlockCache;
@@ -24,7 +25,9 @@ impl<D: Disk> Store<D> {
     pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
         let pools = Pools::new(options.pools);
         let cluster_node = options.cluster_node;
-        let shards = options.shards.iter().map(|shard| (shard.shard, Rc::new(Shard::new(*shard)))).collect();
+        let work_list = WorkList::new();
+        let shards =
+            options.shards.iter().map(|it| (it.shard, work_list.register(Shard::new(*it)))).collect();
         let fields = Rc::new(RefCell::new(FieldTypes::new()));
         let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
@@ -63,6 +66,7 @@ impl<D: Disk> Store<D> {
             foreign_shards: RefCell::new(Vec::new()),
             cache_size: Cell::default(),
             background_signal: Signal::new(),
+            work_list,
             last_background_signal_count: Cell::new(0),
             capacity_freed: Signal::new(),
             capacity_waiters: Cell::new(0),

@@ -242,7 +242,7 @@ impl<D: Disk> Store<D> {
         inner.disk.sync_dir(&shard.dir).await?;
         self.replace_files(shard, previous, next).await?;
         shard.reset_seen();
-        shard.needs_planning.set(true);
+        shard.set_needs_planning(true);
         self.record_schema_change();
         inner.background_signal.raise();
         Ok(())

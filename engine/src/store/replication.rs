@@ -126,7 +126,7 @@ impl<D: Disk> Store<D> {
         let files = manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max);
         let deletes = manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
         if files.chain(deletes).any(|version| (previous..shard.watermark()).contains(&version.0)) {
-            shard.needs_planning.set(true);
+            shard.set_needs_planning(true);
             inner.background_signal.raise();
         }
         Ok(())

@@ -140,6 +140,9 @@ impl<D: Disk> Store<D> {
     /// been replaced does not count.
     pub fn take_corrupt_shards(&self) -> Vec<ShardRef> {
         let (paths, shards) = (self.0.block_cache.take_corrupt_files(), self.0.shards.borrow());
+        if paths.is_empty() {
+            return Vec::new();
+        }
         let is_corrupt = |set: FileSet<D>| set.files.iter().any(|file| paths.contains(file.path()));
         let corrupt = shards.values().filter(|shard| shard.loaded_files().is_some_and(is_corrupt));
         corrupt.map(|shard| shard.reference()).collect()

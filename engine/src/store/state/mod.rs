@@ -27,6 +27,7 @@ use crate::index::fields::FieldTypes;
 use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
 use crate::model::{ShardId, Version};
 use crate::pool::Pools;
+use crate::shard::work_list::WorkList;
 use crate::shard::{CacheSize, ChangeLog, Shard};
 use crate::stats::Stats;
 use crate::task::{LocalMutex, Signal, YieldBudget};
@@ -103,6 +104,7 @@ pub(super) struct Inner<D: Disk> {
     pub cache_size: Cell<CacheSize>,
     /// Wakes the background task.
     pub background_signal: Signal,
+    pub work_list: Rc<WorkList<D>>,
     /// The count of `background_signal` when the last call to [`Store::background_step`] began.
     pub last_background_signal_count: Cell<u64>,
     /// Raised when memory may have been returned to the write pool or the index pool.
