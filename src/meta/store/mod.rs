@@ -31,8 +31,11 @@ const KIND_META: u8 = 2;
 const KIND_ENTRIES: u8 = 3;
 const KIND_SNAPSHOT: u8 = 4;
 
-/// Number of entries between snapshots. Replaying this many takes a few milliseconds.
+/// Number of entries between small snapshots. Replaying this many takes a few milliseconds.
 pub(crate) const ENTRIES_MAX: u64 = 1024;
+
+/// A large snapshot waits for one entry per this many of its bytes, so that its cost per entry is constant.
+const SNAPSHOT_BYTES_PER_ENTRY: u64 = 256;
 
 /// A snapshot is written early if the journal grows to this multiple of the last snapshot's size.
 const GROWTH_MAX: u64 = 8;
@@ -189,7 +192,8 @@ impl<D: Disk> Store<D> {
     /// Returns whether the journal has grown enough to be compacted into a snapshot.
     pub(crate) fn should_snapshot(&self) -> bool {
         let bytes_max = self.snapshot_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
-        self.entries >= ENTRIES_MAX || self.journal.live_bytes() > bytes_max
+        let entries_max = ENTRIES_MAX.max(self.snapshot_bytes / SNAPSHOT_BYTES_PER_ENTRY);
+        self.entries >= entries_max || self.journal.live_bytes() > bytes_max
     }
 
     pub(crate) async fn close(&self) -> Result<(), Error> {
