@@ -138,7 +138,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
         duration: 0,
         shard_group_duration: week,
         replica_n: 1,
-        shard_groups: vec![Arc::new(ShardGroupInfo {
+        shard_groups: [Arc::new(ShardGroupInfo {
             id: ShardGroupId(1),
             start: START - week,
             end: START + week,
@@ -148,7 +148,9 @@ fn policy() -> Arc<RetentionPolicyInfo> {
             shards: (0..2)
                 .map(|shard| ShardInfo { id: ShardId(shard), epoch: 0, owners: Vec::new() })
                 .collect(),
-        })],
+        })]
+        .into_iter()
+        .collect(),
         subscriptions: Vec::new(),
     })
 }

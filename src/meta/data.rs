@@ -6,6 +6,7 @@ use tidemark_engine::model::{
     DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
 };
 
+use crate::groups::ShardGroups;
 use crate::loss::Losses;
 use crate::recovery::Recovery;
 use crate::topology::Topology;
@@ -104,9 +105,8 @@ pub struct RetentionPolicyInfo {
     /// Duration of new shard groups, in nanoseconds.
     pub shard_group_duration: i64,
     pub replica_n: u32,
-    /// Sorted by start time. Deleted groups remain until they are pruned. Each is in an `Arc` so that a
-    /// change copies only one group.
-    pub shard_groups: Vec<Arc<ShardGroupInfo>>,
+    /// Deleted groups remain until they are pruned.
+    pub shard_groups: ShardGroups,
     pub subscriptions: Vec<SubscriptionInfo>,
 }
 
@@ -330,13 +330,6 @@ impl ClusterMeta {
         self.database(database)?.retention_policy(name)
     }
 
-    /// Returns the shards that are live in this state but not in `newer`.
-    pub(crate) fn shards_dropped_in(&self, newer: &Self) -> Vec<(ShardGroupId, ShardId)> {
-        let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
-        let dropped = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
-        dropped.map(|(group, shard)| (group.id, shard.id)).collect()
-    }
-
     pub fn user(&self, name: &str) -> Option<&UserInfo> {
         self.users.iter().find(|user| user.name == name)
     }
@@ -363,7 +356,7 @@ impl ClusterMeta {
     #[inline]
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
-        policies.flat_map(|policy| policy.live_groups()).find(|group| group.id == id)
+        policies.filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
     }
 
     /// Returns a delete that was acknowledged to the client but that `node` has not applied yet.
@@ -436,22 +429,19 @@ impl DatabaseInfo {
 impl RetentionPolicyInfo {
     #[inline]
     pub fn live_groups(&self) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
-        self.shard_groups.iter().filter(|group| group.deleted_at.is_none())
+        self.shard_groups.iter().filter(|group| group.is_live())
     }
 
     /// Returns the live group that contains `timestamp`.
     #[inline]
     pub fn group_at(&self, timestamp: i64) -> Option<&Arc<ShardGroupInfo>> {
-        let after = self.shard_groups.partition_point(|group| group.start <= timestamp);
-        self.shard_groups[..after]
-            .iter()
-            .rev()
-            .find(|group| group.deleted_at.is_none() && timestamp < group.end)
+        self.shard_groups.last_live_until(timestamp).filter(|group| timestamp < group.end)
     }
 
     /// Returns the live groups that overlap `time`, sorted by start time.
     pub fn groups_in(&self, time: TimeRange) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
-        self.live_groups().filter(move |group| group.range().overlaps(&time))
+        let later = self.shard_groups.live_after(time.start).take_while(move |group| group.start < time.end);
+        self.group_at(time.start).into_iter().chain(later).filter(move |group| group.range().overlaps(&time))
     }
 
     /// Returns the oldest timestamp within the retention period, or `i64::MIN` if retention is infinite.
@@ -462,6 +452,11 @@ impl RetentionPolicyInfo {
 }
 
 impl ShardGroupInfo {
+    #[inline]
+    pub(crate) fn is_live(&self) -> bool {
+        self.deleted_at.is_none()
+    }
+
     /// Returns whether the group's time range ended at least an hour ago, after which writes to it are rare.
     #[inline]
     pub fn is_historical(&self, now: i64) -> bool {

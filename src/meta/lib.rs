@@ -18,6 +18,7 @@ mod command;
 pub mod data;
 pub mod directory_kind;
 mod error;
+mod groups;
 pub mod identity;
 mod lease;
 mod loss;
@@ -33,7 +34,7 @@ pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
 };
 pub use backup_point::BackupPoint;
-pub use changes::GroupChange;
+pub use changes::{GroupChange, GroupIndex, ShardChange};
 pub use command::{
     Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, OwnerChange, Registration,
     RetentionPolicyChange, RetentionPolicySpec, RunProgress, ShardMove,
@@ -44,6 +45,7 @@ pub use data::{
     ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
+pub use groups::ShardGroups;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
 pub use store::StartMode;

@@ -39,8 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
-use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef, TagFilter, TimeRange};
+use tidemark_engine::model::{NodeId, ShardRef, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{
     ScanChunk, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
@@ -48,7 +47,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, ShardInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{ChunkStream, DataSource, PolicyName};
@@ -82,8 +81,6 @@ pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 
-type GroupsById = HashMap<ShardGroupId, Arc<ShardGroupInfo>>;
-
 /// The shards of a query, split into local and remote.
 #[derive(Default)]
 struct ShardRouting {
@@ -105,9 +102,8 @@ pub(crate) struct FanOut {
     cache: Rc<RefCell<SchemaCache>>,
     /// The earliest time for the next [`TagCoreIndex`] build, or `u64::MAX` while one is running.
     next_index_build_ns: Rc<Cell<u64>>,
-    /// A metadata index and the live shard groups at that index, for looking up the shards that other nodes
-    /// request.
-    groups: Rc<RefCell<(u64, GroupsById)>>,
+    /// For looking up the shards that other nodes request.
+    groups: Rc<RefCell<GroupIndex>>,
     /// The time range in which the current statement's results may be missing writes.
     stale_range: Rc<Cell<Option<TimeRange>>>,
     /// The cached schemas of remote nodes that the current statement has used, but that those nodes have not
@@ -152,13 +148,7 @@ impl FanOut {
     /// Calls `inspect` with the current metadata of a shard. Returns `None` if there is no such live shard.
     fn with_shard<T>(&self, shard: ShardRef, inspect: impl FnOnce(&ShardInfo) -> T) -> Option<T> {
         let meta = self.cores.view().current();
-        let mut groups = self.groups.borrow_mut();
-        if groups.0 != meta.index {
-            let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-            let live_groups = policies.flat_map(|policy| policy.live_groups());
-            *groups = (meta.index, live_groups.map(|group| (group.id, Arc::clone(group))).collect());
-        }
-        groups.1.get(&shard.group)?.shard(shard.shard).map(inspect)
+        self.groups.borrow_mut().live_group(&meta, shard.group)?.shard(shard.shard).map(inspect)
     }
 
     /// Removes the cores that are known to have no series matching `filter`.

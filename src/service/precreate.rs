@@ -112,8 +112,13 @@ pub(crate) mod tests {
         for command in commands {
             apply(&mut meta, &command).expect("failed to apply the command");
         }
-        let group =
-            meta.retention_policy("db", "").expect("retention policy not found").shard_groups[0].clone();
+        let group = meta
+            .retention_policy("db", "")
+            .expect("retention policy not found")
+            .live_groups()
+            .next()
+            .expect("no shard group")
+            .clone();
         (meta, group)
     }
 
@@ -127,6 +132,6 @@ pub(crate) mod tests {
         apply(&mut meta, &commands[0]).expect("failed to create the shard group");
         assert_eq!(due_commands(&meta, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
         let policy = meta.retention_policy("db", "").expect("retention policy not found");
-        assert_eq!(policy.shard_groups[1].start, group.end);
+        assert_eq!(policy.live_groups().nth(1).expect("no second shard group").start, group.end);
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
             duration,
             shard_group_duration: HOUR,
             replica_n: 1,
-            shard_groups: Vec::new(),
+            shard_groups: Default::default(),
             subscriptions: Vec::new(),
         })
     };
@@ -87,7 +87,7 @@ impl Backend for FakeBackend {
             epoch: 0,
             owners: Vec::new(),
         };
-        updated_policy.shard_groups.push(Arc::new(ShardGroupInfo {
+        updated_policy.shard_groups.insert(Arc::new(ShardGroupInfo {
             id: ShardGroupId(group_id),
             start,
             end: start + HOUR,
@@ -96,7 +96,6 @@ impl Backend for FakeBackend {
             last_delete: (0, 0),
             shards: (0..4).map(shard).collect(),
         }));
-        updated_policy.shard_groups.sort_by_key(|group| group.start);
         database.retention_policies[at] = Arc::new(updated_policy);
         meta.databases[0] = Arc::new(database);
         *self.meta.borrow_mut() = Arc::new(meta);

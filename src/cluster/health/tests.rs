@@ -42,7 +42,7 @@ fn with_shard(index: u64, replica_n: u32, states: &[OwnerState]) -> ClusterMeta 
         duration: 0,
         shard_group_duration: 1,
         replica_n,
-        shard_groups: vec![Arc::new(group)],
+        shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
     };
     let database = DatabaseInfo {

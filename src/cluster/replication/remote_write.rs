@@ -26,12 +26,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
+use tidemark_meta::GroupIndex;
 
 use super::field_types;
 use super::split::Response;
@@ -180,21 +180,12 @@ pub fn decode_fields_response(mut response: &[u8]) -> Result<Vec<FieldDefinition
 pub struct ReplicaService {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
-    local_shards: RefCell<LocalShards>,
-}
-
-/// A cache of this node's shards, valid for one metadata index.
-#[derive(Default)]
-struct LocalShards {
-    /// The metadata index for which `shards` was computed.
-    index: Option<u64>,
-    /// The core and ownership epoch of each shard.
-    shards: HashMap<ShardId, (usize, u64)>,
+    groups: RefCell<GroupIndex>,
 }
 
 impl ReplicaService {
     pub fn new(cores: Cores, nodes: Rc<dyn Nodes>) -> Self {
-        Self { cores, nodes, local_shards: RefCell::default() }
+        Self { cores, nodes, groups: RefCell::default() }
     }
 
     /// Handles a write request. Batches reported as stored are durable. Returns `None` if the request cannot
@@ -292,23 +283,16 @@ impl ReplicaService {
     /// Returns the core that holds the shard, or the result to report if the write cannot be applied here.
     fn core_of(&self, write: &ShardWrite, epoch: u64) -> Result<usize, ReplicaWriteResult> {
         let meta = self.cores.view().current();
-        let mut local_shards = self.local_shards.borrow_mut();
-        if local_shards.index != Some(meta.index) {
-            let owned = meta.shards_on(NodeId(self.cores.node()));
-            let entries =
-                owned.filter_map(|(_, shard, _)| Some((shard.id, (self.cores.core_of(shard)?, shard.epoch))));
-            *local_shards = LocalShards { index: Some(meta.index), shards: entries.collect() };
-        }
-        match local_shards.shards.get(&write.shard) {
-            Some((core, local_epoch)) if *local_epoch <= epoch => Ok(*core),
-            Some((_, local_epoch)) => Err(ReplicaWriteResult::OwnersChanged(*local_epoch)),
-            None => match meta.live_group(write.group).and_then(|group| group.shard(write.shard)) {
-                Some(remote_shard) => Err(ReplicaWriteResult::OwnersChanged(remote_shard.epoch)),
-                None if epoch > meta.index => {
-                    Err(ReplicaWriteResult::Rejected("the node's cluster metadata is out of date".to_owned()))
-                }
-                None => Err(ReplicaWriteResult::ShardDropped),
-            },
+        let mut groups = self.groups.borrow_mut();
+        match groups.live_group(&meta, write.group).and_then(|group| group.shard(write.shard)) {
+            Some(shard) => {
+                let core = self.cores.core_of(shard).filter(|_| shard.epoch <= epoch);
+                core.ok_or(ReplicaWriteResult::OwnersChanged(shard.epoch))
+            }
+            None if epoch > meta.index => {
+                Err(ReplicaWriteResult::Rejected("the node's cluster metadata is out of date".to_owned()))
+            }
+            None => Err(ReplicaWriteResult::ShardDropped),
         }
     }
 

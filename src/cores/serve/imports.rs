@@ -175,8 +175,7 @@ impl<D: Disk> Server<D> {
     fn listed_deletes(&self, shard: ShardRef) -> Vec<Version> {
         let meta = self.cores.view().current();
         let listed = meta.databases.iter().find_map(|database| {
-            let mut groups = database.retention_policies.iter().flat_map(|policy| &policy.shard_groups);
-            let group = groups.find(|group| group.id == shard.group)?;
+            let group = database.retention_policies.iter().find_map(|it| it.shard_groups.get(shard.group))?;
             Some(meta.deletes_of(&database.name, group, shard.shard, 0))
         });
         listed.into_iter().flat_map(|(last, recent)| recent.into_iter().chain([last])).collect()

@@ -1,8 +1,9 @@
 //! Connects a core's store to the replication protocol.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
@@ -22,6 +23,10 @@ const STATUS_SPANS_MAX: usize = 32_768;
 /// The state that a core needs for its reports.
 #[derive(Default)]
 pub(super) struct ReportState {
+    /// The metadata that `joining` and `shards` reflect.
+    meta: RefCell<Arc<ClusterMeta>>,
+    /// The shards that are moving to this node.
+    joining: RefCell<HashSet<ShardId>>,
     /// The shards of this core. Empty on a node without peers.
     shards: RefCell<HashMap<ShardId, ShardInfo>>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
@@ -30,9 +35,13 @@ pub(super) struct ReportState {
 
 impl<D: Disk> Server<D> {
     /// Tells the store about its shards in metadata that is about to be installed.
-    pub(in crate::cores) fn update_replicas(&self, meta: &ClusterMeta) {
+    pub(in crate::cores) fn update_replicas(&self, meta: &Arc<ClusterMeta>) {
         let node = NodeId(self.cores.node());
         if meta.nodes.len() < 2 {
+            // Forget the shards from the time when this node had peers.
+            if !self.reports.meta.borrow().nodes.is_empty() {
+                self.follow_shards(&Arc::default());
+            }
             return;
         }
         let known_id = self.cores.view().current().losses.last_id;
@@ -44,16 +53,30 @@ impl<D: Disk> Server<D> {
         if self.reports.shards.borrow().is_empty() {
             self.store.enable_replication(node.0);
         }
-        let (mut previous, mut shards) = (self.reports.shards.take(), HashMap::new());
-        let owned = meta.shards_on(node).map(|(_, shard, _)| shard);
-        for shard in owned.filter(|shard| self.cores.core_of(shard) == Some(self.cores.this())) {
-            let unchanged = previous.remove(&shard.id).filter(|known| known == shard);
-            if unchanged.is_none() {
-                self.store.announce_replica(shard.id);
+        self.follow_shards(meta);
+    }
+
+    /// Applies the changes of shards since the previous call.
+    fn follow_shards(&self, meta: &Arc<ClusterMeta>) {
+        let (node, previous) = (NodeId(self.cores.node()), self.reports.meta.replace(Arc::clone(meta)));
+        let (mut shards, mut joining) = (self.reports.shards.borrow_mut(), self.reports.joining.borrow_mut());
+        let mut has_joining_changed = false;
+        for change in meta.shards_changed_since(&previous) {
+            has_joining_changed |= match change.new.and_then(|shard| Some(shard.owner(node)?.state)) {
+                Some(OwnerState::Joining) => joining.insert(change.id),
+                _ => joining.remove(&change.id),
+            };
+            match change.new.filter(|shard| self.cores.core_of(shard) == Some(self.cores.this())) {
+                Some(shard) => {
+                    self.store.announce_replica(shard.id);
+                    shards.insert(shard.id, shard.clone());
+                }
+                None => _ = shards.remove(&change.id),
             }
-            shards.insert(shard.id, unchanged.unwrap_or_else(|| shard.clone()));
         }
-        self.reports.shards.replace(shards);
+        if has_joining_changed {
+            self.store.set_joining(joining.clone());
+        }
     }
 
     /// Returns `None` until the core has replayed its WAL and loaded its hints.

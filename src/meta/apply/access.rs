@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use crate::data::*;
 use crate::error::MetaError;
@@ -42,22 +42,19 @@ pub(super) fn user_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a 
     meta.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
 }
 
-/// Returns the first live shard group that matches, copying only the group, its policy and its database.
-pub(super) fn live_group_mut(
-    meta: &mut ClusterMeta,
-    predicate: impl Fn(&ShardGroupInfo) -> bool,
-) -> Option<&mut ShardGroupInfo> {
-    for database in &mut meta.databases {
-        for at in 0..database.retention_policies.len() {
-            let groups = &database.retention_policies[at].shard_groups;
-            let is_match = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && predicate(group);
-            if let Some(group) = groups.iter().position(is_match) {
-                let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
-                return Some(Arc::make_mut(&mut policy.shard_groups[group]));
-            }
-        }
-    }
-    None
+/// Returns a live shard group, copying only the group, its policy and its database.
+pub(super) fn live_group_mut(meta: &mut ClusterMeta, id: ShardGroupId) -> Option<&mut ShardGroupInfo> {
+    let has_group =
+        |policy: &Arc<RetentionPolicyInfo>| policy.shard_groups.get(id).is_some_and(|group| group.is_live());
+    let database = meta.databases.iter_mut().find(|it| it.retention_policies.iter().any(has_group))?;
+    let policy = Arc::make_mut(database).retention_policies.iter_mut().find(|policy| has_group(policy))?;
+    Arc::make_mut(policy).shard_groups.get_mut(id)
+}
+
+/// Searches all live groups for the one with `shard`.
+pub(super) fn group_of_shard_mut(meta: &mut ClusterMeta, shard: ShardId) -> Option<&mut ShardGroupInfo> {
+    let id = meta.live_shards().find(|(_, info)| info.id == shard)?.0.id;
+    live_group_mut(meta, id)
 }
 
 /// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
@@ -67,15 +64,14 @@ pub(super) fn for_each_live_group(
 ) {
     for database in &mut meta.databases {
         for at in 0..database.retention_policies.len() {
-            let policy = &database.retention_policies[at];
-            let mut groups = policy.shard_groups.clone();
-            let before = groups.clone();
-            let replicas = policy.replica_n;
-            for group in groups.iter_mut().filter(|group| group.deleted_at.is_none()) {
-                visit(replicas, group);
-            }
-            if !groups.iter().zip(&before).all(|(after, before)| Arc::ptr_eq(after, before)) {
-                Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]).shard_groups = groups;
+            let policy = Arc::clone(&database.retention_policies[at]);
+            for before in policy.live_groups() {
+                let mut group = Arc::clone(before);
+                visit(policy.replica_n, &mut group);
+                if !Arc::ptr_eq(&group, before) {
+                    let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
+                    policy.shard_groups.insert(group);
+                }
             }
         }
     }

@@ -21,7 +21,9 @@ use std::sync::Arc;
 use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_influxql::NAME_BYTES_MAX;
 
-use self::access::{database_mut, for_each_live_group, live_group_mut, next_id, policy_mut, user_mut};
+use self::access::{
+    database_mut, for_each_live_group, group_of_shard_mut, live_group_mut, next_id, policy_mut, user_mut,
+};
 use super::command::{Command, DropTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
@@ -102,9 +104,9 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::PlaceOwners { owners } => Ok(owners::place_owners(meta, owners)),
         Command::MoveTypeAuthority { group, unreachable } => {
-            if let Some(group) = live_group_mut(meta, |candidate| {
-                candidate.id == *group && unreachable.contains(&candidate.type_authority)
-            }) && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, unreachable)
+            if let Some(group) = live_group_mut(meta, *group)
+                && unreachable.contains(&group.type_authority)
+                && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, unreachable)
             {
                 group.type_authority = next;
             }
@@ -455,7 +457,7 @@ fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> 
 
 fn delete_shard_group(meta: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
     let mut dropped_shards = Vec::new();
-    if let Some(group) = live_group_mut(meta, |group| group.id == id) {
+    if let Some(group) = live_group_mut(meta, id) {
         group.deleted_at = Some(now);
         dropped_shards.extend(group.shards.iter().map(|shard| (id, shard.id)));
     }
@@ -465,7 +467,7 @@ fn delete_shard_group(meta: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Out
 fn drop_shard(meta: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
     let (epoch, new_id) = (meta.index, ShardId(meta.last_shard_id + 1));
     let mut outcome = Outcome { id: id.0, ..Outcome::default() };
-    let Some(group) = live_group_mut(meta, |group| group.shards.iter().any(|shard| shard.id == id)) else {
+    let Some(group) = group_of_shard_mut(meta, id) else {
         return outcome;
     };
     outcome.dropped_shards.push((group.id, id));
@@ -579,7 +581,7 @@ fn new_policy(meta: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicy
             duration,
         ),
         replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX)),
-        shard_groups: Vec::new(),
+        shard_groups: Default::default(),
         subscriptions: Vec::new(),
     }
 }

@@ -11,7 +11,7 @@ use crate::shard_group;
 pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) -> Outcome {
     let (epoch, nodes) = (meta.index, meta.placement_nodes());
     for change in changes.iter().filter(|change| is_valid(change, &nodes)) {
-        let Some(group) = live_group_mut(meta, |group| group.id == change.group) else { continue };
+        let Some(group) = live_group_mut(meta, change.group) else { continue };
         let Some(shard) = group.shards.iter_mut().find(|shard| **shard == change.before) else { continue };
         (shard.owners, shard.epoch) = (change.owners.clone(), epoch);
         shard.owners.sort_by_key(|owner| owner.node);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
-use super::access::{data_nodes, for_each_live_group, live_group_mut};
+use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_group_mut};
 use crate::command::{NewOwner, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
@@ -164,9 +164,10 @@ pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
 /// Applies [`Command::ReassignEmptyShard`](crate::Command::ReassignEmptyShard).
 pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, to: ShardOwner) -> Outcome {
     let (epoch, is_member) = (meta.index, meta.node(to.node).is_some());
-    let is_target =
-        |group: &ShardGroupInfo| group.shard(id).is_some_and(|shard| shard.epoch == planned_epoch);
-    if is_member && let Some(group) = live_group_mut(meta, is_target) {
+    if is_member
+        && let Some(group) = group_of_shard_mut(meta, id)
+        && group.shard(id).is_some_and(|shard| shard.epoch == planned_epoch)
+    {
         for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
             (shard.owners, shard.epoch) = (vec![to], epoch);
         }
@@ -181,20 +182,16 @@ pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, 
 /// stops serving at this point.
 pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = meta.index;
-    for_each_live_group(meta, |_, group| {
-        let is_joining_owner = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
-        let is_target_shard =
-            |candidate: &ShardInfo| candidate.id == shard && candidate.owners.iter().any(is_joining_owner);
-        let Some(at) = group.shards.iter().position(is_target_shard).filter(|_| group.id == id) else {
-            return;
-        };
-        let shard = &mut Arc::make_mut(group).shards[at];
-        let joining = shard.owners.iter_mut().filter(|owner| is_joining_owner(owner));
-        joining.for_each(|owner| owner.state = OwnerState::Serving);
+    if let Some(group) = live_group_mut(meta, id)
+        && let Some(shard) = group.shards.iter_mut().find(|candidate| candidate.id == shard)
+        && let Some(owner) = shard.owners.iter_mut().find(|owner| owner.node == node)
+        && owner.state == OwnerState::Joining
+    {
+        owner.state = OwnerState::Serving;
         if shard.owners.iter().any(|owner| owner.state == OwnerState::Leaving) {
             shard.epoch = epoch;
         }
-    });
+    }
     Outcome::default()
 }
 

@@ -92,16 +92,11 @@ pub(super) fn place_shard_group(
     let basis = (nodes, policy.replica_n, policy.shard_group_duration);
     let plan =
         plan.filter(|plan| plan.basis == basis && !plan.shards.is_empty()).ok_or(MetaError::Conflict)?;
-    let TimeRange { mut start, mut end } = plan.time;
     // The shard duration may have been altered, so clip the range to the gap between existing groups.
-    for group in policy.live_groups() {
-        if group.end <= timestamp {
-            start = start.max(group.end);
-        } else if group.start > timestamp {
-            end = end.min(group.start);
-        }
-    }
-    policy.shard_groups.push(Arc::new(ShardGroupInfo {
+    let (groups, TimeRange { start, end }) = (&mut policy.shard_groups, plan.time);
+    let start = groups.last_live_until(timestamp).map_or(start, |previous| start.max(previous.end));
+    let end = groups.live_after(timestamp).next().map_or(end, |next| end.min(next.start));
+    groups.insert(Arc::new(ShardGroupInfo {
         id,
         start,
         end,
@@ -110,7 +105,6 @@ pub(super) fn place_shard_group(
         shards: number_shards(plan.shards.clone(), last_shard + 1, epoch),
         last_delete: (0, 0),
     }));
-    policy.shard_groups.sort_by_key(|group| (group.start, group.end));
     meta.last_shard_group_id = id.0;
     meta.last_shard_id = last_shard + plan.shards.len() as u64;
     Ok(Outcome { id: id.0, ..Outcome::default() })

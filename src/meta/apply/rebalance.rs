@@ -18,7 +18,7 @@ pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) -> Outcom
         if meta.node(*to).is_none_or(|node| !node.is_data) {
             continue;
         }
-        let Some(group) = live_group_mut(meta, |candidate| candidate.id == *group) else { continue };
+        let Some(group) = live_group_mut(meta, *group) else { continue };
         let slots =
             group.shards.iter().filter_map(|shard| shard.owner(*to)).map(|owner| owner.slot.wrapping_add(1));
         let slot = slots.fold(group.id.0, u64::max);
@@ -66,7 +66,7 @@ fn remove_owner(
     state: OwnerState,
 ) {
     let epoch = meta.index;
-    let Some(group) = live_group_mut(meta, |candidate| candidate.id == group) else { return };
+    let Some(group) = live_group_mut(meta, group) else { return };
     let Some(shard) = group.shards.iter_mut().find(|candidate| candidate.id == shard) else { return };
     let has_other_replica =
         shard.owners.iter().any(|owner| owner.node != node && owner.state == OwnerState::Serving);

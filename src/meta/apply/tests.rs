@@ -82,7 +82,7 @@ fn shard_group_is_created_once_with_a_shard_per_core() {
     let first = create_group(&mut meta, 0);
     assert_eq!(create_group(&mut meta, 1), first);
     let policy = meta.retention_policy("db", "autogen").expect("retention policy not found");
-    assert_eq!(policy.shard_groups[0].shards.len(), 2);
+    assert_eq!(policy.live_groups().next().expect("no shard group").shards.len(), 2);
     assert_ne!(create_group(&mut meta, 8 * 24 * HOUR), first);
 }
 
@@ -101,8 +101,8 @@ fn groups_do_not_overlap_after_shard_duration_changes() {
     create_group(&mut meta, 10 * 24 * HOUR);
     create_group(&mut meta, -10 * 24 * HOUR);
     let policy = meta.retention_policy("db", "autogen").expect("retention policy not found");
-    assert_eq!(policy.shard_groups.len(), 3);
-    for pair in policy.shard_groups.windows(2) {
+    assert_eq!(policy.live_groups().count(), 3);
+    for pair in Vec::from_iter(policy.live_groups()).windows(2) {
         assert!(pair[0].end <= pair[1].start, "shard groups overlap: {pair:?}");
     }
 }
@@ -224,7 +224,7 @@ fn dropped_shard_keeps_its_position_with_a_new_id() {
     apply(&mut meta, &Command::DropShard { id: ShardId(1), now: 5 })
         .expect("failed to apply the drop command");
     let policy = meta.retention_policy("db", "").expect("retention policy not found");
-    let shards = &policy.shard_groups[0].shards;
+    let shards = &policy.live_groups().next().expect("no shard group").shards;
     assert_eq!((shards[0].id, shards[1].id), (ShardId(3), ShardId(2)));
     assert_eq!(shards[0].epoch, meta.index, "writers to the old shard must see a new epoch");
     assert!(shards[1].epoch < meta.index);

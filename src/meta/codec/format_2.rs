@@ -214,8 +214,9 @@ mod tests {
         apply(&mut expected, &group).expect("failed to apply the command");
         // Format 2 has no epochs.
         for policy in &mut Arc::make_mut(&mut expected.databases[0]).retention_policies {
-            for group in &mut Arc::make_mut(policy).shard_groups {
-                Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.epoch = 0);
+            for mut group in Vec::from_iter(policy.shard_groups.iter().cloned()) {
+                Arc::make_mut(&mut group).shards.iter_mut().for_each(|shard| shard.epoch = 0);
+                Arc::make_mut(policy).shard_groups.insert(group);
             }
         }
         assert_eq!(meta, expected);

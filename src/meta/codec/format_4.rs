@@ -135,7 +135,7 @@ impl BinaryCodec for RunProgress {
 impl Additions {
     pub(super) fn of(meta: &ClusterMeta) -> Self {
         let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-        let groups = policies.flat_map(|policy| &policy.shard_groups);
+        let groups = policies.flat_map(|policy| policy.shard_groups.iter());
         let last_deletes = groups.map(|group| (group.id, group.last_delete));
         let queries = meta.databases.iter().flat_map(|database| &database.continuous_queries);
         Self {
@@ -175,9 +175,13 @@ impl Additions {
         let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
         let policies =
             meta.databases.iter_mut().flat_map(|database| &mut Arc::make_mut(database).retention_policies);
-        for group in policies.flat_map(|policy| &mut Arc::make_mut(policy).shard_groups) {
-            if let Some(version) = last_deletes.get(&group.id) {
-                Arc::make_mut(group).last_delete = *version;
+        for groups in policies.map(|policy| &mut Arc::make_mut(policy).shard_groups) {
+            for (id, version) in
+                Vec::from_iter(groups.iter().filter_map(|it| last_deletes.get_key_value(&it.id)))
+            {
+                if let Some(group) = groups.get_mut(*id) {
+                    group.last_delete = *version;
+                }
             }
         }
         meta

@@ -233,7 +233,7 @@ impl DataLayout {
         let mut shards = Vec::new();
         for database in &self.metadata.databases {
             for policy in &database.retention_policies {
-                for group in &policy.shard_groups {
+                for group in policy.shard_groups.iter() {
                     let parents = ShardParents {
                         database: Arc::clone(database),
                         policy: Arc::clone(policy),

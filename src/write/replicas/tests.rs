@@ -149,7 +149,8 @@ impl Nodes for Node {
             if let Condition::ReplacedBy(successor) = condition {
                 let mut meta = (*metadata_with(&[(successor, OwnerState::Serving)], 1)).clone();
                 let policy = Arc::make_mut(&mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0]);
-                (Arc::make_mut(&mut policy.shard_groups[0]).shards[0].epoch, meta.index) = (2, 2);
+                let group = policy.shard_groups.get_mut(ShardGroupId(1)).expect("no shard group");
+                (group.shards[0].epoch, meta.index) = (2, 2);
                 cluster.meta.replace(Arc::new(meta));
             }
             for request in requests {
@@ -313,7 +314,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         duration: 0,
         shard_group_duration: i64::MAX,
         replica_n: owners.len() as u32,
-        shard_groups: vec![Arc::new(group)],
+        shard_groups: [Arc::new(group)].into_iter().collect(),
         subscriptions: Vec::new(),
     };
     let database = DatabaseInfo {

@@ -1,6 +1,6 @@
 //! What the tracker knows about one node: its last status, and a mirror of its replicas' states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tidemark_engine::model::ShardId;
@@ -47,6 +47,8 @@ pub(super) struct Member {
     pub status: Option<ReplicationStatus>,
     /// The replicas as of `snapshot`. One that is not listed is empty.
     pub replicas: BTreeMap<ShardId, Rc<ReplicaState>>,
+    /// The shards that were reported, or whose owners have changed, since `replicas` was last pruned.
+    pub maybe_unshared: BTreeSet<ShardId>,
     /// `None` while the mirror is incomplete.
     pub snapshot: Option<Snapshot>,
     /// The snapshot of the tracker's previous step, if the node was `Fresh` then.
@@ -107,6 +109,7 @@ impl Member {
         }
         for (shard, state) in std::mem::take(&mut self.unfinished) {
             changed.push(shard);
+            self.maybe_unshared.insert(shard);
             match state == ReplicaState::default() {
                 true => self.replicas.remove(&shard),
                 false => self.replicas.insert(shard, Rc::new(state)),

@@ -80,8 +80,8 @@ pub(crate) struct Tracker {
     active: BTreeSet<ShardId>,
     running: BTreeMap<ShardId, Repair>,
     limits: RepairLimits,
-    /// The metadata index that `members` and `replicas` reflect.
-    index: Option<u64>,
+    /// The metadata that `members` and `replicas` reflect.
+    meta: ClusterMeta,
     /// No member will send a batch below this timestamp.
     fence: u64,
     promise_wanted: u64,
@@ -116,7 +116,7 @@ impl Tracker {
             active,
             running,
             limits: RepairLimits::default(),
-            index: None,
+            meta: ClusterMeta::default(),
             fence,
             promise_wanted,
             complete_until,
@@ -183,7 +183,7 @@ impl Tracker {
         let members: Vec<NodeId> = meta.nodes.iter().map(|node| node.id).collect();
         self.members.retain(|node, _| members.contains(node));
         members.iter().for_each(|node| _ = self.members.entry(*node).or_default());
-        if self.index.replace(meta.index) != Some(meta.index) {
+        if self.meta.index != meta.index {
             self.update_replicas(meta);
         }
         self.update_contacts(now_ns);
