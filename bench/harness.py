@@ -1,4 +1,4 @@
-"""Servers, test data and reporting for the benchmarks in replication.py, rebalance.py and backup.py."""
+"""Servers, test data and reporting for the Python benchmarks in this directory."""
 
 import base64
 import http.client
