@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{ShardGroupId, ShardId};
 
 use crate::data::{ClusterMeta, ShardGroupInfo, ShardInfo};
 use crate::groups::ShardGroups;
@@ -69,16 +69,6 @@ impl ClusterMeta {
         let live: hashbrown::HashSet<ShardId> = newer.live_shards().map(|(.., shard)| shard.id).collect();
         let dropped = self.live_shards().filter(|(.., shard)| !live.contains(&shard.id));
         dropped.map(|(group, shard)| (group.id, shard.id)).collect()
-    }
-
-    /// Returns the shards that `node` owns in this state and that are still live, but not on `node`, in
-    /// `newer`.
-    pub fn shards_moved_away_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
-        let moved = newer.shards_changed_since(self).into_iter().filter(|change| {
-            change.old.is_some_and(|shard| shard.has_replica_on(node))
-                && change.new.is_some_and(|shard| !shard.has_replica_on(node))
-        });
-        moved.map(|change| (change.group, change.id)).collect()
     }
 }
 

@@ -457,13 +457,6 @@ impl ShardGroupInfo {
         self.deleted_at.is_none()
     }
 
-    /// Returns whether the group's time range ended at least an hour ago, after which writes to it are rare.
-    #[inline]
-    pub fn is_historical(&self, now: i64) -> bool {
-        const HOUR_NS: i64 = 3_600 * 1_000_000_000;
-        self.end.saturating_add(HOUR_NS) <= now
-    }
-
     #[inline]
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
