@@ -32,7 +32,7 @@ pub(super) fn finish_copies(
 ) -> Outcome {
     let index = meta.index;
     for &(group_id, id, epoch) in shards {
-        let Some(group) = live_group_mut(meta, |group| group.id == group_id) else { continue };
+        let Some(group) = live_group_mut(meta, group_id) else { continue };
         let Some(shard) = group.shards.iter_mut().find(|it| (it.id, it.epoch) == (id, epoch)) else {
             continue;
         };
