@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
@@ -23,10 +23,8 @@ const STATUS_SPANS_MAX: usize = 32_768;
 /// The state that a core needs for its reports.
 #[derive(Default)]
 pub(super) struct ReportState {
-    /// The metadata that `joining` and `shards` reflect.
+    /// The metadata that `shards` reflects.
     meta: RefCell<Arc<ClusterMeta>>,
-    /// The shards that are moving to this node.
-    joining: RefCell<HashSet<ShardId>>,
     /// The shards of this core. Empty on a node without peers.
     shards: RefCell<HashMap<ShardId, ShardInfo>>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
@@ -58,14 +56,9 @@ impl<D: Disk> Server<D> {
 
     /// Applies the changes of shards since the previous call.
     fn follow_shards(&self, meta: &Arc<ClusterMeta>) {
-        let (node, previous) = (NodeId(self.cores.node()), self.reports.meta.replace(Arc::clone(meta)));
-        let (mut shards, mut joining) = (self.reports.shards.borrow_mut(), self.reports.joining.borrow_mut());
-        let mut has_joining_changed = false;
+        let previous = self.reports.meta.replace(Arc::clone(meta));
+        let mut shards = self.reports.shards.borrow_mut();
         for change in meta.shards_changed_since(&previous) {
-            has_joining_changed |= match change.new.and_then(|shard| Some(shard.owner(node)?.state)) {
-                Some(OwnerState::Joining) => joining.insert(change.id),
-                _ => joining.remove(&change.id),
-            };
             match change.new.filter(|shard| self.cores.core_of(shard) == Some(self.cores.this())) {
                 Some(shard) => {
                     self.store.announce_replica(shard.id);
@@ -73,9 +66,6 @@ impl<D: Disk> Server<D> {
                 }
                 None => _ = shards.remove(&change.id),
             }
-        }
-        if has_joining_changed {
-            self.store.set_joining(joining.clone());
         }
     }
 
