@@ -9,6 +9,8 @@ mod accept;
 mod advertise;
 mod bind_retry;
 pub mod bootstrap;
+#[cfg(feature = "sim")]
+pub mod cluster_commands;
 mod control;
 mod core_main;
 mod drain_period;

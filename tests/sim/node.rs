@@ -18,6 +18,7 @@ use tidemark::cores::{
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
 use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, StartedCore, start};
+use tidemark::server::cluster_commands::ClusterCommands;
 use tidemark::server::rpc_dispatch::RpcDispatcher;
 use tidemark::server::services::attach_to_cluster;
 use tidemark::server::{rpc_listener, wals_replayed};
@@ -97,6 +98,7 @@ pub struct MemberConfig {
     pub join: String,
     /// Maximum age of hints, or `None` for the default.
     pub hint_max_age: Option<Duration>,
+    pub zone: String,
     /// The host from which the node opens connections.
     pub source: IpAddr,
     pub is_meta: bool,
@@ -113,6 +115,7 @@ impl MemberConfig {
             address,
             join,
             hint_max_age: None,
+            zone: String::new(),
             source: address.ip(),
             is_meta: true,
             is_data: true,
@@ -177,11 +180,12 @@ impl NodeServices for CoreServices {
     }
 }
 
-fn config(hint_max_age: Option<Duration>) -> Rc<Config> {
-    let hints = hint_max_age.map_or(String::new(), |age| {
+fn config(member: Option<&MemberConfig>) -> Rc<Config> {
+    let zone = member.map_or("", |member| &member.zone);
+    let hints = member.and_then(|member| member.hint_max_age).map_or(String::new(), |age| {
         format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
     });
-    let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
+    let text = format!("[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n[nodes]\nzone = {zone:?}\n{hints}");
     let effective =
         EffectiveConfig::from_text(&text, |_| None).expect("failed to parse the test configuration");
     Rc::new(effective.config().expect("the test configuration is invalid"))
@@ -298,7 +302,7 @@ impl Node {
         for _ in 0..BARRIER_COUNT {
             barrier_controller.release_all().await?;
         }
-        let config = config(member.and_then(|member| member.hint_max_age));
+        let config = config(member);
         let mut cores: Vec<Option<NodeCore>> = (0..core_count).map(|_| None).collect();
         for _ in 0..core_count {
             let (core_index, result, services, peers, dispatcher) =
@@ -342,6 +346,14 @@ impl Node {
 
     pub fn cores(&self) -> &Cores {
         &self.cores[0].core.cores
+    }
+
+    pub fn cluster_commands(&self, core: usize) -> ClusterCommands {
+        ClusterCommands::new(&self.cores[core].core.cores, &self.cores[core].executor)
+    }
+
+    pub fn raft_status(&self) -> tidemark_meta::RaftStatus {
+        self.cores[0].meta.as_ref().expect("core 0 has no meta store").status(NodeId(self.cores().node()))
     }
 
     /// Returns the number of Raft voters and the leader, as far as this node knows them.

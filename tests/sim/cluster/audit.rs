@@ -36,10 +36,12 @@ pub struct Audit {
     /// The newest metadata that any node has had.
     pub meta: Arc<ClusterMeta>,
     /// The node index of every node ID that has existed.
-    indexes: BTreeMap<NodeId, usize>,
+    pub indexes: BTreeMap<NodeId, usize>,
     /// When the owners of each shard last changed.
     pub owners_changed_ns: BTreeMap<ShardId, u64>,
     last_removal_ns: Option<u64>,
+    /// When a decommission last left fewer than three data nodes, and so possibly one voter.
+    pub shrunk_ns: Option<u64>,
     pub disks: Vec<DiskRecord>,
     /// When any disk last had a corrupt block. `None` if no block was ever corrupted.
     pub corrupt_ns: Option<u64>,
@@ -57,6 +59,12 @@ impl Audit {
     /// Returns the ID of the member at a node index.
     pub fn id_of(&self, node: usize) -> Option<NodeId> {
         self.meta.nodes.iter().map(|info| info.id).find(|id| self.indexes.get(id) == Some(&node))
+    }
+
+    /// Returns whether the last member at a node index has left through a decommission.
+    pub fn was_decommissioned(&self, node: usize) -> bool {
+        let last = self.indexes.iter().rfind(|(_, index)| **index == node);
+        last.is_some_and(|(id, _)| self.meta.topology.was_decommissioned(*id))
     }
 
     /// Returns the node indexes of the owners that serve a shard.
@@ -152,7 +160,14 @@ impl Run {
                 audit.indexes.entry(info.id).or_insert(node);
             }
         }
-        for removed in previous.nodes.iter().filter(|info| meta.node(info.id).is_none()) {
+        let is_shrinking =
+            |it: &ClusterMeta| !it.topology.decommissioning.is_empty() && it.placement_nodes().len() < 3;
+        if is_shrinking(&previous) || is_shrinking(&meta) {
+            audit.shrunk_ns = Some(now_ns);
+        }
+        // A decommission excuses nothing.
+        let is_removed = |id| meta.node(id).is_none() && !meta.topology.was_decommissioned(id);
+        for removed in previous.nodes.iter().filter(|info| is_removed(info.id)) {
             // Its disk no longer counts, even if it keeps running.
             if let Some(node) = audit.indexes.get(&removed.id) {
                 audit.disks[*node].damaged_ns = Some(now_ns);
@@ -169,7 +184,8 @@ impl Run {
                 self.nodes().for_each(|node| audit.forget_changes(node));
             }
             if let Some(before) = before {
-                self.check("G6", g6::check_owners(&meta, before, shard, self.replicas));
+                let replicas = wanted_replicas(&previous).min(wanted_replicas(&meta));
+                self.check("G6", g6::check_owners(&meta, before, shard, replicas));
             }
         }
     }
@@ -243,6 +259,12 @@ impl Run {
             points.filter(|point| point.key == key).for_each(|point| point.destroyed_by = Some(cause));
         }
     }
+}
+
+/// Returns the number of replicas that each shard should have, or 0 if the database does not exist.
+pub fn wanted_replicas(meta: &ClusterMeta) -> usize {
+    let factor = meta.retention_policy("db", "autogen").map_or(0, |policy| policy.replica_n);
+    meta.placement_nodes().len().min(factor as usize)
 }
 
 /// Returns the points that match `filter` and are not destroyed yet, including those of unfinished writes.

@@ -46,7 +46,10 @@ impl Run {
     /// Finds the nodes that may lose their metadata. The cluster must be healthy.
     pub fn choose_expendable_nodes(&self) {
         self.observe_metadata();
-        let raft = self.world.running(0).map(|running| running.node.voters_and_leader());
+        let raft = self
+            .nodes()
+            .find_map(|node| self.world.running(node))
+            .map(|running| running.node.voters_and_leader());
         let is_expendable = |node: &usize| match raft {
             Some((3.., _)) => true,
             Some((1, Some(leader))) => self.audit.borrow().id_of(*node) != Some(leader),
@@ -60,7 +63,9 @@ impl Run {
     pub fn reserve(&self, fault: Fault, node: usize) -> bool {
         match fault {
             Fault::Wipe | Fault::Replace | Fault::Remove => self.reserve_metadata(node),
-            Fault::Clone => self.nodes().len() >= 3 && self.data_nodes().contains(&node),
+            Fault::Clone => self.nodes().len() >= 3 && self.data_nodes().any(|other| other == node),
+            // An only replica that is corrupt cannot be copied, so an operation might never finish.
+            Fault::CorruptBlock => self.scenario.operations.is_empty() || self.fewest_replicas.get() > 1,
             Fault::LinkDown | Fault::Isolate | Fault::LatePackets => self.nodes().len() > 1,
             _ => true,
         }

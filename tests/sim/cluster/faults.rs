@@ -11,14 +11,6 @@ use super::checks::{Verdict, g7};
 use super::run::Run;
 use crate::oracle::Random;
 
-const FAULTS_PER_ROUND_MAX: u64 = 4;
-/// The faults of a round start within this time.
-const ROUND_START_MS: u64 = 5_000;
-/// Maximum duration of a fault. One fault in six uses `LONG_FAULT_MAX_MS` instead, which exceeds every
-/// request timeout.
-const FAULT_MAX_MS: u64 = 6_000;
-const LONG_FAULT_MAX_MS: u64 = 25_000;
-
 /// Maximum wall clock offset. It is small enough that nodes never reject each other for clock skew.
 const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 
@@ -92,18 +84,29 @@ impl Fault {
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
+
+    pub fn destroys_data(self) -> bool {
+        use Fault::{CorruptBlock, CorruptWal, DeleteHints, Remove, Replace, Rollback, Wipe};
+        matches!(self, DeleteHints | Wipe | Rollback | CorruptWal | CorruptBlock | Replace | Remove)
+    }
 }
 
 impl Run {
-    /// Injects a few overlapping faults, and returns when all have ended. Fails if a node stays down.
+    /// Injects faults into a healthy cluster, sometimes during a move.
     pub async fn inject_round(self: &Rc<Self>, random: &mut Random) -> Verdict {
         self.choose_expendable_nodes();
         if random.below(4) == 0 {
             self.move_shard(random).await;
         }
+        self.inject_faults(random).await?;
+        self.check_no_exits()
+    }
+
+    /// Injects a few overlapping faults, and returns when all have ended. Fails if a node stays down.
+    pub async fn inject_faults(self: &Rc<Self>, random: &mut Random) -> Verdict {
         let weighted = Fault::ALL.into_iter().flat_map(|(fault, _, weight)| vec![fault; weight]);
-        let choices: Vec<_> = weighted.filter(|fault| self.faults.contains(fault)).collect();
-        let count = 1 + random.below(FAULTS_PER_ROUND_MAX);
+        let choices: Vec<_> = weighted.filter(|fault| self.scenario.faults.contains(fault)).collect();
+        let count = 1 + random.below(self.scenario.intensity.faults_per_round_max);
         let choose = |_| choices.get(random.below(choices.len() as u64) as usize).copied();
         let faults: Vec<Fault> = (0..count).filter_map(choose).collect();
         let overlapping = faults.iter().filter(|fault| **fault != Fault::Clone);
@@ -118,7 +121,7 @@ impl Run {
             self.sleep_ms(3_000).await;
             Rc::clone(self).inject(Fault::Clone, Random::new(random.next())).await?;
         }
-        self.check_no_exits()
+        Ok(())
     }
 
     pub fn check_no_exits(&self) -> Verdict {
@@ -129,17 +132,19 @@ impl Run {
     }
 
     async fn inject(self: Rc<Self>, fault: Fault, mut random: Random) -> Verdict {
-        let count = self.nodes().len();
-        self.sleep_ms(random.below(ROUND_START_MS)).await;
-        let node = random.below(count as u64) as usize;
-        let peer = (node + 1 + random.below(count as u64 - 1) as usize) % count;
-        let duration_max_ms = if random.below(6) == 0 { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
+        let intensity = &self.scenario.intensity;
+        self.sleep_ms(random.below(intensity.round_start_ms)).await;
+        let mut others = Vec::from_iter(self.nodes());
+        let node = others.remove(random.below(others.len() as u64) as usize);
+        let peer = others.get(random.below(others.len() as u64) as usize).copied().unwrap_or(node);
+        let is_long = random.below(intensity.faults_per_long_fault) == 0;
+        let duration_max_ms = if is_long { intensity.long_fault_max_ms } else { intensity.fault_max_ms };
         let duration_ms = random.below(duration_max_ms);
         let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate);
         while !is_network_fault && self.busy_nodes.borrow().contains(&node) {
             self.sleep_ms(100).await;
         }
-        if !self.reserve(fault, node) {
+        if !self.nodes_in_service.borrow().contains(&node) || !self.reserve(fault, node) {
             return Ok(());
         }
         let nodes: Vec<usize> = match fault {
@@ -278,10 +283,10 @@ impl Run {
         self.kill(node, random.below(2) == 0);
     }
 
-    /// Starts a stopped node with one or two cores.
+    /// Starts a stopped node with one or two cores. A node that was decommissioned may refuse to start.
     pub async fn restart(&self, node: usize, seed: u64) -> Verdict {
         let mut random = Random::new(seed);
-        if self.faults.contains(&Fault::DeleteHints) && random.below(2) == 0 {
+        if self.scenario.faults.contains(&Fault::DeleteHints) && random.below(2) == 0 {
             self.delete_hints(node);
         }
         let (cores, start_ns) = (1 + random.below(2) as usize, self.now_ns());
@@ -290,13 +295,14 @@ impl Run {
         let result = self.world.start(node, cores).await;
         self.trace(|| format!("node {} has started: {result:?}", node + 1));
         self.audit.borrow_mut().forget_changes(node);
+        self.observe_metadata();
         let timeline = &mut *self.timeline.borrow_mut();
         let window = start_ns..=self.now_ns();
         let faults_on =
             |node| timeline.during(&window).filter(|episode| episode.nodes.contains(&node)).count();
         let reached_peer = faults_on(node) == 1 && self.nodes().any(|peer| faults_on(peer) == 0);
         timeline.clocks_may_differ |= !reached_peer;
-        result
+        if self.audit.borrow().was_decommissioned(node) { Ok(()) } else { result }
     }
 
     /// Proposes moving a random shard to another node.

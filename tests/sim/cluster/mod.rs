@@ -3,7 +3,7 @@
 //! [`run`] drives one seed: clients ([`workload`]) use a cluster ([`world`]) while [`faults`] are injected.
 //! [`history`] records the clients' operations, [`timeline`] the faults, and [`audit`] what each disk holds.
 //! [`checks`] compares them with the guarantees G1 to G8. docs/internals/testing.md lists the environment
-//! variables.
+//! variables. A seed's [`scenario`] may also have [`operations`], which the faults then overlap.
 
 mod audit;
 mod checks;
@@ -12,7 +12,9 @@ mod disks;
 mod faults;
 mod history;
 mod log;
+mod operations;
 mod run;
+mod scenario;
 mod timeline;
 mod workload;
 mod world;
@@ -25,15 +27,19 @@ use crate::node::digest;
 use crate::oracle::random::env_number;
 use faults::Fault;
 pub use log::capture_as_configured;
+use operations::Operation;
 use run::{Options, Run};
+use scenario::Scenario;
 pub use world::World;
 
 /// The size of the cluster in fixed scenarios.
 pub const NODES: usize = 3;
 
+const DEFAULT_SEEDS: u64 = 150;
+
 const STACK_BYTES: usize = 64 << 20;
 
-/// Events that a long run must have seen, in addition to every fault. Otherwise it passes vacuously.
+/// Events that a long run must have seen, besides those of its test. Otherwise it passes vacuously.
 const EXPECTED_EVENTS: [&str; 8] = [
     "acknowledged",
     "failed",
@@ -47,15 +53,29 @@ const EXPECTED_EVENTS: [&str; 8] = [
 
 #[test]
 fn cluster_survives_random_faults() {
-    with_large_stack(run_seeds);
+    let expected = Fault::ALL.map(|(_, name, _)| name);
+    with_large_stack(move || run_seeds("cluster_survives_random_faults", Scenario::with_faults, &expected));
+}
+
+#[test]
+fn cluster_survives_random_operations() {
+    let mut expected = Operation::ALL.map(|(_, name, _)| name).to_vec();
+    // Among hundreds of shorter runs, one would miss a case by chance.
+    if env_number("TIDEMARK_CLUSTER_SEEDS", DEFAULT_SEEDS) >= DEFAULT_SEEDS {
+        expected.extend(operations::EXPECTED_CASES);
+    }
+    with_large_stack(move || {
+        run_seeds("cluster_survives_random_operations", Scenario::with_operations, &expected)
+    });
 }
 
 #[test]
 fn cluster_simulation_is_deterministic() {
     with_large_stack(|| {
         for seed in 1..=env_number("TIDEMARK_CLUSTER_SEEDS", 12) {
+            let scenario = if seed % 3 == 0 { Scenario::with_faults } else { Scenario::with_operations };
             let [first, second] = [(); 2].map(|()| {
-                let run = run_seed(seed, &Options::default());
+                let run = run_seed(seed, scenario(seed), &Options::default());
                 let disks: Vec<_> = run.nodes().map(|node| digest(&run.world.disk(node))).collect();
                 (run.violations.take(), run.now_ns(), disks)
             });
@@ -72,8 +92,8 @@ pub fn with_large_stack(test: impl FnOnce() + Send + 'static) {
     }
 }
 
-fn run_seed(seed: u64, options: &Options) -> Rc<Run> {
-    let run = Run::new(seed, options);
+fn run_seed(seed: u64, scenario: Scenario, options: &Options) -> Rc<Run> {
+    let run = Run::new(seed, scenario, options);
     let _log = log::capture(&run.world.simulation, options.log_level);
     let simulate = || run.world.simulation.block_on(Rc::clone(&run).execute());
     if catch_unwind(AssertUnwindSafe(simulate)).is_err() {
@@ -82,11 +102,11 @@ fn run_seed(seed: u64, options: &Options) -> Rc<Run> {
     run
 }
 
-fn run_seeds() {
+fn run_seeds(test: &str, scenario: fn(u64) -> Scenario, expected_events: &[&str]) {
     let is_set = |name| std::env::var_os(name).is_some();
     let is_replay = is_set("TIDEMARK_CLUSTER_SEED") && !is_set("TIDEMARK_CLUSTER_SEEDS");
     let first_seed = env_number("TIDEMARK_CLUSTER_SEED", 1);
-    let count = env_number("TIDEMARK_CLUSTER_SEEDS", if is_replay { 1 } else { 300 });
+    let count = env_number("TIDEMARK_CLUSTER_SEEDS", if is_replay { 1 } else { DEFAULT_SEEDS });
     let continues = env_number("TIDEMARK_CLUSTER_CONTINUE", 0) != 0;
     let variable = |name| std::env::var(name).ok();
     let options = Options {
@@ -97,7 +117,7 @@ fn run_seeds() {
     let mut events = BTreeMap::<&str, u64>::new();
     let mut failed_seeds = BTreeMap::<&str, Vec<u64>>::new();
     for seed in first_seed..first_seed + count {
-        let run = run_seed(seed, &options);
+        let run = run_seed(seed, scenario(seed), &options);
         let violations = run.violations.take();
         if continues {
             let outcome = violations.values().next().map_or("ok", String::as_str);
@@ -118,12 +138,12 @@ fn run_seeds() {
     if let Some(seed) = failed.first() {
         panic!(
             "{} seeds failed: {failed_seeds:?}\nreplay: TIDEMARK_CLUSTER_SEED={seed} cargo test --features \
-             sim --test sim cluster_survives_random_faults -- --nocapture",
+             sim --test sim {test} -- --nocapture",
             failed.len()
         );
     }
     if count >= 100 && options.faults.is_none() {
-        for name in EXPECTED_EVENTS.into_iter().chain(Fault::ALL.map(|(_, name, _)| name)) {
+        for name in EXPECTED_EVENTS.iter().chain(expected_events) {
             assert!(events.get(name).is_some_and(|count| *count > 0), "never occurred: {name}");
         }
     }

@@ -1,8 +1,7 @@
-//! One seed of the simulation: forms a cluster, injects rounds of faults under load, and checks the result.
+//! One seed of the simulation: forms a cluster, runs faults and operations under load, and checks the result.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,20 +14,12 @@ use super::audit::Audit;
 use super::checks::{Verdict, g1, g4, g5, g8};
 use super::faults::Fault;
 use super::history::History;
+use super::operations::Operation;
+use super::scenario::Scenario;
 use super::timeline::Timeline;
-use super::world::{Shape, World};
+use super::world::World;
 use crate::oracle::Random;
 
-/// Cluster sizes, repeated by weight. Large clusters are rare because they are slow to simulate.
-const CLUSTER_SIZES: [usize; 24] = [1, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 5, 6, 7];
-const REPLICATION_FACTORS: [usize; 7] = [1, 2, 2, 2, 3, 3, 3];
-const WRITERS: usize = 3;
-const READERS: usize = 2;
-
-/// Maximum age of a hint in some seeds. It is shorter than many outages, so that hints expire.
-const HINT_MAX_AGE: Duration = Duration::from_secs(2);
-/// Time for a new cluster to choose its voters.
-const WARM_UP_MS: u64 = 4_000;
 /// Time without faults after each round. It includes some seconds in which queries must not warn.
 const CALM_MS: u64 = 7_000;
 /// The metadata is observed at every tick, and the disks at every tenth.
@@ -47,9 +38,11 @@ pub struct Options {
 pub struct Run {
     pub seed: u64,
     pub world: World,
-    pub replicas: usize,
-    /// The faults that this seed may inject.
-    pub faults: Vec<Fault>,
+    pub scenario: Scenario,
+    /// The nodes that clients and faults use. Spares and former members are not among them.
+    pub nodes_in_service: RefCell<BTreeSet<usize>>,
+    /// The lowest number of replicas that the scenario or an operation has asked for.
+    pub fewest_replicas: Cell<usize>,
     pub history: RefCell<History>,
     pub timeline: RefCell<Timeline>,
     pub audit: RefCell<Audit>,
@@ -70,25 +63,16 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn new(seed: u64, options: &Options) -> Rc<Self> {
-        let mut random = Random::new(!seed);
-        let nodes = CLUSTER_SIZES[random.below(CLUSTER_SIZES.len() as u64) as usize];
-        let meta_nodes = match (nodes, random.below(3)) {
-            (4, 0) => 1,
-            (5.., 0) => 3,
-            _ => 0,
-        };
-        let replicas = REPLICATION_FACTORS[random.below(REPLICATION_FACTORS.len() as u64) as usize];
-        let shape = Shape { nodes, meta_nodes, hint_max_age: (seed % 4 == 2).then_some(HINT_MAX_AGE) };
-        let all_faults = || {
-            let faults = Fault::ALL.into_iter().map(|(fault, _, _)| fault);
-            faults.filter(|fault| *fault != Fault::DeleteHints || seed.is_multiple_of(4)).collect()
-        };
+    pub fn new(seed: u64, mut scenario: Scenario, options: &Options) -> Rc<Self> {
+        scenario.faults = options.faults.clone().unwrap_or(scenario.faults);
+        let (world, nodes) = (World::with_shape(seed, scenario.shape), scenario.shape.nodes);
+        (0..nodes).for_each(|node| world.set_zone(node, node.checked_rem(scenario.zones)));
         Rc::new(Self {
             seed,
-            world: World::with_shape(seed, shape),
-            replicas: replicas.min(nodes - meta_nodes),
-            faults: options.faults.clone().unwrap_or_else(all_faults),
+            world,
+            nodes_in_service: RefCell::new((0..scenario.nodes).collect()),
+            fewest_replicas: Cell::new(scenario.replicas),
+            scenario,
             history: RefCell::default(),
             timeline: RefCell::default(),
             audit: RefCell::new(Audit::new(nodes)),
@@ -106,7 +90,7 @@ impl Run {
 
     pub async fn execute(self: Rc<Self>) {
         let mut random = Random::new(self.seed);
-        self.trace(|| format!("{:?} with {} replicas", self.world.shape, self.replicas));
+        self.trace(|| format!("{:?} with {} replicas", self.world.shape, self.scenario.replicas));
         let result = self.run_phases(&mut random).await;
         self.check("G5", result);
         self.count("simulated seconds", self.now_ns() / 1_000_000_000);
@@ -115,30 +99,42 @@ impl Run {
 
     /// Fails if the cluster does not become operational again.
     async fn run_phases(self: &Rc<Self>, random: &mut Random) -> Verdict {
-        for node in self.nodes() {
-            self.world.start(node, 1 + random.below(2) as usize).await?;
+        let Scenario { intensity, operations, .. } = &self.scenario;
+        if operations.first() == Some(&Operation::Form) {
+            self.form_cluster(random).await?;
+        } else {
+            for node in self.nodes() {
+                self.world.start(node, 1 + random.below(2) as usize).await?;
+            }
         }
         self.create_database(random).await;
         self.timeline.borrow_mut().formed_ns = self.now_ns();
         let runtime = self.world.simulation.runtime();
         let mut fork = || Random::new(random.next());
         let mut clients = Vec::new();
-        (0..WRITERS).for_each(|_| clients.push(self.spawn(Rc::clone(self).run_writer(fork()))));
-        (0..READERS).for_each(|_| clients.push(self.spawn(Rc::clone(self).run_reader(fork()))));
+        (0..intensity.writers).for_each(|_| clients.push(self.spawn(Rc::clone(self).run_writer(fork()))));
+        (0..intensity.readers).for_each(|_| clients.push(self.spawn(Rc::clone(self).run_reader(fork()))));
         if fork().below(6) == 0 {
             clients.push(self.spawn(Rc::clone(self).run_database_recreation(fork())));
         }
         runtime.spawn(Priority::Control, Rc::clone(self).monitor(fork()));
-        self.sleep_ms(WARM_UP_MS).await;
-        for _ in 0..1 + random.below(2) {
-            self.inject_round(random).await?;
-            self.sleep_ms(CALM_MS).await;
+        self.sleep_ms(intensity.warm_up_ms).await;
+        if operations.is_empty() {
+            for _ in 0..1 + random.below(2) {
+                self.inject_round(random).await?;
+                self.sleep_ms(CALM_MS).await;
+            }
+        } else if let Err(violation) = Box::pin(self.run_operations(random)).await {
+            // The remaining checks need a cluster that is not in the middle of an operation.
+            self.report("operation", violation);
+            return Ok(());
         }
         self.has_workload.set(false);
         join_all(clients.iter().map(flume::Receiver::recv_async).collect()).await;
         self.create_database(random).await;
         let converged = g5::wait_for_convergence(self, random).await;
         self.check("G8", g8::wait_for_reports(self).await);
+        self.check("G8", g8::check_no_false_reports(self));
         let (audit, history) = (self.audit.borrow(), self.history.borrow());
         self.check("G1", g1::check_owners(&audit, &history));
         self.check("G4", g4::check_owners(&audit, &history, self.now_ns()));
@@ -170,12 +166,12 @@ impl Run {
         result
     }
 
-    pub fn nodes(&self) -> Range<usize> {
-        0..self.world.shape.nodes
+    pub fn nodes(&self) -> std::vec::IntoIter<usize> {
+        Vec::from_iter(self.nodes_in_service.borrow().iter().copied()).into_iter()
     }
 
-    pub fn data_nodes(&self) -> Range<usize> {
-        self.world.shape.meta_nodes..self.world.shape.nodes
+    pub fn data_nodes(&self) -> std::vec::IntoIter<usize> {
+        Vec::from_iter(self.nodes().filter(|node| *node >= self.world.shape.meta_nodes)).into_iter()
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -208,15 +204,15 @@ impl Run {
         });
     }
 
-    /// Describes the cluster and the injected faults in one line.
+    /// Describes the cluster, the operations and the injected faults in one line.
     pub fn summary(&self) -> String {
-        let Shape { nodes, meta_nodes, .. } = self.world.shape;
-        let faults: Vec<_> =
-            self.timeline.borrow().episodes.iter().map(|episode| episode.fault.name()).collect();
-        let (replicas, seconds) = (self.replicas, self.now_ns() / 1_000_000_000);
+        let Scenario { nodes, replicas, operations, .. } = &self.scenario;
+        let mut steps = Vec::from_iter(operations.iter().map(|operation| operation.name()));
+        steps.extend(self.timeline.borrow().episodes.iter().map(|episode| episode.fault.name()));
+        let (meta_nodes, seconds) = (self.world.shape.meta_nodes, self.now_ns() / 1_000_000_000);
         format!(
             "{nodes} nodes, {meta_nodes} meta-only, {replicas} replicas, {seconds} s, {}",
-            faults.join(",")
+            steps.join(",")
         )
     }
 }

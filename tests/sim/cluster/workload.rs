@@ -25,9 +25,9 @@ const QUERY_PAUSE_MAX_MS: u64 = 2_000;
 
 /// A client's connection to a core of a node.
 pub struct Client {
-    node: usize,
-    running: RunningNode,
-    core: usize,
+    pub node: usize,
+    pub running: RunningNode,
+    pub core: usize,
 }
 
 impl Run {
@@ -196,7 +196,7 @@ impl Run {
         self.observe_metadata();
         let exists = self.audit.borrow().meta.database("db").is_some();
         if let Some(client) = self.connect_to_any(random).filter(|_| !exists) {
-            let text = format!("CREATE DATABASE db WITH REPLICATION {} NAME autogen", self.replicas);
+            let text = format!("CREATE DATABASE db WITH REPLICATION {} NAME autogen", self.scenario.replicas);
             let _ = self.execute_statement(&client, &text).await;
         }
     }

@@ -22,7 +22,7 @@ use crate::node::{MemberConfig, Node, Topology};
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longer than a node tries to join a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time allowed for all shards to become fully replicated. It is long because a move takes minutes.
+/// Time allowed for all shards to become fully replicated.
 pub(super) const REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) const TIMED_OUT: &str = "request timed out";
@@ -41,6 +41,8 @@ struct NodeSlot {
     disk: SimDisk,
     /// The index of the node whose roles this one has. It differs from its own only for a clone.
     roles_of: usize,
+    zone: Option<usize>,
+    has_started: bool,
     clock_ahead_ns: i64,
     /// The subnet from which the node opens connections: 1 or 2. It listens in subnet 0.
     source_subnet: u8,
@@ -76,8 +78,10 @@ pub struct World {
     slots: RefCell<Vec<NodeSlot>>,
     /// The number of faults that block each link.
     blocked_links: RefCell<BTreeMap<(IpAddr, IpAddr), u32>>,
-    /// The number of processes started so far. The first creates the cluster, and all later ones join.
+    /// The number of processes started so far.
     starts: Cell<u64>,
+    /// If set, every node has the first this many nodes in its join list.
+    pub(super) common_join_list: Cell<Option<usize>>,
 }
 
 fn host(subnet: u8, node_index: usize) -> IpAddr {
@@ -103,6 +107,8 @@ impl World {
         let slot = |node_index| NodeSlot {
             disk: SimDisk::new(seed * 10 + node_index as u64),
             roles_of: node_index,
+            zone: None,
+            has_started: false,
             clock_ahead_ns: 0,
             source_subnet: 1,
             process: None,
@@ -115,13 +121,13 @@ impl World {
             slots: RefCell::new((0..=shape.nodes).map(slot).collect()),
             blocked_links: RefCell::default(),
             starts: Cell::default(),
+            common_join_list: Cell::default(),
         }
     }
 
     pub async fn start(&self, node_index: usize, cores: usize) -> Result<(), String> {
         let process = self.starts.replace(self.starts.get() + 1);
-        let others = (0..self.shape.nodes).filter(|other| *other != node_index && process > 0);
-        let join: Vec<String> = others.map(|other| address(other).to_string()).collect();
+        let join = Vec::from_iter(self.join_list(node_index).iter().map(|node| address(*node).to_string()));
         let machine = self.simulation.add_machine();
         let ((alive_sender, alive), (exit_sender, exit)) = (flume::bounded(0), flume::unbounded());
         let exiting = machine.clone();
@@ -132,6 +138,7 @@ impl World {
             slot.process = Some(Process { machine, _alive: alive_sender, exit, running: None });
             MemberConfig {
                 hint_max_age: self.shape.hint_max_age,
+                zone: slot.zone.map(|zone| zone.to_string()).unwrap_or_default(),
                 source: host(slot.source_subnet, node_index),
                 is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
                 is_data: slot.roles_of >= self.shape.meta_nodes,
@@ -153,7 +160,26 @@ impl World {
         if let Some(started) = &mut self.slots.borrow_mut()[node_index].process {
             started.running = Some(RunningNode { node: Rc::new(node), machine, process, alive });
         }
+        self.slots.borrow_mut()[node_index].has_started = true;
         Ok(())
+    }
+
+    /// Without a common list, the first node is a standalone server until another has joined it.
+    fn join_list(&self, node_index: usize) -> Vec<usize> {
+        if let Some(count) = self.common_join_list.get() {
+            return (0..count).map(|offset| (node_index + offset) % count).collect();
+        }
+        let others = Vec::from_iter((0..self.shape.nodes).filter(|other| *other != node_index));
+        if others.iter().any(|other| self.slots.borrow()[*other].has_started) { others } else { Vec::new() }
+    }
+
+    /// Sets the zone of a node from its next start on.
+    pub(super) fn set_zone(&self, node_index: usize, zone: Option<usize>) {
+        self.slots.borrow_mut()[node_index].zone = zone;
+    }
+
+    pub(super) fn zone(&self, node_index: usize) -> Option<usize> {
+        self.slots.borrow()[node_index].zone
     }
 
     /// Kills a node. A power loss also discards its unsynced data.

@@ -109,6 +109,7 @@ impl Query<'_> {
     fn is_explained(&self, run: &Run) -> bool {
         let Self { response, window, audit, timeline } = self;
         if *window.start() <= timeline.formed_ns
+            || audit.was_decommissioned(response.node)
             || audit.corrupt_ns.is_some_and(|ns| ns + GRACE_NS >= *window.start())
         {
             return true;
@@ -136,6 +137,8 @@ impl Query<'_> {
         let is_tolerable = matches!(episode.fault, Fault::Kill | Fault::Freeze | Fault::Isolate)
             && node != response.node
             && run.data_nodes().len() >= 3
+            && audit.meta.placement_nodes().len() >= 3
+            && audit.shrunk_ns.is_none_or(|ns| ns < *since_healthy.start())
             && timeline.down_since(node, window).is_some()
             && timeline.during(&since_healthy).count() == 1
             && audit.meta.live_shards().all(|(_, shard)| audit.serving(shard).count() >= 2);

@@ -1,7 +1,7 @@
 //! G5: once faults stop, all replicas of a shard become equal without an operator's help.
 
+use tidemark_meta::ShardInfo;
 use tidemark_meta::apply::owners::needs_owners;
-use tidemark_meta::{OwnerState, ShardInfo};
 
 use super::Verdict;
 use crate::cluster::audit::Audit;
@@ -14,8 +14,6 @@ use crate::oracle::Random;
 
 /// Time allowed for the replicas to become equal, unless shards are being copied.
 const CONVERGENCE_TIMEOUT_NS: u64 = 60_000_000_000;
-/// A move takes minutes of simulated time, so only one seed in this many waits for moves to finish.
-const SEEDS_PER_FINISHED_MOVE: u64 = 16;
 const POLL_MAX_MS: u64 = 8_000;
 
 /// Waits until the owners' disks are equal, and every node returns their contents without a warning.
@@ -56,12 +54,7 @@ pub fn check_anti_entropy(run: &Run) -> Verdict {
 
 fn check_placement(run: &Run) -> Verdict {
     let audit = run.audit.borrow();
-    let waits_for_moves = run.seed % SEEDS_PER_FINISHED_MOVE == 1;
-    let is_unfinished = |shard: &&ShardInfo| {
-        let is_joining = shard.owners.iter().any(|owner| owner.state == OwnerState::Joining);
-        is_joining || waits_for_moves && shard.is_moving()
-    };
-    if let Some(shard) = audit.meta.live_shards().map(|(_, shard)| shard).find(is_unfinished) {
+    if let Some(shard) = audit.meta.live_shards().map(|(_, shard)| shard).find(|shard| shard.is_moving()) {
         return Err(format!("a shard is still being copied: {shard:?}"));
     }
     if needs_owners(&audit.meta, &[]) {

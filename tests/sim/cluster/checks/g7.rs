@@ -23,6 +23,19 @@ pub async fn check_removed_node(run: &Run, node: usize, random: &mut Random) -> 
     Ok(())
 }
 
+/// Checks that a former member refuses writes within 5 s. No fault may be active.
+pub async fn check_former_member(run: &Run, node: usize, random: &mut Random) -> Verdict {
+    let deadline_ns = run.now_ns() + GRACE_NS;
+    let is_serving = || run.world.running(node).is_some_and(|it| !it.node.cluster_commands(0).is_fenced());
+    while is_serving() {
+        if run.now_ns() >= deadline_ns {
+            return Err(format!("node {} has left the cluster, but is not fenced 5 s later", node + 1));
+        }
+        run.sleep_ms(100).await;
+    }
+    refuses_writes(run, node, "has left the cluster", random).await
+}
+
 /// Checks that the clone of a running node refuses writes and does not displace the original.
 pub async fn check_clone(run: &Run, original: usize, clone: usize, random: &mut Random) -> Verdict {
     run.sleep_ms(GRACE_MS).await;

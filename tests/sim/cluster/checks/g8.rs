@@ -24,6 +24,17 @@ pub async fn wait_for_reports(run: &Run) -> Verdict {
     check_now()
 }
 
+/// Checks that no loss is reported if nothing was damaged, whatever has moved or been decommissioned.
+pub fn check_no_false_reports(run: &Run) -> Verdict {
+    let may_lose_data = run.world.shape.hint_max_age.is_some()
+        || run.scenario.faults.contains(&Fault::DeleteHints)
+        || run.timeline.borrow().episodes.iter().any(|episode| episode.fault.destroys_data());
+    match run.audit.borrow().meta.losses.reports.first() {
+        Some(report) if !may_lose_data => Err(format!("no fault explains {report:?}")),
+        _ => Ok(()),
+    }
+}
+
 fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
     let losses = &audit.meta.losses;
     for (written, shard) in history.undeleted(&audit.meta) {
@@ -36,7 +47,7 @@ fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
             || reported.any(|lost| lost.id == shard.id && lost.time.contains(written.point.key.time()));
         // These faults leave a disk that looks as if the write had never arrived.
         let is_undetectable = matches!(cause, Cause::Rollback | Cause::DeletedHints | Cause::CorruptWalTail)
-            && (run.replicas == 1 && cause != Cause::DeletedHints
+            && (run.fewest_replicas.get() == 1 && cause != Cause::DeletedHints
                 || !has_witness(run, audit, history, written, shard));
         let is_overwritten = matches!(cause, Cause::CorruptBlock | Cause::CorruptWal)
             && was_only_replica_rolled_back(run, written);
@@ -51,7 +62,7 @@ fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
 /// rollback also removes the evidence of any earlier corruption.
 fn was_only_replica_rolled_back(run: &Run, written: Written<'_>) -> bool {
     let since_write = written.write.start_ns..=run.now_ns();
-    run.replicas == 1
+    run.fewest_replicas.get() == 1
         && run.timeline.borrow().during(&since_write).any(|episode| episode.fault == Fault::Rollback)
 }
 

@@ -1,0 +1,65 @@
+//! The functions behind the `/cluster/` routes, for the simulator, which has no HTTP server.
+
+use std::rc::Rc;
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::admin::{Decommission, NodeRemoval, Status, StopCheck};
+
+use crate::cluster::Nodes;
+use crate::cluster::admin::overview::Overview;
+use crate::cluster::admin::{can_stop, decommission, remove, status};
+use crate::cores::Cores;
+use crate::statement::executor::Executor;
+
+/// Runs commands through one core. An error is the text that a client would receive.
+pub struct ClusterCommands {
+    cores: Cores,
+    nodes: Option<Rc<dyn Nodes>>,
+}
+
+impl ClusterCommands {
+    pub fn new(cores: &Cores, executor: &Executor) -> Self {
+        Self { cores: cores.clone(), nodes: executor.nodes().cloned() }
+    }
+
+    pub fn is_fenced(&self) -> bool {
+        self.cores.fence_reason().is_some()
+    }
+
+    pub async fn status(&self) -> Result<Status, String> {
+        Ok(status::status(&self.overview().await?).await)
+    }
+
+    pub async fn can_stop(&self, node: NodeId) -> Result<StopCheck, String> {
+        Ok(can_stop::can_stop(&self.overview().await?, node).await)
+    }
+
+    /// Only lists the losses if they need `is_forced`, and it is false.
+    pub async fn remove(&self, node: NodeId, is_forced: bool) -> Result<NodeRemoval, String> {
+        let overview = self.overview().await?;
+        let mut removal = remove::plan(&overview, node).await.map_err(|error| error.text)?;
+        if is_forced || !removal.needs_force {
+            remove::remove(&self.cores, &overview, node).await.map_err(|error| error.text)?;
+            removal.removed = true;
+        }
+        Ok(removal)
+    }
+
+    /// Starts a decommission unless that has happened already, and returns its progress.
+    pub async fn decommission(&self, node: NodeId) -> Result<Decommission, String> {
+        let (overview, nodes) = (self.overview().await?, self.nodes.as_deref());
+        decommission::start(&self.cores, nodes, &overview, node).await.map_err(|error| error.text)?;
+        Ok(decommission::progress::progress(&self.cores, nodes, &overview, node).await)
+    }
+
+    pub async fn cancel_decommission(&self, node: NodeId) -> Result<(), String> {
+        decommission::cancel(&self.cores, node).await.map_err(|error| error.text)
+    }
+
+    async fn overview(&self) -> Result<Overview, String> {
+        match self.cores.fence_reason() {
+            Some(reason) => Err(reason.to_owned()),
+            None => Ok(Overview::collect(&self.cores, self.nodes.as_deref()).await),
+        }
+    }
+}
