@@ -337,13 +337,17 @@ pub enum Command {
     ChangeOwners {
         changes: Vec<OwnerChange>,
     },
+    /// Like [`Self::ChangeOwners`], but does nothing while rebalancing is paused.
+    Rebalance {
+        changes: Vec<OwnerChange>,
+    },
 }
 
 impl Command {
     /// Returns the feature level that the cluster must have before this command is logged.
     pub(crate) fn feature_level(&self) -> u32 {
         match self {
-            Self::FinishCopies { .. } => OPERATIONS_LEVEL,
+            Self::FinishCopies { .. } | Self::Rebalance { .. } => OPERATIONS_LEVEL,
             Self::SetZone { .. } | Self::PauseRebalancing { .. } | Self::ChangeOwners { .. } => {
                 OPERATIONS_LEVEL
             }

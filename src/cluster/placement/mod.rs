@@ -54,7 +54,12 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             let plan = Plan::make(&inputs).await;
             schedule.finish_pass(plan.has_more_work, plan.shards.len(), runtime.monotonic_ns());
             if !plan.changes.is_empty() {
-                let _ = cores.propose(Command::ChangeOwners { changes: plan.changes }).await;
+                // A pause may commit first, even long before if this node has lost the leadership.
+                let command = match meta.topology.is_rebalancing_paused {
+                    true => Command::ChangeOwners { changes: plan.changes },
+                    false => Command::Rebalance { changes: plan.changes },
+                };
+                let _ = cores.propose(command).await;
             }
         }
     }

@@ -142,7 +142,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::ReassignEmptyShard { shard, epoch, to } => Ok(owners::reassign(meta, *shard, *epoch, *to)),
         Command::MoveShards { moves } => Ok(rebalance::move_shards(meta, moves)),
         Command::FinishMoves { owners } => Ok(rebalance::finish_moves(meta, owners)),
-        Command::ChangeOwners { changes } => Ok(owner_changes::change_owners(meta, changes)),
+        Command::Rebalance { .. } if meta.topology.is_rebalancing_paused => Ok(Outcome::default()),
+        Command::ChangeOwners { changes } | Command::Rebalance { changes } => {
+            Ok(owner_changes::change_owners(meta, changes))
+        }
         Command::SetZone { node, zone } => {
             meta.node(*node).ok_or(MetaError::NodeNotFound)?;
             meta.topology.set_zone(*node, zone);

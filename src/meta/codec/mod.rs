@@ -241,6 +241,7 @@ binary_command! {
     66 => PauseRebalancing { is_paused },
     67 => ChangeOwners { changes },
     68 => FinishCopies { node, shards },
+    69 => Rebalance { changes },
     70 => StartDecommission { node },
     71 => CancelDecommission { node },
     72 => DrainNode { node },
