@@ -26,6 +26,7 @@ pub mod raft;
 mod recovery;
 pub mod repair_report;
 mod shard_group;
+mod shards;
 pub mod store;
 mod topology;
 mod view;

@@ -7,7 +7,6 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::rc::Rc;
 
-use super::CacheSize;
 use crate::cache::{Cache, NewestRows, ReadSelection, RowBuffer, RowStats, max_rows_per_part, newest};
 use crate::compact::ordering::sort_rows;
 use crate::compact::snapshot::read_chunk;
@@ -29,6 +28,16 @@ pub struct CacheView {
     pub(super) index: Rc<RefCell<ActiveIndex>>,
     pub(super) sealed: Option<Rc<RefCell<Cache>>>,
     pub(super) hot: Rc<RefCell<Cache>>,
+}
+
+/// The row count, series count and memory usage of a shard's caches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct CacheSize {
+    pub row_bytes: u64,
+    pub index_bytes: u64,
+    pub rows: u64,
+    /// A series with rows in two generations counts twice.
+    pub series: u64,
 }
 
 impl CacheView {

@@ -42,6 +42,7 @@ use crate::stats::ShardWrites;
 use crate::task::LocalMutex;
 use crate::tsm::BlockCache;
 
+pub(crate) use self::cache_view::CacheSize;
 pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
 pub use self::range_writes::DIGEST_RANGES;
@@ -117,16 +118,6 @@ impl<D: Disk> Clone for FileSet<D> {
             tombstones: self.tombstones.clone(),
         }
     }
-}
-
-/// The row count, series count and memory usage of a shard's caches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct CacheSize {
-    pub row_bytes: u64,
-    pub index_bytes: u64,
-    pub rows: u64,
-    /// A series with rows in two generations counts twice.
-    pub series: u64,
 }
 
 /// The period after sealing during which late rows still go to the sealed generation.

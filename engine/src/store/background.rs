@@ -41,8 +41,8 @@ const SPARSE_FACTOR: u64 = 4;
 
 /// Approximate cost of checking whether one shard needs a compaction.
 const PLANNING_COST_NS: u64 = 1_000;
-/// A search for work examines every shard, and each installed or dropped shard asks for one. A search that
-/// finds nothing is therefore followed by a pause of about 50 times its cost.
+/// A search for work may examine every shard, and each installed or dropped shard asks for one. A search
+/// that finds nothing is therefore followed by a pause of about 50 times its cost.
 const SEARCH_PAUSE_PER_1000_SHARDS_NS: u64 = 50 * 1_000 * PLANNING_COST_NS;
 
 /// Specifies when to run the next background step.

@@ -12,7 +12,7 @@ use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 
 use self::shared_map::{SharedMap, is_same};
-use crate::data::ShardGroupInfo;
+use crate::shards::ShardGroupInfo;
 
 /// A group's start, end and id.
 type SortKey = (i64, i64, u64);
