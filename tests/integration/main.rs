@@ -61,6 +61,7 @@ mod restart;
 mod restore_influxdb;
 mod restore_merge;
 mod restore_selection;
+mod runbooks;
 mod safeguards;
 mod secrets;
 mod shell;
