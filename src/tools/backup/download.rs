@@ -35,6 +35,9 @@ const WORKERS: usize = 2;
 /// Attempts per shard. An attempt fails if, for example, the replica restarts during the download.
 const MAX_ATTEMPTS: usize = 3;
 
+/// How often a download starts over because its replica has moved. That does not count as a failed attempt.
+const MAX_MOVES: usize = 3;
+
 #[derive(Clone, Copy)]
 pub(super) struct Download<'a> {
     pub server: &'a AdminClient,
@@ -196,10 +199,18 @@ impl Worker<'_> {
     fn fetch_shard(&mut self, group: Group<'_>, shard: &ShardInfo) -> Result<StoredShard, ShardError> {
         let (id, mut suspect) = (ShardRef { group: group.info.id, shard: shard.id }, None);
         let mut attempts_left = if self.job.skip_errors { 1 } else { MAX_ATTEMPTS };
+        let mut moves = 0;
         loop {
             let (owner, manifest, is_stale) = self.fetch_manifest(group, shard, suspect)?;
             let replica = ShardReplica::new(group.info, shard, owner);
             let files = manifest.files.iter().map(|file| self.fetch_file(replica, id, file)).collect();
+            if matches!(files, Err(ShardError::Unavailable(_)))
+                && moves < MAX_MOVES
+                && self.has_left(id, owner)
+            {
+                moves += 1;
+                continue;
+            }
             attempts_left -= 1;
             match files {
                 Err(ShardError::Unavailable(_)) if attempts_left > 0 => self.job.server.ping()?,
@@ -209,13 +220,21 @@ impl Worker<'_> {
                 }
                 files => {
                     let stored = StoredShard { files: files?, manifest, is_stale, has_lost_files: false };
-                    return Ok(StoredShard {
-                        has_lost_files: self.job.audit.has_lost_files(shard, &stored),
-                        ..stored
-                    });
+                    // A node that got the shard during this backup has its own file numbers.
+                    let has_lost_files =
+                        shard.has_replica_on(owner) && self.job.audit.has_lost_files(shard, &stored);
+                    return Ok(StoredShard { has_lost_files, ..stored });
                 }
             }
         }
+    }
+
+    /// Returns whether the shard is known to have moved away from `node`.
+    fn has_left(&self, shard: ShardRef, node: NodeId) -> bool {
+        self.job.server.metadata().is_ok_and(|meta| {
+            let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+            info.is_some_and(|info| !info.has_replica_on(node))
+        })
     }
 
     /// Returns a replica that can serve the shard, its manifest, and whether it is stale. A stale replica is
