@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use crate::cluster_commands::{cluster, write_series};
 use crate::support::points::{execute, points};
+use crate::support::repository::Repository;
 use crate::support::{Node, free_port, wait_until};
 
 fn node_in_zone(join_address: &str, zone: &str) -> Node {
@@ -62,4 +63,23 @@ fn pause_stops_slow_copies_and_removes_their_files() {
     });
     assert_eq!(points(&second, "d").len(), 60);
     assert!(!second.log().contains("failed to copy"));
+}
+
+#[test]
+fn restore_after_a_delete_does_not_wait_for_slow_copies() {
+    let (first, repository) = (node_in_zone("", ""), Repository::new());
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 1");
+    write_series(&first, "d");
+    let snapshot = repository.snapshot(&first, "");
+    cluster(&first, "rebalance pause").succeeds();
+    let configuration = "[engine]\ncores = 1\n[nodes]\nmove-rate = 1\n";
+    let second = Node::start_member_at("127.0.0.1", free_port(), &first.bind_address, configuration, |_| {});
+    first.client().query("d", "DELETE FROM m WHERE h = '7'");
+    assert_eq!(points(&second, "d").len(), 59);
+    // A backup waits until the watermark has passed the delete.
+    repository.backup(&first, "").succeeds();
+    execute(&first, "ALTER RETENTION POLICY autogen ON d REPLICATION 2");
+    first.client().query_until("d", "SHOW SHARDS", "copying");
+    repository.restore(&first, &format!("-snapshot {snapshot}")).succeeds();
+    assert_eq!(points(&second, "d").len(), 60);
 }

@@ -35,11 +35,12 @@ impl<D: Disk> Server<D> {
         import_id: u64,
         position: Option<&ImportPosition>,
     ) -> Result<Option<ImportPosition>> {
-        self.wait_until_ready(shard).await?;
+        self.wait_unless_uncopied(shard, position).await?;
         let types = self.register_uploads(shard, &[upload], FileOrigin::import(import_id, position)).await?;
         let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
         self.store.discard_uploads(shard, &[upload]).await;
         self.register_again(shard, &types, position.as_ref()).await?;
+        self.wait_if_refused(shard, position.as_ref()).await?;
         Ok(position)
     }
 
@@ -63,7 +64,7 @@ impl<D: Disk> Server<D> {
             self.store.verify_shard(shard).await?;
             return Ok(RestoreOutcome { position: None, is_repaired: false });
         }
-        self.wait_until_ready(shard).await?;
+        self.wait_unless_uncopied(shard, request.position.as_ref()).await?;
         let origin = FileOrigin::import(request.import_id, request.position.as_ref());
         let types = self.register_uploads(shard, &request.uploads, origin).await?;
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
@@ -80,6 +81,7 @@ impl<D: Disk> Server<D> {
             );
         }
         self.register_again(shard, &types, outcome.position.as_ref()).await?;
+        self.wait_if_refused(shard, outcome.position.as_ref()).await?;
         Ok(outcome)
     }
 
@@ -140,6 +142,32 @@ impl<D: Disk> Server<D> {
                 shard.shard
             ))),
         }
+    }
+
+    /// Waits until the replica is ready, unless another owner has ordered the import and this one has yet
+    /// to get its copy. Old deletes arrive only with that copy, which may be queued for hours. It replaces
+    /// the imported rows, so the deletes cannot remove them.
+    async fn wait_unless_uncopied(&self, shard: ShardRef, position: Option<&ImportPosition>) -> Result<()> {
+        if position.is_some() {
+            self.cores.catch_up().await;
+            if self.store.replica_state(shard).await?.watermark == 0 && self.is_joining(shard)? {
+                return Ok(());
+            }
+        }
+        self.wait_until_ready(shard).await.map(drop)
+    }
+
+    /// A joining replica refuses an import if it lacks a recent delete. The next attempt needs that delete.
+    async fn wait_if_refused(&self, shard: ShardRef, installed_at: Option<&ImportPosition>) -> Result<()> {
+        if installed_at.is_none() && self.is_joining(shard)? {
+            self.wait_until_ready(shard).await?;
+        }
+        Ok(())
+    }
+
+    fn is_joining(&self, shard: ShardRef) -> Result<bool> {
+        let info = self.shard_info(shard)?;
+        Ok(info.owner(NodeId(self.cores.node())).is_some_and(|owner| owner.state == OwnerState::Joining))
     }
 
     /// Waits until the replica has applied the deletes that the metadata lists now, and returns them. One

@@ -4,12 +4,15 @@
 use std::hash::{BuildHasher, RandomState};
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::{ShardGroupInfo, ShardInfo};
+use tidemark_meta::{OwnerState, ShardGroupInfo, ShardInfo};
 
 use super::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::Result;
 
-/// Limit on the sets of owners that are tried, and on the attempts for each set.
+/// Limit on the sets of owners that are tried. It allows for two moves, which each change them three times.
+const OWNER_SETS_MAX: u32 = 1 + 2 * 3;
+
+/// Limit on the attempts for each set of owners.
 const ATTEMPTS: u32 = 3;
 
 /// Adds the files for the shard at a position in its group to one replica.
@@ -26,7 +29,7 @@ pub(crate) fn deliver(
     // If this fails, so does the check below.
     let current = target.metadata().ok().and_then(|meta| meta.live_group(group.id).cloned());
     let (mut group, mut results) = (current.as_deref().unwrap_or(group).clone(), vec![None; positions.len()]);
-    for _ in 0..ATTEMPTS {
+    for _ in 0..OWNER_SETS_MAX {
         for (position, result) in positions.iter().zip(&mut results) {
             result.get_or_insert_with(|| deliver_to_owners(target, &group, *position, install));
         }
@@ -59,9 +62,12 @@ fn deliver_to_owners(
     install: &mut Install<'_>,
 ) -> Result<()> {
     let shard = group.shards.get(position).ok_or("the shard was dropped")?;
+    // The first owner orders the import among the deletes, which a joining owner may not have yet.
+    let mut owners = shard.owners.clone();
+    owners.sort_by_key(|owner| owner.state == OwnerState::Joining);
     'attempts: for _ in 0..ATTEMPTS {
         let mut import = Import { id: RandomState::new().hash_one(shard.id), position: None };
-        for owner in &shard.owners {
+        for owner in &owners {
             match install(position, shard, owner.node, &import)? {
                 Installed::At(next) => import.position = Some(next),
                 Installed::Refused => continue 'attempts,
