@@ -6,7 +6,7 @@
 //! | [`meta`] | Connects the metadata store to the network | `rpc` |
 //! | [`replication`] | Applies remote writes and tracks each replica's progress | `rpc` |
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
-//! | [`placement`] | Chooses the owners of shards | `rpc` |
+//! | [`placement`] | Chooses the owners of shards | `rpc`, `repair` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
 //! | [`admin`] | Implements the operator's commands | `rpc`, `placement`, `health` |
 //! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |

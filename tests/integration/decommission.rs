@@ -1,8 +1,11 @@
 //! Tests `tidemarkd cluster decommission`.
 
+use std::os::unix::fs::FileExt;
+
 use crate::cluster::{three_nodes, wait_for_three_voters};
 use crate::cluster_commands::{cluster, wait_for_answer, write_series};
 use crate::support::points::{execute, points, write};
+use crate::support::repository::find_files;
 use crate::support::{Node, wait_until};
 
 fn status_of(node: &Node, method: &str, path: &str) -> u16 {
@@ -90,5 +93,29 @@ fn node_that_dies_midway_can_be_removed() {
     cluster(&first, &command).prints("cluster remove");
     wait_for_answer(&first, &format!("remove -force {}", third.bind_address), 0, "removed node");
     cluster(&first, &command).fails_with("has no node");
+    assert_eq!(points(&second, "d").len(), 60);
+}
+
+/// Returns two nodes, the second of which has corruption that no reader has found.
+fn pair_with_corrupt_file(replicas: usize) -> (Node, Node) {
+    let first = Node::start_member("");
+    let mut second = Node::start_member(&first.bind_address);
+    execute(&first, &format!("CREATE DATABASE d WITH REPLICATION {replicas}"));
+    write_series(&first, "d");
+    cluster(&first, "repair").succeeds();
+    second.stop();
+    second.restart();
+    cluster(&first, "repair").succeeds();
+    let path = &find_files(second.data_root(), "tsm")[0];
+    let file = std::fs::File::options().write(true).open(path).expect("failed to open a file");
+    file.write_all_at(b"garbage", 16).expect("failed to overwrite a block");
+    (first, second)
+}
+
+#[test]
+fn corrupt_survivor_is_repaired_before_the_other_replica_goes() {
+    let (_first, second) = pair_with_corrupt_file(2);
+    cluster(&second, "decommission 1").succeeds();
+    cluster(&second, "repair").succeeds();
     assert_eq!(points(&second, "d").len(), 60);
 }

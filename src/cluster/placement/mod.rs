@@ -8,6 +8,7 @@ mod balance;
 mod plan;
 mod rules;
 mod schedule;
+mod surplus;
 pub(crate) mod usage;
 
 #[cfg(test)]
@@ -22,6 +23,7 @@ use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OPERATIONS_LEVEL};
 
 use self::plan::{Inputs, Plan};
 use self::schedule::Schedule;
+use self::surplus::SurplusCheck;
 use self::usage::Usage;
 use crate::cluster::Nodes;
 use crate::cores::Cores;
@@ -33,11 +35,12 @@ const FAILURE_NS_MAX: u64 = 30_000_000_000;
 pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
     let runtime = cores.runtime();
     let (mut schedule, mut failures) = (Schedule::default(), Failures::default());
+    let mut surplus_check = Rc::<SurplusCheck>::default();
     loop {
         runtime.housekeeping_tick().await;
         let (meta, progress) = (cores.view().current(), cores.cluster_progress());
         if meta.nodes.len() < 2 || meta_store.leader() != Leader::Local {
-            (schedule, failures) = Default::default();
+            (schedule, failures, surplus_check) = Default::default();
             continue;
         }
         // Errors of the proposals can be ignored, because the next pass plans the changes again.
@@ -53,11 +56,12 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             let inputs = Inputs { meta: &meta, progress: &progress, usage, failed, now: runtime.wall_ns() };
             let plan = Plan::make(&inputs).await;
             schedule.finish_pass(plan.has_more_work, plan.shards.len(), runtime.monotonic_ns());
-            if !plan.changes.is_empty() {
+            let changes = surplus_check.filter(&cores, &nodes, plan.changes);
+            if !changes.is_empty() {
                 // A pause may commit first, even long before if this node has lost the leadership.
                 let command = match meta.topology.is_rebalancing_paused {
-                    true => Command::ChangeOwners { changes: plan.changes },
-                    false => Command::Rebalance { changes: plan.changes },
+                    true => Command::ChangeOwners { changes },
+                    false => Command::Rebalance { changes },
                 };
                 let _ = cores.propose(command).await;
             }

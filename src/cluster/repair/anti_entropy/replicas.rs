@@ -9,6 +9,7 @@ use std::time::Duration;
 use tidemark_engine::Error;
 use tidemark_engine::model::binary::{BinaryCodec, decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_engine::store::VerifyCursor;
 use tidemark_meta::ShardInfo;
 
 use super::compare::{Digests, History, Outcome};
@@ -23,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The replicas of one shard.
 #[derive(Clone, Copy)]
-pub(super) struct Replicas<'a> {
+pub(crate) struct Replicas<'a> {
     pub cores: &'a Cores,
     /// `None` on a server without an RPC port.
     pub nodes: Option<&'a dyn Nodes>,
@@ -93,6 +94,17 @@ impl Replicas<'_> {
         // If the request is lost, the next checks find the difference again.
         let op = ShardFilesOp::RequestRepair(request);
         let _ = call_replica(self.cores, nodes, node, self.shard, op).await;
+    }
+
+    /// Verifies the checksums of all files on `owner`, which starts a repair if one is corrupt.
+    pub(crate) async fn verify_files(self, owner: NodeId) -> Result<(), ReplicaError> {
+        let mut cursor: Option<VerifyCursor> = None;
+        loop {
+            cursor = self.call(owner, ReplicaCheck::Verify(cursor)).await?;
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Runs a check on `owner`. Any other owner than this node needs feature level 2.

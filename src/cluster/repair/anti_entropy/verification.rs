@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tidemark_engine::Error;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::store::{Digest, VerifyCursor};
+use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{LossCause, ShardInfo};
 
@@ -143,7 +143,7 @@ impl<'a> Verification<'a> {
                 Ok(_) => unverified.extend((!self.intact.contains(&node)).then_some(node)),
             }
         }
-        let results = join_all(unverified.iter().map(|node| verify_replica(replicas, *node)).collect()).await;
+        let results = join_all(unverified.iter().map(|node| replicas.verify_files(*node)).collect()).await;
         for (node, result) in unverified.into_iter().zip(results) {
             match result {
                 Ok(()) => _ = self.intact.insert(node),
@@ -242,16 +242,6 @@ impl<'a> Verification<'a> {
 
     fn now_ns(&self) -> u64 {
         self.replicas.cores.runtime().monotonic_ns()
-    }
-}
-
-async fn verify_replica(replicas: Replicas<'_>, owner: NodeId) -> Result<(), ReplicaError> {
-    let mut cursor: Option<VerifyCursor> = None;
-    loop {
-        cursor = replicas.call(owner, ReplicaCheck::Verify(cursor)).await?;
-        if cursor.is_none() {
-            return Ok(());
-        }
     }
 }
 
