@@ -61,7 +61,8 @@ pub enum Command {
     /// Move everything off a running node, and remove it from the cluster.
     ///
     /// It shows the progress until the node is removed. The cluster continues if the command is interrupted.
-    /// The exit code is 2 if the decommission is canceled meanwhile, and 1 if the command fails.
+    /// The exit code is 2 if the decommission is canceled meanwhile or the node had unreadable rows, and 1 if
+    /// the command fails.
     #[command(name = "cluster decommission")]
     ClusterDecommission(DecommissionArgs),
     /// Recover a cluster whose voter majority is lost for good.

@@ -119,3 +119,9 @@ fn corrupt_survivor_is_repaired_before_the_other_replica_goes() {
     cluster(&second, "repair").succeeds();
     assert_eq!(points(&second, "d").len(), 60);
 }
+
+#[test]
+fn rows_lost_with_a_corrupt_only_replica_are_reported() {
+    let (first, _second) = pair_with_corrupt_file(1);
+    assert_eq!(cluster(&first, "decommission 2").prints("quarantine/").code, Some(2));
+}

@@ -40,7 +40,11 @@ pub fn decommission(args: &DecommissionArgs) -> Result<ExitCode> {
         }
     }
     show(cluster, &response, print_outcome)?;
-    Ok(exit_code((progress.stage == Stage::Inactive) == args.cancel))
+    Ok(exit_code((progress.stage == Stage::Inactive) == args.cancel && !has_lost_rows(&progress)))
+}
+
+fn has_lost_rows(progress: &Decommission) -> bool {
+    progress.stage == Stage::Decommissioned && !progress.problems.is_empty()
 }
 
 fn poll(connection: &Connection, node: u64) -> Result<Value> {
@@ -69,9 +73,12 @@ fn progress_lines(progress: &Decommission) -> Vec<String> {
     notes.chain(waits).chain(progress.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
 }
 
-fn print_outcome(Decommission { node, stage, .. }: &Decommission) {
+fn print_outcome(progress @ Decommission { node, stage, .. }: &Decommission) {
     match stage {
         Stage::Inactive => outln!("node {node} stays in the cluster; any decommission has been canceled"),
+        Stage::Decommissioned if has_lost_rows(progress) => {
+            outln!("decommissioned node {node}; stop it, but save quarantine/ from its data directory")
+        }
         Stage::Decommissioned => outln!("decommissioned node {node}; stop it and delete its directories"),
         _ => outln!("node {node} is being decommissioned; repeat the command to see the progress"),
     }

@@ -2,8 +2,8 @@
 
 use tidemark_engine::model::NodeId;
 use tidemark_influxql::quote_ident;
-use tidemark_meta::ClusterMeta;
 use tidemark_meta::admin::{Decommission, DecommissionStage as Stage};
+use tidemark_meta::{ClusterMeta, LossCause};
 
 use super::drain::{self, Obstacle};
 use super::space;
@@ -49,7 +49,12 @@ pub(crate) async fn progress(
 
 /// Returns the response for a node whose decommission is not running.
 pub(crate) fn ended(meta: &ClusterMeta, node: NodeId, stage: Stage) -> Decommission {
-    let (shards, waiting_for, problems, notes) = Default::default();
+    let (shards, waiting_for, notes) = Default::default();
+    // A replica gives up its unreadable rows in order to move, and its quarantined files stay behind.
+    let has_lost_rows = stage == Stage::Decommissioned
+        && meta.losses.reports.iter().any(|it| it.node == node && it.cause == LossCause::CorruptFile);
+    let problem = || format!("rows of a corrupt file on node {node} may be lost; see SHOW LOSS");
+    let problems = Vec::from_iter(has_lost_rows.then(problem));
     Decommission { node: node.0, index: meta.index, stage, shards, waiting_for, problems, notes }
 }
 
