@@ -124,4 +124,7 @@ fn corrupt_survivor_is_repaired_before_the_other_replica_goes() {
 fn rows_lost_with_a_corrupt_only_replica_are_reported() {
     let (first, _second) = pair_with_corrupt_file(1);
     assert_eq!(cluster(&first, "decommission 2").prints("quarantine/").code, Some(2));
+    assert_eq!(cluster(&first, "repair").prints("SHOW LOSS").code, Some(2));
+    execute(&first, "DROP LOSS 1");
+    cluster(&first, "repair").succeeds();
 }

@@ -12,7 +12,7 @@ use tidemark_engine::Error;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{LossCause, ShardInfo};
+use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use super::compare::{Digests, History, Outcome, are_equal};
 use super::replicas::Replicas;
@@ -88,7 +88,7 @@ impl<'a> Verification<'a> {
                 _ if !latest.serving_replicas().eq(info.serving_replicas()) => {
                     ("the shard is changing owners".to_owned(), delay_ns)
                 }
-                Ok(()) => return self.conclude().await,
+                Ok(()) => return self.conclude(&info).await,
                 Err(Setback::Permanent(reason)) => return Verdict::Failed(reason),
                 Err(Setback::Temporary(reason)) => (reason, delay_ns),
                 Err(Setback::Unavailable(reason)) => (reason, delay_ns + self.now_ns() - started_ns),
@@ -195,15 +195,13 @@ impl<'a> Verification<'a> {
         }
     }
 
-    /// Replicas are also intact and equal after they have given up the rows that none could read.
-    async fn conclude(&self) -> Verdict {
+    /// Replicas are also intact and equal after all of them have lost the same rows.
+    async fn conclude(&self, info: &ShardInfo) -> Verdict {
         if self.was_corrupt {
             self.replicas.cores.catch_up().await;
-            let meta = self.replicas.cores.view().current();
-            let reports = meta.losses.reports.iter().filter(|report| report.cause == LossCause::CorruptFile);
-            if reports.flat_map(|report| &report.shards).any(|lost| lost.id == self.replicas.shard.shard) {
-                return Verdict::Failed("rows of a corrupt file may be lost; see SHOW LOSS".to_owned());
-            }
+        }
+        if let Some(cause) = unrepairable_loss(&self.replicas.cores.view().current(), info) {
+            return Verdict::Failed(format!("rows may be lost ({}); see SHOW LOSS", cause.name()));
         }
         Verdict::Verified {
             is_repaired: self.was_corrupt || self.was_different,
@@ -243,6 +241,19 @@ impl<'a> Verification<'a> {
     fn now_ns(&self) -> u64 {
         self.replicas.cores.runtime().monotonic_ns()
     }
+}
+
+/// Returns the cause of an unacknowledged loss of stored rows that no other replica can make up for.
+fn unrepairable_loss(meta: &ClusterMeta, info: &ShardInfo) -> Option<LossCause> {
+    let reports = meta.losses.reports.iter();
+    let reports = reports.filter(|report| report.shards.binary_search_by_key(&info.id, |it| it.id).is_ok());
+    reports.map(|report| report.cause).find(|cause| match cause {
+        LossCause::CorruptFile | LossCause::LostShard => true,
+        LossCause::LostDataDirectory | LossCause::LostWal | LossCause::CorruptWal | LossCause::RolledBack => {
+            info.serving_replicas().count() == 1
+        }
+        LossCause::RemovedNode | LossCause::DroppedHints => false,
+    })
 }
 
 async fn fetch_digest(replicas: Replicas<'_>, owner: NodeId) -> Result<(NodeId, Digest), ReplicaError> {
