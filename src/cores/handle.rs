@@ -236,6 +236,16 @@ impl Cores {
         self.0.gauges.hlc_upper_bound.set(0, timestamp);
     }
 
+    /// Returns whether writes and deletes may be applied out of order. See
+    /// `cluster/replication/last_node.rs`.
+    pub(crate) fn needs_versions(&self) -> bool {
+        self.view().current().nodes.len() > 1 || self.0.gauges.needs_versions.max() != 0
+    }
+
+    pub(crate) fn set_needs_versions(&self, needs_versions: bool) {
+        self.0.gauges.needs_versions.set(0, u64::from(needs_versions));
+    }
+
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being
     /// replicated.
     pub(crate) fn in_flight(&self) -> &InFlightWrites {

@@ -25,6 +25,8 @@ pub(super) struct SharedGauges {
     pub start_timestamp: SharedAtomics,
     /// The persisted upper bound of the HLC. A single value for the whole node.
     pub hlc_upper_bound: SharedAtomics,
+    /// 1 while changes from a time with peers may be unapplied. A single value for the whole node.
+    pub needs_versions: SharedAtomics,
     /// A single value for the whole node.
     pub admission: Arc<Admission>,
 }
@@ -52,6 +54,7 @@ impl MeshEndpoint {
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),
+            needs_versions: SharedAtomics::new(1),
             admission: Arc::default(),
         };
         let endpoint =

@@ -33,6 +33,9 @@ use super::serve::{
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
+/// An empty directory with this name in the data directory makes even a single node track row versions.
+pub(crate) const VERSIONS_MARKER: &str = "needs-versions";
+
 /// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {
     pub endpoint: MeshEndpoint,
@@ -199,7 +202,10 @@ pub(crate) async fn open<D: Disk>(
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
     let mut options = store_options(&cores, &cluster_meta, store_setup, retained.clone());
-    options.cluster_node = cluster_meta.needs_versions(node).then_some(node.0);
+    let is_last_node = cluster_meta.nodes.len() < 2
+        && disk.list("").await?.iter().any(|entry| entry.name == VERSIONS_MARKER);
+    cores.set_needs_versions(is_last_node || cluster_meta.nodes.len() > 1);
+    options.cluster_node = cores.needs_versions().then_some(node.0);
     if cluster_meta.nodes.len() > 1 {
         cores.admission().require_lease();
         cores.set_cluster_progress(ClusterProgress::at_startup(node));
@@ -209,7 +215,8 @@ pub(crate) async fn open<D: Disk>(
     if store.replays().iter().any(|wal| !wal.report.corruptions.is_empty()) {
         losses::record_and_report(&cores, &disk, LossCause::CorruptWal).await;
     }
-    cores.observe_timestamp(store.max_replayed_hlc());
+    // The last node has no peer to tell it the time, and has stopped saving its clock.
+    cores.observe_timestamp(if is_last_node { store.stored_until() } else { store.max_replayed_hlc() });
     log_replays(&store);
     log_field_corruption(&store);
 

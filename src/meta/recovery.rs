@@ -29,17 +29,4 @@ impl ClusterMeta {
     pub fn recovery_of(&self, cluster: u64) -> Option<&Recovery> {
         self.recoveries.iter().find(|recovery| recovery.former_cluster == cluster)
     }
-
-    /// Returns whether a recovery removed `node` and left a single node. That node already has the hinted
-    /// writes for its own shards. It stores no versions, so applying them again could undo later changes.
-    pub fn discards_hints_for(&self, node: NodeId) -> bool {
-        let mut alone = self.recoveries.iter().filter(|recovery| recovery.kept.is_empty());
-        alone.any(|recovery| recovery.removed.iter().any(|removed| removed.id == node))
-    }
-
-    /// Returns whether `node` must compare row versions. A single node must only if a recovery has left it
-    /// with a delete to apply, which has to spare newer rows.
-    pub fn needs_versions(&self, node: NodeId) -> bool {
-        self.nodes.len() > 1 || !self.recoveries.is_empty() && self.missed_delete(node).is_some()
-    }
 }

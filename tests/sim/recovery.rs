@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{self, All, One};
+use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
 use tidemark_engine::model::NodeId;
 use tidemark_meta::LossCause;
@@ -230,6 +231,50 @@ fn old_hints_do_not_undo_changes_on_a_single_survivor() {
         recover(&world, 0, &[]).await;
         start(&world, &[0]).await;
         assert_sum(&world, &[0], 2).await;
+    });
+}
+
+#[test]
+fn old_hints_do_not_undo_changes_after_the_last_peer_is_dropped() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 2, 2).await;
+        kill(&world, &[1]);
+        write(&world, 0, One, 100, 1).await;
+        sleep(&world, 3).await;
+        execute(&world, 0, "DELETE FROM m WHERE time = 1").await;
+        execute(&world, 0, "DROP SERVER 2").await;
+        for value in [2, 3] {
+            write(&world, 0, One, value, 0).await;
+            kill(&world, &[0]);
+            start(&world, &[0]).await;
+            assert_sum(&world, &[0], value).await;
+            let entries = world.disk(0).list("").await.expect("failed to list the data directory");
+            assert!(entries.iter().all(|entry| entry.name != "needs-versions"));
+        }
+    });
+}
+
+#[test]
+fn single_survivor_replays_its_wal_by_version() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 3, 3).await;
+        kill(&world, &[2]);
+        write(&world, 0, One, 50, 0).await;
+        sleep(&world, 3).await;
+        kill(&world, &[0, 1]);
+        start(&world, &[2]).await;
+        sleep(&world, 60).await;
+        write(&world, 2, One, 2, 0).await;
+        // The hint with the older value now follows the newer one in the WAL.
+        start(&world, &[0]).await;
+        assert_sum(&world, &[2], 2).await;
+        kill(&world, &[0, 2]);
+        recover(&world, 2, &[]).await;
+        for _ in 0..2 {
+            start(&world, &[2]).await;
+            assert_sum(&world, &[2], 2).await;
+            kill(&world, &[2]);
+        }
     });
 }
 

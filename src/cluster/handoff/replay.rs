@@ -242,9 +242,6 @@ impl<D: Disk> HintQueues<D> {
             if shard.has_replica_on(queue.node) {
                 to_send.push((hint, shard.epoch));
             }
-            if meta.discards_hints_for(queue.node) {
-                continue;
-            }
             // A replaced owner may delete its replica before the others have fetched this write from it.
             if !shard.has_replica_on(queue.node) || shard.replaced_owners().any(|node| node == queue.node) {
                 let is_staying = |node: &NodeId| shard.replaced_owners().all(|other| other != *node);

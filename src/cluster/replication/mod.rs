@@ -3,6 +3,7 @@
 //! This module must not know how hints are stored or how missing writes are fetched.
 
 pub(crate) mod field_types;
+pub(crate) mod last_node;
 pub mod remote_write;
 pub(crate) mod split;
 pub(crate) mod status;

@@ -10,6 +10,7 @@ use tidemark_runtime::{Priority, Runtime};
 
 use super::join::{BootstrapPeers, NodeDescriptor, open_meta};
 use crate::cluster::meta::clock_sync;
+use crate::cluster::replication::last_node;
 use crate::cores::losses;
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{self, Core, CoreSetup};
@@ -64,6 +65,7 @@ pub async fn start<D: Disk>(
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
     if let Some((nodes, meta_service)) = &cluster_handles {
         clock_sync::initialize(&core.cores, &**nodes, meta_service, &disks.data).await.map_err(error_text)?;
+        runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), disks.data.clone()));
         runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), disks.data));
     }
     if meta.is_some() {

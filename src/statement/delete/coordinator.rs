@@ -347,7 +347,7 @@ async fn delete_rows(
     target: &DeleteTarget,
 ) -> Result<(), Error> {
     // Otherwise no row can be newer than the delete.
-    let version = meta.needs_versions(NodeId(cores.node())).then_some(version);
+    let version = cores.needs_versions().then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
     for (_, group) in target.groups(meta) {
         for shard in &group.shards {

@@ -16,6 +16,7 @@ use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause};
 
 use crate::cores::losses;
+use crate::cores::start::VERSIONS_MARKER;
 use crate::server::bootstrap::identity::Identity;
 
 /// Holds a journal in which each record is a list of shards. Does not exist if there are none.
@@ -68,6 +69,8 @@ pub(super) async fn enter_recovered_cluster<D: Disk>(
         tracing::warn!("the recovery has undone metadata changes that this node had applied; see SHOW LOSS");
         losses::record(disk, LossCause::RolledBack).await?;
     }
+    // Earlier releases do not create the marker.
+    disk.create_dir_all(VERSIONS_MARKER).await?;
     Identity { cluster: meta.cluster_id, ..identity }.save(disk).await
 }
 
