@@ -317,3 +317,25 @@ fn data_nodes_recover_without_any_meta_node() {
         });
     });
 }
+
+#[test]
+fn hints_that_become_corrupt_while_queued_are_reported() {
+    for (writes, is_corrupt) in [(1, true), (3, true), (3, false)] {
+        simulate_cluster(async move |world| {
+            start_cluster(&world, 2, 1).await;
+            kill(&world, &[1]);
+            sleep(&world, 10).await;
+            for time in 1..=writes {
+                write(&world, 0, Consistency::Any, 1, time).await;
+            }
+            let disk = world.disk(0);
+            for (path, _) in disk.files().iter().filter(|(path, _)| is_corrupt && path.starts_with("hints/"))
+            {
+                disk.flip_bits(path, 50, 1);
+            }
+            start(&world, &[1]).await;
+            sleep(&world, 8).await;
+            assert_eq!(has_loss(&world, 0, LossCause::DroppedHints), is_corrupt);
+        });
+    }
+}

@@ -212,15 +212,19 @@ impl<D: Disk> HintQueues<D> {
                     tracing::error!(%node, number, %error, "failed to recover a hint queue");
                 });
                 if !recovered.is_ok_and(|queue| queue.was_intact) {
-                    let context = &recovering.0.context;
-                    let shards =
-                        context.view.current().shards_on(node).map(|(_, shard, _)| shard.id).collect();
-                    (context.report_loss)(node, shards);
+                    recovering.report_unreadable_hints(node);
                 }
                 recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
             }
         });
         Ok(queues)
+    }
+
+    /// Reports all shards, because the hints may be for any that `node` has ever owned.
+    fn report_unreadable_hints(&self, node: NodeId) {
+        let context = &self.0.context;
+        let shards = context.view.current().live_shards().map(|(_, shard)| shard.id).collect();
+        (context.report_loss)(node, shards);
     }
 
     /// Returns true if this core is responsible for queues with this number.

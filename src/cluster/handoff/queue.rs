@@ -37,6 +37,8 @@ pub(crate) struct Queue<D: Disk> {
     segments: RefCell<VecDeque<Segment>>,
     /// The sequence number of the oldest record that the target has not acknowledged.
     next_unacknowledged: Cell<u64>,
+    /// The sequence number of the newest record with hints.
+    pub newest_record: Cell<Option<u64>>,
     /// Group commit: appends that arrive during a write are combined into the next record.
     pending_group: RefCell<Rc<CommitGroup>>,
     write_lock: LocalMutex,
@@ -142,7 +144,9 @@ impl<D: Disk> Queue<D> {
         let dir = format!("{DIR}/{node}/{number}");
         let mut replay = Replay::open(disk.clone(), &dir, OPTIONS).await?;
         let mut segments: VecDeque<Segment> = VecDeque::new();
+        let mut newest_record = None;
         while let Some(record) = replay.next().await? {
+            newest_record = Some(record.sequence);
             let entries = decode_entries(record.body).unwrap_or_default();
             add_to_segment(&mut segments, record.segment.first_sequence, HintSummary::from_entries(&entries));
         }
@@ -165,6 +169,7 @@ impl<D: Disk> Queue<D> {
             journal,
             segments: RefCell::new(segments),
             next_unacknowledged: Cell::new(next),
+            newest_record: Cell::new(newest_record),
             pending_group: RefCell::default(),
             write_lock: LocalMutex::new(),
             appended: Signal::new(),
@@ -206,6 +211,7 @@ impl<D: Disk> Queue<D> {
         let writes = HintSummary::from_entries(&entries);
         let points = entries.iter().map(|entry| points_and_timestamp(entry).0).sum();
         let appended = self.journal.append_record(record).await?;
+        self.newest_record.set(Some(appended.sequence));
         add(&self.counts.queued, writes.count);
         add_to_segment(&mut self.segments.borrow_mut(), appended.segment.first_sequence, writes);
         add(&self.counts.queued_points, points);
@@ -225,6 +231,15 @@ impl<D: Disk> Queue<D> {
         let mut replay = Replay::open(self.disk.clone(), &self.dir, OPTIONS).await?;
         replay.restrict_to(first..=last);
         Ok(replay)
+    }
+
+    /// Returns whether `records` has skipped unacknowledged hints up to and including `through`. A corrupt
+    /// last record looks like a torn tail, so `unread` is the newest record if it has not been returned.
+    pub(crate) fn has_skipped(&self, records: &Replay<D>, through: u64, unread: Option<u64>) -> bool {
+        let first = self.next_unacknowledged.get();
+        let mut corrupt = records.report().corruptions.iter().map(|corruption| &corruption.sequences);
+        corrupt.any(|lost| lost.start.max(first) < lost.end.min(through + 1))
+            || unread.is_some_and(|sequence| (first..=through).contains(&sequence))
     }
 
     /// Marks all records up to and including `through` as delivered.

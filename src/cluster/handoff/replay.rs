@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
+use tidemark_engine::journal::Replay;
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::wal::{Entry, decode_entries, encode_record};
 use tidemark_runtime::retention_clock::retention_time;
@@ -171,6 +172,7 @@ impl<D: Disk> HintQueues<D> {
     /// Replays the queue's current contents and returns the outcome of the last RPC.
     async fn send(&self, queue: &Queue<D>) -> Result<ReplayOutcome> {
         let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
+        let mut unread = queue.newest_record.get();
         let mut records = queue.read((first, last)).await?;
         let (mut hints, mut bytes, mut rejections) = (Vec::new(), 0, 0);
         loop {
@@ -178,6 +180,7 @@ impl<D: Disk> HintQueues<D> {
             let through = match records.next().await? {
                 Some(record) if record.sequence < first => continue,
                 Some(record) if record.sequence <= last => {
+                    unread.take_if(|newest| *newest == record.sequence);
                     bytes += record.body.len() as u64;
                     decode_hints(queue, record.body, &mut hints);
                     record.sequence
@@ -192,12 +195,29 @@ impl<D: Disk> HintQueues<D> {
                 ReplayOutcome::Rejected => rejections += 1,
                 ReplayOutcome::NoResponse => return Ok(ReplayOutcome::NoResponse),
             }
-            queue.acknowledge(through).await?;
+            self.acknowledge(queue, &records, through, unread).await?;
             if through == last || rejections == REJECTIONS_MAX {
                 return Ok(if rejections == 0 { ReplayOutcome::Accepted } else { ReplayOutcome::Rejected });
             }
             bytes = 0;
         }
+    }
+
+    /// Removes the records up to and including `through`, and reports a loss if some were unreadable. See
+    /// [`Queue::has_skipped`].
+    async fn acknowledge(
+        &self,
+        queue: &Queue<D>,
+        records: &Replay<D>,
+        through: u64,
+        unread: Option<u64>,
+    ) -> Result<()> {
+        if queue.has_skipped(records, through, unread) {
+            tracing::error!(dir = queue.dir, "hint queue is corrupt; see SHOW LOSS");
+            self.report_unreadable_hints(queue.node);
+            (self.0.context.record_dropped)(queue.node);
+        }
+        queue.acknowledge(through).await
     }
 
     /// Replays one group of hints. Rejected hints move to the end of the queue, and oversized ones to their
@@ -372,10 +392,12 @@ impl<D: Disk> HintQueues<D> {
     async fn retry_oversized(&self, queue: &Queue<D>, delivered: &mut Delivered) -> Result<ReplayOutcome> {
         let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
         delivered.retain(|(sequence, _)| *sequence >= first);
+        let mut unread = queue.newest_record.get();
         let mut records = queue.read((first, last)).await?;
         let (mut rejected, mut too_large) = (0, 0);
         while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
             let (sequence, mut hints) = (record.sequence, Vec::new());
+            unread.take_if(|newest| *newest == sequence);
             if sequence < first {
                 continue;
             }
@@ -395,12 +417,12 @@ impl<D: Disk> HintQueues<D> {
                 }
             }
             if rejected + too_large == 0 {
-                queue.acknowledge(sequence).await?;
+                self.acknowledge(queue, &records, sequence, unread).await?;
             }
         }
         if rejected + too_large == 0 {
             // The range may end in sequence numbers that the journal reserved for its own use.
-            queue.acknowledge(last).await?;
+            self.acknowledge(queue, &records, last, unread).await?;
             return Ok(ReplayOutcome::Accepted);
         }
         if too_large > 0 {
