@@ -114,7 +114,7 @@ impl<K: Ord + Copy, V: Clone> SharedMap<K, V> {
 
     /// Pairs the values of two maps by key, and skips the subtrees that they share. Maps of different depths
     /// are compared in full, which happens once each time that a map grows by a level.
-    pub(super) fn unshared<'a>(maps: [Option<&'a Self>; 2]) -> impl Iterator<Item = [Option<&'a V>; 2]> {
+    pub(super) fn unshared(maps: [Option<&Self>; 2]) -> impl Iterator<Item = [Option<&V>; 2]> {
         let (mut level, mut entries) = (vec![maps], [Vec::new(), Vec::new()]);
         while !level.is_empty() {
             let mut children = [Vec::new(), Vec::new()];
