@@ -55,6 +55,8 @@ async fn wait_for_late_changes(cores: &Cores) {
         let status = local_status(cores, NodeId(cores.node()), &StatusRequest::default()).await;
         if status.is_some_and(|status| status.pending.iter().all(|(_, oldest)| *oldest > alone_since))
             && cores.view().current().pending_deletes.is_empty()
+            // Only a status request clears these records, which make queries warn.
+            && cores.lagging().cores_with_records().next().is_none()
         {
             return;
         }
