@@ -21,6 +21,7 @@ use tidemark_engine::store::{
     FileCleanupProblem, ForeignEntry, LiveShards, Placement, ReplayedWal, Store, StoreOptions,
 };
 use tidemark_engine::{Error, Result};
+use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
 use tidemark_net::socket::uring::AcceptedConnection;
 use tidemark_runtime::{Priority, Runtime, SharedAtomics};
@@ -32,9 +33,6 @@ use super::serve::{
     watch_for_corruption,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
-
-/// An empty directory with this name in the data directory makes even a single node track row versions.
-pub(crate) const VERSIONS_MARKER: &str = "needs-versions";
 
 /// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {

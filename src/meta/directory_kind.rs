@@ -11,6 +11,9 @@ pub const BACKUP_MARKER: &str = ".tidemark-backup";
 /// The file in which a backup stores the cluster metadata.
 pub const BACKUP_METADATA_FILE: &str = "catalogue";
 
+/// An empty directory with this name in the data directory makes even a single node track row versions.
+pub const VERSIONS_MARKER: &str = "needs-versions";
+
 /// Returns whether the directory holds a backup of this or an earlier release.
 pub fn is_backup(path: &Path) -> bool {
     let metadata = path.join(BACKUP_METADATA_FILE);

@@ -8,9 +8,9 @@
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
 use super::status::{StatusRequest, local_status};
-use crate::cores::start::VERSIONS_MARKER;
 use crate::cores::{Cores, FileRequest};
 
 /// Creates and removes the marker. Runs on core 0 until shutdown.

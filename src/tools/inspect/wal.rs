@@ -12,6 +12,7 @@ use tidemark_engine::disk::remove_engine_files;
 use tidemark_engine::journal::Corruption;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{Placement, Store, StoreOptions};
+use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
 use super::layout::{DataLayout, describe_corruption};
 use super::output::CorruptionLog;
@@ -69,7 +70,8 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
     }
     // In a cluster, rows may have arrived out of order. The write with the newest hybrid logical clock
     // timestamp then wins, instead of the last one in the WAL. The node ID does not affect the rows.
-    let cluster_node = (layout.metadata.nodes.len() > 1).then_some(0);
+    let needs_versions = layout.metadata.nodes.len() > 1 || layout.root.join(VERSIONS_MARKER).is_dir();
+    let cluster_node = needs_versions.then_some(0);
     let parents = shards.iter().map(|shard| shard.id).collect();
     match block_on(replay(&layout.disk, wals, parents, cluster_node)) {
         Ok(corruptions) => {

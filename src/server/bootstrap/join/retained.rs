@@ -11,12 +11,12 @@ use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::model::{ShardGroupId, ShardId};
 use tidemark_engine::{Error, Result};
+use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::store::offline;
 use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause};
 
 use crate::cores::losses;
-use crate::cores::start::VERSIONS_MARKER;
 use crate::server::bootstrap::identity::Identity;
 
 /// Holds a journal in which each record is a list of shards. Does not exist if there are none.
