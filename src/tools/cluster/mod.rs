@@ -74,7 +74,7 @@ fn request(connection: &Connection, method: &str, route: &str, parameters: &[(&s
 fn explain(connection: &Connection, method: &str, failure: &RequestError) -> String {
     match failure {
         RequestError::Rejected { status: 404, .. } => format!(
-            "{} has no cluster commands; give -host the HTTP address of a Tidemark node of this release",
+            "{} lacks this command; give -host the HTTP address of a Tidemark node of this release",
             connection.target().address.url()
         ),
         RequestError::Rejected { .. } => {
