@@ -192,8 +192,6 @@ impl VoterChoice<'_> {
     }
 
     fn spread_over_zones(&mut self) {
-        // A node that has just joined may not have recorded its zone yet.
-        self.candidates.retain(|peer| peer.zone.is_some());
         let most = self.voters.iter().map(|voter| self.zone_neighbors(*voter)).max().unwrap_or(0);
         if self.voters.iter().all(|voter| self.is_live(*voter))
             && self.candidates.iter().any(|peer| self.zone_neighbors(peer.member) < most)
@@ -302,7 +300,7 @@ mod tests {
         check("uuuu", "aabc", &[11], &[11, 13, 14]);
         check("uuuu", "aabc", &[11, 12, 13], &[11, 13, 14]);
         check("uuuu", "aabb", &[11, 12, 13], &[11, 12, 13]);
-        check("uuuu", "aab", &[11, 12, 13], &[11, 12, 13]);
+        check("uuuu", "aab", &[11, 12, 13], &[11, 13, 14]);
         check("uudu", "aabc", &[11, 12, 13], &[11, 12, 13]);
         check("uuuuuuu", "aaaabbc", &[11, 12, 13, 14, 15], &[11, 12, 15, 16, 17]);
         check("uuuul", "aabcc", &[11, 12, 13, 14, 15], &[11, 13, 14]);
