@@ -255,6 +255,25 @@ fn old_hints_do_not_undo_changes_after_the_last_peer_is_dropped() {
 }
 
 #[test]
+fn last_node_stops_warning_about_a_write_that_only_its_peer_had() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 2, 2).await;
+        world.disk(0).set_capacity(Some(0));
+        write(&world, 0, One, 1, 0).await;
+        sleep(&world, 3).await;
+        write(&world, 0, One, 1, 0).await;
+        kill(&world, &[1]);
+        sleep(&world, 3).await;
+        assert!(
+            !warnings(&node(&world, 0).query(0, "SELECT v FROM m").await.expect("query failed")).is_empty()
+        );
+        world.disk(0).set_capacity(None);
+        execute(&world, 0, "DROP SERVER 2").await;
+        assert_sum(&world, &[0], 1).await;
+    });
+}
+
+#[test]
 fn single_survivor_replays_its_wal_by_version() {
     simulate_cluster(async |world| {
         start_cluster(&world, 3, 3).await;
