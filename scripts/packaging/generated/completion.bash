@@ -7,7 +7,7 @@ _tidemark_words() {
     case $1 in
         'tidemarkd') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
-        'tidemarkd cluster') echo 'status can-stop rebalance remove decommission recover' ;;
+        'tidemarkd cluster') echo 'status can-stop rebalance remove decommission recover repair' ;;
         'tidemarkd cluster flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
@@ -50,6 +50,13 @@ _tidemark_words() {
         'tidemarkd cluster recover -config') ;;
         'tidemarkd cluster recover -keep') ;;
         'tidemarkd cluster recover flags') echo '-config -keep -force -help' ;;
+        'tidemarkd cluster repair') ;;
+        'tidemarkd cluster repair -database') ;;
+        'tidemarkd cluster repair -shard') ;;
+        'tidemarkd cluster repair -host') ;;
+        'tidemarkd cluster repair -username') ;;
+        'tidemarkd cluster repair -password') ;;
+        'tidemarkd cluster repair flags') echo '-database -shard -host -username -password -unsafeSsl -json -help' ;;
         'tidemarkd backup') echo 'list verify prune' ;;
         'tidemarkd backup -host') ;;
         'tidemarkd backup -username') ;;
