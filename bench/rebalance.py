@@ -6,6 +6,7 @@ large   the copy rate for a few large shards, relative to `move-rate`
 """
 
 import argparse
+import contextlib
 import json
 import os
 import signal
@@ -31,6 +32,8 @@ from replication import GROUPS_PER_QUERY, cluster
 
 LARGE_GROUPS = 8
 WRITERS = 8
+# The shards of a real cluster are written over years, so few of them are in the cache at once.
+UNFLUSHED_SHARDS_MAX = 1000
 # Enough that nearly every shard receives a point.
 SERIES_PER_SHARD = 5
 # Rebalancing has ended if no shard moves for this long. It exceeds the planner's pause between passes.
@@ -47,6 +50,15 @@ class Moves:
     last_copying: float = 0
 
 
+def spread_over_cpus(nodes: list[Node]) -> None:
+    """Every server pins its only core to the first CPU."""
+    for node in nodes:
+        for thread in Path(f"/proc/{node.process.pid}/task").iterdir():
+            # The kernel's I/O workers come and go, and refuse the call.
+            with contextlib.suppress(OSError):
+                os.sched_setaffinity(int(thread.name), os.sched_getaffinity(0))
+
+
 def add_node(nodes: list[Node], move_rate: int, poll_seconds: float) -> Moves:
     """Starts a fourth node, appends it to `nodes`, and waits until rebalancing has ended."""
     first = nodes[0]
@@ -56,6 +68,7 @@ def add_node(nodes: list[Node], move_rate: int, poll_seconds: float) -> Moves:
     log("starting the fourth node")
     started, moves = time.monotonic(), Moves()
     new.start()
+    spread_over_cpus(nodes)
 
     def has_ended() -> bool:
         status, now = json.loads(first.request("/cluster/status")[1]), time.monotonic() - started
@@ -91,7 +104,10 @@ def small(nodes: list[Node], options: argparse.Namespace) -> None:
     per_group = sum(row["database"] == "benchmark" for row in nodes[0].query("SHOW SHARDS"))
     groups = max(1, options.shards // per_group)
     with ThreadPoolExecutor(WRITERS) as pool:
-        list(pool.map(write_group, range(1, groups)))
+        step = max(1, UNFLUSHED_SHARDS_MAX // per_group)
+        for first in range(1, groups, step):
+            wait_until("the caches are flushed", lambda: nodes[0].metric("cache_rows") <= step * series)
+            list(pool.map(write_group, range(first, min(first + step, groups))))
     wait_until_settled(nodes)
     moves = add_node(nodes, options.rate << 20, 2)
     if (found := count_points(nodes[-1], groups)) != groups * series:
@@ -137,6 +153,7 @@ def main() -> None:
     # Exit through the `finally` blocks, which stop the nodes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with cluster(options.binary, options.directory / options.part, options.port, options.replicas) as nodes:
+        spread_over_cpus(nodes)
         parts[options.part](nodes, options)
 
 
