@@ -10,7 +10,7 @@ from threading import Event
 
 from .cluster import POLL_INTERVAL, Cluster
 from .node import Node
-from .report import Report
+from .report import Report, log
 from .workload import Workload
 
 P99_RATIO_MAX = 1.5
@@ -44,7 +44,12 @@ def latencies(workload: Workload, action: Callable[[], None], *, moving: bool) -
         finally:
             done.set()
         watcher.result()
-    return sorted(sample.seconds for sample in workload.samples if is_selected(sample.due))
+    selected = sorted((it.seconds, it.due) for it in workload.samples if is_selected(it.due))
+    offset = time.time() - time.monotonic()
+    slowest = selected[len(selected) * 99 // 100 :]
+    seconds = {time.strftime("%T", time.localtime(due + offset)) for _, due in slowest}
+    log(f"the slowest 1% of the writes were due at {', '.join(sorted(seconds))}")
+    return [latency for latency, _ in selected]
 
 
 def percentile(ordered: list[float], percent: int) -> float:
