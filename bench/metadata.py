@@ -18,7 +18,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness import START_SECONDS, Node, log, report, wait_until, wait_until_idle, wait_until_settled
+from harness import (
+    START_SECONDS,
+    Node,
+    log,
+    report,
+    wait_until,
+    wait_until_idle,
+    wait_until_settled,
+)
 
 BASELINE_GROUPS = 10
 ROUNDS = 5
