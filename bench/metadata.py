@@ -8,6 +8,7 @@ Prints one line per result in the format of scripts/measure, and progress to sta
 """
 
 import argparse
+import re
 import signal
 import statistics
 import sys
@@ -118,8 +119,10 @@ def add_owners(nodes: list[Node], number: int) -> float:
 
     def serving() -> int:
         # Polling a server would add to its CPU time.
-        logs = (node.directory.with_suffix(".log").read_text() for node in nodes)
-        return sum(text.count("a replica is now served by this node") for text in logs)
+        logs = "".join(node.directory.with_suffix(".log").read_text() for node in nodes)
+        # Many changes at once are logged as counts.
+        counts = re.findall(r" serving=(\d+) ", logs)
+        return logs.count("a replica is now served by this node") + sum(map(int, counts))
 
     first, database = nodes[0], f"owners{number}"
     first.query(f"CREATE DATABASE {database} WITH REPLICATION 2 SHARD DURATION 1h")
