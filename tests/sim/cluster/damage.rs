@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::NodeId;
 
 use super::checks::{Verdict, g7};
 use super::disks::Contents;
@@ -42,7 +43,26 @@ impl Directory {
     }
 }
 
+/// A copy of a running node's disk.
+#[derive(Clone)]
+pub struct Snapshot {
+    disk: SimDisk,
+    /// Whether the node was the only voter of fewer than three meta nodes. With this metadata it must elect
+    /// itself if its peer is down, so the manual lists such a rollback as a limit.
+    elects_itself: bool,
+}
+
 impl Run {
+    pub fn snapshot(&self, node: usize) -> Snapshot {
+        let running = self.world.running(node).expect("the node is not running").node;
+        let meta_nodes = running.cores().view().current().nodes.iter().filter(|it| it.is_meta).count();
+        let is_only_voter = running.voters_and_leader() == (1, Some(NodeId(running.cores().node())));
+        Snapshot {
+            disk: self.world.disk(node).durable_copy(),
+            elects_itself: is_only_voter && meta_nodes < 3,
+        }
+    }
+
     /// Finds the nodes that may lose their metadata. The cluster must be healthy.
     pub fn choose_expendable_nodes(&self) {
         self.observe_metadata();
@@ -99,15 +119,17 @@ impl Run {
                 self.restore(node, Cause::LostDirectory, &directories, &SimDisk::new(0));
             }
             Fault::Rollback => {
+                let snapshots = self.snapshots.borrow().get(&node).cloned().unwrap_or_default();
+                let snapshot = snapshots.get(random.below(snapshots.len() as u64) as usize);
                 may_replace = directories.contains(&Directory::Meta)
+                    && snapshot.is_none_or(|snapshot| !snapshot.elects_itself)
                     && self.others_have_all_metadata(node)
                     && self.reserve_metadata(node);
                 if directories.contains(&Directory::Meta) && !may_replace {
                     directories = vec![Directory::Data, Directory::Wal];
                 }
-                let snapshots = self.snapshots.borrow().get(&node).cloned().unwrap_or_default();
-                if let Some(snapshot) = snapshots.get(random.below(snapshots.len() as u64) as usize) {
-                    self.restore(node, Cause::Rollback, &directories, snapshot);
+                if let Some(snapshot) = snapshot {
+                    self.restore(node, Cause::Rollback, &directories, &snapshot.disk);
                 }
             }
             Fault::CorruptWal => self.corrupt_wal(node, random),

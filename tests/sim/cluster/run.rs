@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::task::join::join_all;
 use tidemark_runtime::Priority;
 use tracing::Level;
 
 use super::audit::Audit;
 use super::checks::{Verdict, g1, g4, g5, g8};
+use super::damage::Snapshot;
 use super::faults::Fault;
 use super::history::History;
 use super::operations::Operation;
@@ -47,7 +47,7 @@ pub struct Run {
     pub timeline: RefCell<Timeline>,
     pub audit: RefCell<Audit>,
     /// Earlier states of each node's disk, to roll back to.
-    pub snapshots: RefCell<BTreeMap<usize, Vec<SimDisk>>>,
+    pub snapshots: RefCell<BTreeMap<usize, Vec<Snapshot>>>,
     /// The nodes whose process or disk a fault is using.
     pub busy_nodes: RefCell<BTreeSet<usize>>,
     /// The nodes of which one may lose its metadata in this round without endangering the Raft log.
@@ -151,7 +151,7 @@ impl Run {
                     let mut snapshots = self.snapshots.borrow_mut();
                     let snapshots = snapshots.entry(node).or_default();
                     if snapshots.is_empty() || random.below(2) == 0 {
-                        snapshots.push(self.world.disk(node).durable_copy());
+                        snapshots.push(self.snapshot(node));
                     }
                 }
             }
