@@ -185,7 +185,7 @@ impl Run {
             }
             if let Some(before) = before {
                 let replicas = wanted_replicas(&previous).min(wanted_replicas(&meta));
-                self.check("G6", g6::check_owners(&meta, before, shard, replicas));
+                self.check("G6", g6::check_owners((&previous, before), (&meta, shard), replicas));
             }
         }
     }
