@@ -44,6 +44,8 @@ enum ReplayOutcome {
     /// At least one hint was accepted, or there was nothing to send.
     Accepted,
     Rejected,
+    /// All hints were rejected, and some only because the target's metadata is out of date.
+    TargetIsBehind,
     NoResponse,
 }
 
@@ -61,10 +63,12 @@ impl Hint {
 }
 
 /// The hints that must be kept after an attempt to deliver them.
+#[derive(Default)]
 struct UndeliveredHints<'a> {
     /// The number of hints that were sent to the target.
     sent: usize,
     rejected: Vec<Entry<'a>>,
+    is_target_behind: bool,
     /// Hints that are too large for the target, and that no other replica has confirmed.
     too_large: Vec<&'a Hint>,
 }
@@ -111,9 +115,11 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         queues.0.active_replays.set(queues.0.active_replays.get() - 1);
         match outcome {
             Ok(ReplayOutcome::Accepted) => backoff = limits.retry_interval,
-            // Do not back off. A starting node does not respond until it has replayed its WAL, and should
-            // then catch up immediately.
-            Ok(ReplayOutcome::NoResponse) => runtime.sleep(limits.retry_interval).await,
+            // Do not back off. Queries warn until the node has its hints, so it should get them as soon as it
+            // has replayed its WAL or applied the metadata.
+            Ok(ReplayOutcome::NoResponse | ReplayOutcome::TargetIsBehind) => {
+                runtime.sleep(limits.retry_interval).await
+            }
             Ok(ReplayOutcome::Rejected) => {
                 // End the backoff early if the node goes down, because a restart has probably fixed the
                 // cause, if it is removed, or if this node learns of the owners that the target knows.
@@ -190,14 +196,15 @@ impl<D: Disk> HintQueues<D> {
             if bytes < self.0.limits.batch_bytes && through < last {
                 continue;
             }
-            match self.send_hints(queue, std::mem::take(&mut hints), bytes).await? {
+            let outcome = self.send_hints(queue, std::mem::take(&mut hints), bytes).await?;
+            match outcome {
                 ReplayOutcome::Accepted => rejections = 0,
-                ReplayOutcome::Rejected => rejections += 1,
+                ReplayOutcome::Rejected | ReplayOutcome::TargetIsBehind => rejections += 1,
                 ReplayOutcome::NoResponse => return Ok(ReplayOutcome::NoResponse),
             }
             self.acknowledge(queue, &records, through, unread).await?;
             if through == last || rejections == REJECTIONS_MAX {
-                return Ok(if rejections == 0 { ReplayOutcome::Accepted } else { ReplayOutcome::Rejected });
+                return Ok(outcome);
             }
             bytes = 0;
         }
@@ -233,10 +240,12 @@ impl<D: Disk> HintQueues<D> {
             return Ok(ReplayOutcome::Accepted);
         }
         self.enqueue(queue.node, &undelivered.rejected).await?;
-        Ok(if undelivered.rejected.len() == undelivered.sent {
-            ReplayOutcome::Rejected
-        } else {
+        Ok(if undelivered.rejected.len() < undelivered.sent {
             ReplayOutcome::Accepted
+        } else if undelivered.is_target_behind {
+            ReplayOutcome::TargetIsBehind
+        } else {
+            ReplayOutcome::Rejected
         })
     }
 
@@ -273,14 +282,14 @@ impl<D: Disk> HintQueues<D> {
         for (node, hints) in to_forward {
             self.forward(queue, node, &hints).await?;
         }
-        let mut undelivered =
-            UndeliveredHints { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
+        let mut undelivered = UndeliveredHints { sent: to_send.len(), ..UndeliveredHints::default() };
         if to_send.is_empty() {
             return Ok(Some(undelivered));
         }
         let Ok(results) = self.write_to(queue, queue.node, &to_send).await else { return Ok(None) };
         let mut refused = 0;
-        for ((hint, _), result) in to_send.into_iter().zip(results) {
+        for ((hint, epoch), result) in to_send.into_iter().zip(results) {
+            undelivered.is_target_behind |= result.is_replica_behind(epoch);
             match result {
                 ReplicaWriteResult::Stored | ReplicaWriteResult::ShardDropped => {
                     add(&queue.counts.sent_points, hint.batch.row_count() as u64)

@@ -24,6 +24,8 @@ struct Cluster {
     rejected_shard: Cell<u64>,
     /// Writes with a lower epoch are rejected, because the owners have changed.
     epoch: Cell<u64>,
+    /// Whether the nodes have yet to learn that they own the shards.
+    has_outdated_metadata: Cell<bool>,
     /// Any RPC with a write to this shard is rejected as too large for the node's request memory pool.
     oversized_shard: Cell<u64>,
     /// The nodes whose pools are large enough for that shard.
@@ -42,7 +44,7 @@ impl Cluster {
                 ReplicaWriteResult::Rejected("no".to_owned()).put(&mut response);
                 continue;
             }
-            if request.epoch < self.epoch.get() {
+            if request.epoch < self.epoch.get() || self.has_outdated_metadata.get() {
                 ReplicaWriteResult::OwnersChanged(self.epoch.get()).put(&mut response);
                 continue;
             }
@@ -462,5 +464,19 @@ fn hint_with_an_old_epoch_is_retried_as_soon_as_the_metadata_arrives() {
         fixture.view.install(Arc::new(meta));
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2), [1]);
+    });
+}
+
+#[test]
+fn replay_does_not_back_off_while_the_target_has_outdated_metadata() {
+    run(2, async |test| {
+        test.cluster.up_nodes.replace(vec![2]);
+        test.cluster.has_outdated_metadata.set(true);
+        enqueue(&test.queues(0, 1, LIMITS).await, 2, 1, 7, 10).await;
+        test.runtime.sleep(Duration::from_secs(30)).await;
+        assert!(test.cluster.accepted_by(2).is_empty());
+        test.cluster.has_outdated_metadata.set(false);
+        test.runtime.sleep(2 * LIMITS.retry_interval).await;
+        assert_eq!(test.cluster.accepted_by(2), [7]);
     });
 }

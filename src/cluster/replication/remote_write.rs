@@ -43,6 +43,9 @@ const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval during that wait.
 const META_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The reason for rejecting a batch whose shard the node has yet to learn of. Peers compare this text.
+const OUTDATED_METADATA: &str = "the node's cluster metadata is out of date";
+
 /// Appends a batch to the body of a write request.
 pub fn encode_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
     shard.put(body);
@@ -87,6 +90,17 @@ pub enum ReplicaWriteResult {
     /// The batch is below the replica's fence, although every node had promised to send no such batch. It
     /// will never be accepted.
     Refused,
+}
+
+impl ReplicaWriteResult {
+    /// Returns whether the replica rejected a batch only because it has yet to apply the batch's `epoch`.
+    pub(crate) fn is_replica_behind(&self, epoch: u64) -> bool {
+        match self {
+            Self::OwnersChanged(known) => *known < epoch,
+            Self::Rejected(reason) => reason == OUTDATED_METADATA,
+            _ => false,
+        }
+    }
 }
 
 impl Response for ReplicaWriteResult {
@@ -289,9 +303,7 @@ impl ReplicaService {
                 let core = self.cores.core_of(shard).filter(|_| shard.epoch <= epoch);
                 core.ok_or(ReplicaWriteResult::OwnersChanged(shard.epoch))
             }
-            None if epoch > meta.index => {
-                Err(ReplicaWriteResult::Rejected("the node's cluster metadata is out of date".to_owned()))
-            }
+            None if epoch > meta.index => Err(ReplicaWriteResult::Rejected(OUTDATED_METADATA.to_owned())),
             None => Err(ReplicaWriteResult::ShardDropped),
         }
     }
