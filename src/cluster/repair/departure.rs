@@ -5,7 +5,7 @@
 //! 2. Each remaining replica returns its state at the same epoch, if it is healthy ([`confirmation`]).
 //! 3. If they all contain the first state, the leaving owner is removed, unless the shard has changed since.
 //!
-//! Running queries need no wait. A scan that has begun keeps its files, and a replica refuses later ones.
+//! The leaving owner returns no state while a read is opening its replica. A running scan keeps its files.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -98,7 +98,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             true => departures.update(meta),
             false => departures = Departures::default(),
         }
-        // Meanwhile, the reads that a leaving owner has admitted open their files, so that none fails.
+        // Meanwhile, the reads that a leaving owner has admitted reach their cores.
         runtime.housekeeping_tick().await;
         let batch =
             departures.next_batch(cores.cluster_progress().reachable_applied_index, runtime.monotonic_ns());

@@ -46,6 +46,7 @@ impl<D: Disk> Server<D> {
                 self.store.end_repair(shard);
             }
             FileRequest::State { shard } => {
+                self.check_may_leave(shard)?;
                 return Ok(binary::encode(&self.store.read_replica_state(shard).await?));
             }
             FileRequest::RemoveReplica { shard } => {

@@ -13,6 +13,7 @@ pub(crate) mod files;
 mod imports;
 mod moved_shards;
 pub(crate) mod observer;
+mod opening_reads;
 mod replica_check;
 mod replication;
 mod server;

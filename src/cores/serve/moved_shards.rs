@@ -103,6 +103,18 @@ impl<D: Disk> Server<D> {
         Ok(outcomes)
     }
 
+    /// Fails if the local replica no longer serves, but an earlier read is still opening it.
+    pub(super) fn check_may_leave(&self, shard: ShardRef) -> Result<()> {
+        let meta = self.cores.view().current();
+        let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+        let is_replaced =
+            info.is_some_and(|info| info.replaced_owners().any(|node| node.0 == self.cores.node()));
+        match is_replaced && self.moved.opening.contains(shard) {
+            true => Err(Error::Invalid("a read is still opening the replica".to_owned())),
+            false => Ok(()),
+        }
+    }
+
     /// Runs `open`, which opens `shards` for reading. Fails if one of them has moved away.
     pub(super) async fn unless_moved<T>(
         &self,
@@ -118,7 +130,7 @@ impl<D: Disk> Server<D> {
             self.cores.runtime().timeout(INSTALL_WAIT_MAX, installed).await;
             check()?;
         }
-        let opened = open.await?;
+        let opened = self.moved.opening.track(shards, open).await?;
         check().map(|()| opened)
     }
 }

@@ -19,6 +19,7 @@ use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, Proposa
 use tidemark_runtime::{LocalFuture, Priority};
 
 use super::digest::DigestThrottle;
+use super::opening_reads::OpeningReads;
 use super::replica_check::CheckState;
 use super::replication::ReportState;
 use super::services::NodeServices;
@@ -37,6 +38,8 @@ pub(super) struct MovedShards {
     pub removing: RefCell<BTreeMap<ShardId, u64>>,
     /// Those of which the node has had no complete replica since.
     pub unreadable: RefCell<BTreeSet<ShardId>>,
+    /// The reads that a shard must not leave behind.
+    pub opening: OpeningReads,
 }
 
 /// Serves the requests addressed to one core.
