@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cluster_commands::{cluster, write_series};
-use crate::support::points::{execute, points};
+use crate::support::points::{QUIET, execute, points, write};
 use crate::support::repository::Repository;
 use crate::support::{Node, free_port, wait_until};
 
@@ -82,4 +82,29 @@ fn restore_after_a_delete_does_not_wait_for_slow_copies() {
     first.client().query_until("d", "SHOW SHARDS", "copying");
     repository.restore(&first, &format!("-snapshot {snapshot}")).succeeds();
     assert_eq!(points(&second, "d").len(), 60);
+}
+
+#[test]
+fn restore_reaches_a_copy_that_began_right_after_a_delete() {
+    let start = |join_address: &str, settings: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, &format!("{QUIET}\n{settings}"), |_| {})
+    };
+    let (first, repository) = (start("", ""), Repository::new());
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 1");
+    write_series(&first, "d");
+    // These take about ten seconds to copy.
+    let lines = (1..=2_500).map(|at| format!("pad v={} {at}\n", f64::from(at).sin()));
+    assert_eq!(first.client().write("db=d", &String::from_iter(lines)).status, 204);
+    repository.snapshot(&first, "");
+    write(&first, "d", &["m,h=7 v=2 1"]);
+    cluster(&first, "rebalance pause").succeeds();
+    let second = start(&first.bind_address, "[nodes]\nmove-rate = 2048");
+    execute(&first, "DELETE FROM m WHERE h = '7'; ALTER RETENTION POLICY autogen ON d REPLICATION 2");
+    wait_until("the copy is running", || cluster(&first, "status -json").text.contains("seconds_left"));
+    repository.restore(&first, "").succeeds();
+    assert!(!second.log().contains("now has a copy"), "the restore has waited for the copy");
+
+    cluster(&second, "decommission 1").succeeds();
+    assert_eq!(points(&second, "d").len(), 2_560);
+    assert!(!execute(&second, "SHOW LOSS").contains("values"));
 }

@@ -8,7 +8,7 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::{FileOrigin, ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{OwnerState, ShardInfo};
+use tidemark_meta::{OwnerState, PendingDelete, ShardInfo};
 
 use super::Server;
 use crate::cores::ClusterProgress;
@@ -35,13 +35,12 @@ impl<D: Disk> Server<D> {
         import_id: u64,
         position: Option<&ImportPosition>,
     ) -> Result<Option<ImportPosition>> {
-        self.wait_unless_uncopied(shard, position).await?;
+        let deferred = self.prepare_replica(shard, position).await?;
         let types = self.register_uploads(shard, &[upload], FileOrigin::import(import_id, position)).await?;
         let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
         self.store.discard_uploads(shard, &[upload]).await;
         self.register_again(shard, &types, position.as_ref()).await?;
-        self.wait_if_refused(shard, position.as_ref()).await?;
-        Ok(position)
+        Ok(position.or(deferred))
     }
 
     /// Serves the tools of release 7031218, which do not notice that a shard has moved. An owner that starts
@@ -64,7 +63,7 @@ impl<D: Disk> Server<D> {
             self.store.verify_shard(shard).await?;
             return Ok(RestoreOutcome { position: None, is_repaired: false });
         }
-        self.wait_unless_uncopied(shard, request.position.as_ref()).await?;
+        let deferred = self.prepare_replica(shard, request.position.as_ref()).await?;
         let origin = FileOrigin::import(request.import_id, request.position.as_ref());
         let types = self.register_uploads(shard, &request.uploads, origin).await?;
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
@@ -81,8 +80,7 @@ impl<D: Disk> Server<D> {
             );
         }
         self.register_again(shard, &types, outcome.position.as_ref()).await?;
-        self.wait_if_refused(shard, outcome.position.as_ref()).await?;
-        Ok(outcome)
+        Ok(RestoreOutcome { position: outcome.position.or(deferred), ..outcome })
     }
 
     /// Verifies uploads and registers their field types. The sender has done so too, but a delete may have
@@ -144,25 +142,38 @@ impl<D: Disk> Server<D> {
         }
     }
 
-    /// Waits until the replica is ready, unless another owner has ordered the import and this one has yet
-    /// to get its copy. Old deletes arrive only with that copy, which may be queued for hours. It replaces
-    /// the imported rows, so the deletes cannot remove them.
-    async fn wait_unless_uncopied(&self, shard: ShardRef, position: Option<&ImportPosition>) -> Result<()> {
-        if position.is_some() {
+    /// Waits until the replica can take an import. Returns the position to respond with if the store refuses
+    /// the import, provided that the replica is certain to copy it from another owner.
+    ///
+    /// A joining replica gets the deletes from before it joined only with its copy, which may be queued for
+    /// hours, so it waits only for those that are sent to it. If it then still lacks one, it has not caught
+    /// up. It cannot serve until it has, and that includes the imports that the other owners have now.
+    async fn prepare_replica(
+        &self,
+        shard: ShardRef,
+        position: Option<&ImportPosition>,
+    ) -> Result<Option<ImportPosition>> {
+        if let Some(position) = position {
             self.cores.catch_up().await;
             if self.store.replica_state(shard).await?.watermark == 0 && self.is_joining(shard)? {
-                return Ok(());
+                self.wait_for_pending_deletes(position).await?;
+                // Rows with a version are refused for other reasons than a missing delete.
+                return Ok(position.version.is_none().then(|| position.clone()));
             }
         }
-        self.wait_until_ready(shard).await.map(drop)
+        self.wait_until_ready(shard).await.map(|_| None)
     }
 
-    /// A joining replica refuses an import if it lacks a recent delete. The next attempt needs that delete.
-    async fn wait_if_refused(&self, shard: ShardRef, installed_at: Option<&ImportPosition>) -> Result<()> {
-        if installed_at.is_none() && self.is_joining(shard)? {
-            self.wait_until_ready(shard).await?;
-        }
-        Ok(())
+    /// Waits until no delete that comes before `position` is pending on this node.
+    async fn wait_for_pending_deletes(&self, position: &ImportPosition) -> Result<()> {
+        let (runtime, local) = (self.cores.runtime(), NodeId(self.cores.node()));
+        let is_awaited = |it: &PendingDelete| it.remaining.contains(&local) && !position.precedes(it.version);
+        let applied = async {
+            while self.cores.view().current().pending_deletes.iter().any(is_awaited) {
+                runtime.sleep(POLL_INTERVAL).await;
+            }
+        };
+        runtime.timeout(CATCH_UP_TIMEOUT, applied).await.ok_or_else(not_caught_up)
     }
 
     fn is_joining(&self, shard: ShardRef) -> Result<bool> {
@@ -190,11 +201,7 @@ impl<D: Disk> Server<D> {
                 return Ok(deletes);
             }
             if runtime.monotonic_ns() >= deadline_ns {
-                return Err(Error::Invalid(
-                    "the replica has not caught up with the others; start or remove any node that is down, \
-                     and try again when SHOW REPLICATION lists all replicas as current"
-                        .to_owned(),
-                ));
+                return Err(not_caught_up());
             }
             runtime.sleep(POLL_INTERVAL).await;
         }
@@ -208,4 +215,12 @@ impl<D: Disk> Server<D> {
         });
         listed.into_iter().flat_map(|(last, recent)| recent.into_iter().chain([last])).collect()
     }
+}
+
+fn not_caught_up() -> Error {
+    Error::Invalid(
+        "the replica has not caught up with the others; start or remove any node that is down, and try again \
+         when SHOW REPLICATION lists all replicas as current"
+            .to_owned(),
+    )
 }

@@ -79,7 +79,10 @@ fn deliver_to_owners(
         }
         let mut is_complete = true;
         for owner in &shard.owners {
-            is_complete &= target.complete_import(ShardReplica::new(group, shard, owner.node), import.id)?;
+            let has_import =
+                target.complete_import(ShardReplica::new(group, shard, owner.node), import.id)?;
+            // A joining owner that has responded without adding the files copies them before it serves.
+            is_complete &= has_import || owner.state == OwnerState::Joining;
         }
         if is_complete {
             return Ok(());
