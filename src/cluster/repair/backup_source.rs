@@ -236,6 +236,10 @@ pub(crate) async fn read(
     shard: ShardRef,
     (file, offset, length): (u64, u64, u64),
 ) -> Result<Vec<u8>, ReplicaError> {
+    // The tool would keep retrying a node that is reported as unreachable.
+    if cores.view().current().has_removed(owner) {
+        return Err(ReplicaError::Rejected(owner, Error::Closed));
+    }
     if let Some(nodes) = nodes.filter(|nodes| owner != nodes.local_id()) {
         return shard_files::call_owner(nodes, owner, shard, ShardFilesOp::ReadChunk(file, offset, length))
             .await;
