@@ -3,11 +3,11 @@
 //! Reading everything would make each backup as slow as the first. A run therefore reads only the files whose
 //! size or stamp has changed since their last check, and a sample of those that were checked longest ago.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tidemark_cli::outln;
-use tidemark_engine::model::ShardId;
-use tidemark_meta::ShardInfo;
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
 use crate::common::units::now_ns;
@@ -48,17 +48,23 @@ pub(super) struct Audit {
     cluster_id: u64,
     /// The last backup of each of its shards, with the shard's owners at that time.
     shards: HashMap<ShardId, (ShardInfo, StoredShard)>,
+    /// The shards that `SHOW LOSS` lists with a lost or rolled-back data directory.
+    reported_lost: HashSet<ShardId>,
 }
 
 impl Audit {
     /// Reads all snapshots, restores their lost copies, and checks their files.
-    pub(super) fn run(repository: &Repository, cluster_id: u64, sample: Sample) -> Result<Self> {
+    pub(super) fn run(repository: &Repository, meta: &ClusterMeta, sample: Sample) -> Result<Self> {
+        let reports = meta.losses.reports.iter();
+        let reports =
+            reports.filter(|it| matches!(it.cause, LossCause::LostDataDirectory | LossCause::RolledBack));
         let mut audit = Self {
             files: BTreeMap::new(),
             new_checks: Vec::new(),
             has_unreadable_snapshot: false,
-            cluster_id,
+            cluster_id: meta.cluster_id,
             shards: HashMap::new(),
+            reported_lost: reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect(),
         };
         let checks = audit.read_snapshots(repository)?;
         let mut objects = repository.storage.list(FILES_DIR)?;
@@ -137,14 +143,20 @@ impl Audit {
 
     /// Returns whether a shard's only replica was emptied or rolled back since its last backup. That shows in
     /// its file numbers, which are otherwise never reused. A shard that is still empty stays lost.
-    pub(super) fn has_lost_files(&self, shard: &ShardInfo, now: &StoredShard) -> bool {
-        let Some((_, before)) = self.shards.get(&shard.id).filter(|(it, _)| {
-            shard.owners.len() == 1
-                && it.epoch == shard.epoch
-                && it.serving_replicas().eq(shard.serving_replicas())
-        }) else {
-            return false;
-        };
+    /// `now` has come from `owner`, which may have received the shard since `shard` was read.
+    pub(super) fn has_lost_files(&self, shard: &ShardInfo, owner: NodeId, now: &StoredShard) -> bool {
+        let Some((earlier, before)) = self.shards.get(&shard.id) else { return false };
+        let is_empty = now.manifest.next_file <= 1;
+        if before.has_lost_files && is_empty {
+            return true;
+        }
+        if !earlier.serving_replicas().eq([owner]) || earlier.epoch != shard.epoch || shard.owners.len() > 1 {
+            // Each replica has its own file numbers, and a copy is also empty if all rows were deleted.
+            return is_empty
+                && !before.files.is_empty()
+                && earlier.serving_replicas().count() == 1
+                && self.reported_lost.contains(&shard.id);
+        }
         let numbered = |shard: &StoredShard| -> Vec<_> {
             shard
                 .manifest
@@ -156,7 +168,6 @@ impl Audit {
         let (old, new) = (numbered(before), numbered(now));
         now.manifest.next_file < before.manifest.next_file
             || new.iter().any(|file| old.iter().any(|other| other.0 == file.0 && other != file))
-            || before.has_lost_files && now.manifest.next_file <= 1
     }
 
     /// Returns `None` if no snapshot has the file, and otherwise the file if it is intact.

@@ -33,8 +33,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
-    let mut audit =
-        Audit::run(&repository, meta.cluster_id, if args.verify { Sample::All } else { Sample::Rotating })?;
+    let mut audit = Audit::run(&repository, &meta, if args.verify { Sample::All } else { Sample::Rotating })?;
 
     if meta.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");

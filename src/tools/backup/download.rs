@@ -220,9 +220,7 @@ impl Worker<'_> {
                 }
                 files => {
                     let stored = StoredShard { files: files?, manifest, is_stale, has_lost_files: false };
-                    // A node that got the shard during this backup has its own file numbers.
-                    let has_lost_files =
-                        shard.has_replica_on(owner) && self.job.audit.has_lost_files(shard, &stored);
+                    let has_lost_files = self.job.audit.has_lost_files(shard, owner, &stored);
                     return Ok(StoredShard { has_lost_files, ..stored });
                 }
             }
