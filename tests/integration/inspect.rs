@@ -4,8 +4,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use futures_lite::future::block_on;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::model::batch::put_value;
+use tidemark_engine::model::{BatchBuilder, FieldType, ShardGroupId, ShardId, Value, series_key};
+use tidemark_engine::wal::{Entry, WalOptions, WalReplay};
+use tidemark_meta::directory_kind::VERSIONS_MARKER;
+
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::support::Node;
+use crate::support::points::node_with;
 
 /// Writes two policies and two weeks of data, with several field types, deletes and overwrites. Field `f` has
 /// a different type in each week.
@@ -169,4 +177,36 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let dumped =
         stdout_of_success(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("invalid UTF-8")]));
     assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");
+}
+
+/// Adds a WAL that writes one point of the first shard with each of these HLC timestamps as its value.
+async fn add_wal(data_dir: &Path, timestamps: [u64; 2]) -> tidemark_engine::Result<()> {
+    let replay = WalReplay::open(BlockingDisk::new(data_dir), 99, WalOptions::default()).await?;
+    let (wal, _) = replay.finish(0).await?;
+    for timestamp in timestamps {
+        let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
+        let series = builder.add_series(series_key::hash(b"m"), b"m");
+        put_value(&mut values, &Value::Integer(timestamp as i64));
+        builder.add_row(series, layout, 7, &values);
+        let batch = builder.finish(timestamp, 1);
+        wal.append(&[Entry::Write { shard: ShardId(1), group: ShardGroupId(1), batch: batch.as_bytes() }])
+            .await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn export_of_a_last_node_orders_its_wal_by_version() {
+    let mut node = node_with(&["m v=1i 1"]);
+    node.kill();
+    let (data_dir, older) = (node.data_root().join("data"), 1 << 62);
+    block_on(add_wal(&data_dir, [older + 1, older])).expect("failed to write the WAL");
+    let check = |expected: u64| {
+        let export = stdout_of_success(&tidemarkd(&node, &["inspect", "export"]));
+        assert!(export.contains(&format!("m v={expected}i 7\n")), "{export}");
+    };
+    check(older);
+    fs::create_dir(data_dir.join(VERSIONS_MARKER)).expect("failed to create the marker");
+    check(older + 1);
 }
