@@ -50,12 +50,18 @@ pub(crate) async fn progress(
 /// Returns the response for a node whose decommission is not running.
 pub(crate) fn ended(meta: &ClusterMeta, node: NodeId, stage: Stage) -> Decommission {
     let (shards, waiting_for, notes) = Default::default();
-    // A replica gives up its unreadable rows in order to move, and its quarantined files stay behind.
-    let has_lost_rows = stage == Stage::Decommissioned
-        && meta.losses.reports.iter().any(|it| it.node == node && it.cause == LossCause::CorruptFile);
-    let problem = || format!("rows of a corrupt file on node {node} may be lost; see SHOW LOSS");
-    let problems = Vec::from_iter(has_lost_rows.then(problem));
+    let problems = Vec::from_iter(lost_rows(meta, node).filter(|_| stage == Stage::Decommissioned));
     Decommission { node: node.0, index: meta.index, stage, shards, waiting_for, problems, notes }
+}
+
+/// Returns why rows may have stayed on `node`. A replica quarantines its unreadable files in order to move.
+fn lost_rows(meta: &ClusterMeta, node: NodeId) -> Option<String> {
+    if meta.losses.reports.iter().any(|it| it.node == node && it.cause == LossCause::CorruptFile) {
+        return Some(format!("rows of a corrupt file on node {node} may be lost; see SHOW LOSS"));
+    }
+    (meta.losses.unlisted_shards > 0).then(|| {
+        format!("SHOW LOSS is full, so it may omit a corrupt file on node {node}; see that node's log")
+    })
 }
 
 fn describe(obstacle: &Obstacle) -> String {

@@ -200,7 +200,11 @@ impl<'a> Verification<'a> {
         if self.was_corrupt {
             self.replicas.cores.catch_up().await;
         }
-        if let Some(cause) = unrepairable_loss(&self.replicas.cores.view().current(), info) {
+        let meta = self.replicas.cores.view().current();
+        // The report may not have fit into the list.
+        let unlisted =
+            (self.was_corrupt && meta.losses.unlisted_shards > 0).then_some(LossCause::CorruptFile);
+        if let Some(cause) = unrepairable_loss(&meta, info).or(unlisted) {
             return Verdict::Failed(format!("rows may be lost ({}); see SHOW LOSS", cause.name()));
         }
         Verdict::Verified {
