@@ -104,6 +104,8 @@ pub enum HandshakeError {
     Version,
     Cluster,
     Node,
+    /// The server has no node ID yet. Sent as `Node`; the ID in the reply tells them apart.
+    Starting,
     Clock,
     /// Only one side has a shared secret.
     MissingSecret,
@@ -123,11 +125,17 @@ impl HandshakeError {
     fn number(self) -> u16 {
         match self {
             Self::Other(number) => number,
+            Self::Starting => Self::Node.number(),
             error => Self::WIRE_CODES
                 .iter()
                 .position(|candidate| *candidate == error)
                 .map_or(0, |at| at as u16 + 1),
         }
+    }
+
+    /// Returns the error for a server that has the ID `found` instead of the expected one.
+    fn unexpected_node(found: u64) -> Self {
+        if found == 0 { Self::Starting } else { Self::Node }
     }
 
     fn from_number(number: u16) -> Self {
@@ -144,6 +152,7 @@ impl fmt::Display for HandshakeError {
             }
             Self::Cluster => "the peer belongs to a different cluster",
             Self::Node => "a different node now uses this address",
+            Self::Starting => "the node at this address is still starting or joining",
             Self::Clock => "the clocks of the two nodes differ by more than five minutes",
             Self::MissingSecret => "only one of the two nodes has a shared secret (nodes.shared-secret)",
             Self::Secret => "the two nodes have different secrets (nodes.shared-secret)",
@@ -374,7 +383,7 @@ impl Handshake {
         } else if differ(local.identity.cluster, peer.identity.cluster) {
             Err(HandshakeError::Cluster)
         } else if peer.expected_node != 0 && peer.expected_node != local.identity.node {
-            Err(HandshakeError::Node)
+            Err(HandshakeError::unexpected_node(local.identity.node))
         } else if local.has_proof != peer.has_proof {
             Err(HandshakeError::MissingSecret)
         } else if local.identity.wall_ns.abs_diff(peer.identity.wall_ns) > CLOCK_SKEW_MAX_NS {
@@ -387,7 +396,10 @@ impl Handshake {
     /// Validates the server's reply.
     fn on_server_hello(&mut self, peer: Hello) -> Result<(), HandshakeError> {
         if peer.rejection_code != 0 {
-            return Err(HandshakeError::from_number(peer.rejection_code));
+            return Err(match HandshakeError::from_number(peer.rejection_code) {
+                HandshakeError::Node => HandshakeError::unexpected_node(peer.identity.node),
+                error => error,
+            });
         }
         self.validate_peer(&peer)?;
         self.transcript.append(&mut self.received);
@@ -522,6 +534,7 @@ mod tests {
         check((0, 0, "secret", 0), (7, 2, "secret"), None);
         check((7, 1, "", 0), (8, 2, ""), Some(HandshakeError::Cluster));
         check((7, 1, "", 3), (7, 2, ""), Some(HandshakeError::Node));
+        check((7, 1, "", 3), (0, 0, ""), Some(HandshakeError::Starting));
         check((7, 1, "secret", 2), (7, 2, ""), Some(HandshakeError::MissingSecret));
         check((7, 1, "", 2), (7, 2, "secret"), Some(HandshakeError::MissingSecret));
         check((7, 1, "secret", 2), (7, 2, "other"), Some(HandshakeError::Secret));

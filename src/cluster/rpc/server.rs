@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::model::NodeId;
+use tidemark_net::Error;
+use tidemark_net::mux::handshake::HandshakeError;
 use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::{self, Request};
 use tidemark_net::socket::{BoxStream, Listener, Stream};
@@ -126,6 +128,8 @@ impl Server {
                 );
                 self.handshaker.spawn(negotiated.traffic_class, serving);
             }
+            // Peers can learn this node's ID before it does. They retry.
+            Err(Error::Protocol(reason)) if reason == HandshakeError::Starting.to_string() => {}
             Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }
     }
