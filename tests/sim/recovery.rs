@@ -138,6 +138,21 @@ fn former_majority_is_fenced_even_if_it_removed_the_survivor() {
 }
 
 #[test]
+fn former_member_that_never_asks_is_fenced_long_after_the_recovery() {
+    simulate_cluster(async |world| {
+        start_cluster(&world, 2, 2).await;
+        kill(&world, &[1]);
+        sleep(&world, 5).await;
+        execute(&world, 0, "DROP SERVER 2").await;
+        recover(&world, 1, &[]).await;
+        zip(world.isolate(1, Duration::from_secs(300)), Box::pin(start(&world, &[1]))).await;
+        assert!(world.running(0).is_some());
+        sleep(&world, 10).await;
+        assert_removed(&world, 0).await;
+    });
+}
+
+#[test]
 fn kept_node_with_a_longer_log_rejoins_and_retains_unknown_shards() {
     simulate_cluster(async |world| {
         start_cluster(&world, 4, 4).await;

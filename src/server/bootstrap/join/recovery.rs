@@ -29,6 +29,11 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a hung peer can delay an ordinary start. A notice that is missed arrives after startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_millis(400);
 
+/// The interval between notices to removed nodes is the uptime divided by this, up to the maximum. A former
+/// member normally asks by itself, but one that knows no current address depends on them, so they never end.
+const UPTIME_PER_REMOVED_INTERVAL: u64 = 60;
+const REMOVED_INTERVAL_MAX_MS: u64 = 30_000;
+
 pub(super) const REMOVED: &str = "this node was removed from the cluster by `tidemarkd cluster recover`. Its \
     files are kept, and may hold the only copy of some writes: save those with `tidemarkd inspect export`. \
     To add it again, move the contents of meta.dir, data.dir and data.wal-dir aside, and start with -join";
@@ -122,6 +127,7 @@ impl RecoveryWatcher {
     /// would keep new nodes from joining, because their `join` list would lead to two clusters.
     pub(super) async fn run<D: Disk>(self, meta_disk: D, data_disk: D) -> String {
         let (notices, mut has_logged_rival) = (&self.service.recovery_notices, false);
+        let (started_ms, mut removed_due_ms) = (self.runtime.monotonic_ms(), 0);
         loop {
             self.runtime.housekeeping_tick().await;
             let Some(cores) = self.service.cores() else { continue };
@@ -146,8 +152,13 @@ impl RecoveryWatcher {
             let meta = self.meta.current();
             let peers = meta.nodes.iter().filter(|node| node.id != self.nodes.local_id());
             let unreachable = peers.filter(|node| self.nodes.state(node.id) == NodeState::Unreachable);
-            let addresses = unreachable.map(|node| node.tcp_address.clone()).chain(removed_addresses(&meta));
-            let addresses = BTreeSet::from_iter(addresses);
+            let mut addresses = BTreeSet::from_iter(unreachable.map(|node| node.tcp_address.clone()));
+            let uptime_ms = self.runtime.monotonic_ms() - started_ms;
+            if uptime_ms >= removed_due_ms {
+                addresses.extend(removed_addresses(&meta));
+                removed_due_ms =
+                    uptime_ms + REMOVED_INTERVAL_MAX_MS.min(uptime_ms / UPTIME_PER_REMOVED_INTERVAL);
+            }
             if !addresses.is_empty() {
                 let watcher = self.clone();
                 self.runtime
