@@ -115,7 +115,8 @@ fn check_majority(plan: &RecoveryPlan, running: &[NodeId]) -> Result<()> {
         return Ok(());
     }
     Err("this node and the running ones include a majority of the voters, so no recovery is needed; start \
-         this node, and remove dead nodes with `tidemarkd cluster remove`"
+         this node, and remove dead nodes with `tidemarkd cluster remove`. If a running node has lost its \
+         directories, stop it and repeat this command"
         .to_owned())
 }
 
@@ -137,7 +138,7 @@ fn print_plan(plan: &RecoveryPlan, running: &[NodeId]) {
     if lost.is_empty() {
         outln!("no shard is lost, but writes that only the removed nodes had are");
     } else {
-        outln!("{} shards are lost, unless -keep lists one of their owners:", lost.len());
+        outln!("these shards are lost, unless -keep lists one of their owners:");
         table(["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS"], lost.into_iter());
     }
 }
