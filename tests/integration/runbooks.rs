@@ -44,14 +44,17 @@ impl Site {
     }
 
     /// Returns the output of the commands.
-    fn follow(&mut self, runbook: &str) -> String {
+    fn follow(&mut self, steps: &str) -> String {
         let mut output = String::new();
-        for block in runbook.split("```").skip(1).step_by(2) {
+        for block in steps.split("```").skip(1).step_by(2) {
             match block.trim().split_once('\n') {
                 Some(("toml", settings)) => self.install(settings),
                 Some(("sh", script)) => output.extend(script.lines().map(|line| self.run(line.trim()))),
                 _ => panic!("cannot follow this block: {block}"),
             }
+        }
+        if steps.contains("(#review-the-losses)") {
+            output += &self.follow(runbook("Review the losses"));
         }
         output
     }
@@ -90,7 +93,7 @@ impl Site {
                 node.stop();
                 node.restart();
             }
-            "apt install --yes ./tidemark.deb" => {
+            "apt install --yes -o Dpkg::Options::=--force-confold ./tidemark.deb" => {
                 node.stop();
                 node.upgrade();
                 node.restart();
@@ -121,6 +124,25 @@ impl Site {
     fn status(&self) -> serde_json::Value {
         let reply = self.machines["db1"].client().request("GET", "/cluster/status", &[], b"");
         serde_json::from_str(&reply.body).expect("invalid status")
+    }
+
+    /// Follows the recovery runbook, whose steps 1 and 3 apply to each survivor. The first one is `db1`.
+    fn recover(&mut self, survivors: &[&str]) {
+        let split = |text: &'static str, step| text.split_once(step).expect("no such step");
+        let (inspect, rest) = split(runbook("Recover from a lost majority"), "\n2. ");
+        let (recover, rest) = split(rest, "\n3. ");
+        let (start, rest) = split(rest, "\n4. ");
+        let ids = Vec::from_iter(survivors.iter().map(|name| {
+            let output = self.follow(&inspect.replace("db1", name));
+            let (_, position) = output.split_once("log position of node ").expect("no log position");
+            String::from_iter(position.chars().take_while(char::is_ascii_digit))
+        }));
+        self.follow(&recover.replace("$KEEP", &ids.join(",")));
+        for name in survivors {
+            self.follow(&start.replace("db1", name));
+        }
+        assert!(self.follow(rest).contains("removed node"));
+        self.check_cluster(survivors);
     }
 
     /// Checks that exactly these machines are members, and that each accepts writes and serves all points.
@@ -201,13 +223,22 @@ fn upgrading_restarts_each_node_without_loss() {
 }
 
 #[test]
+fn recovering_keeps_a_second_survivor() {
+    let mut site = Site::new(3);
+    site.follow(runbook("Grow the cluster"));
+    for name in ["db2", "db3"] {
+        site.machine(name).kill();
+    }
+    site.recover(&["db1", "db4"]);
+}
+
+#[test]
 fn recovering_rebuilds_the_cluster_from_one_survivor() {
     let (mut site, lost) = (Site::new(3), ["db2", "db3"]);
     for name in lost {
         site.machine(name).kill();
     }
-    site.follow(runbook("Recover from a lost majority"));
-    site.check_cluster(&["db1"]);
+    site.recover(&["db1"]);
     for name in lost {
         site.follow(&runbook("Grow the cluster").replace("db4", name));
     }
