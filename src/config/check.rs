@@ -41,6 +41,10 @@ impl Config {
             matches!(self.engine.cold_codec.as_str(), "none" | "pco"),
             "engine.cold-codec must be \"none\" or \"pco\"",
         );
+        errors.require(
+            matches!(self.engine.io.as_str(), "auto" | "io_uring" | "epoll"),
+            "engine.io must be \"auto\", \"io_uring\" or \"epoll\"",
+        );
     }
 
     /// Checks that enabled periodic services have nonzero intervals.

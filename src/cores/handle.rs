@@ -16,7 +16,7 @@ use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
-use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
 use super::admission::Admission;

@@ -2,7 +2,7 @@
 
 use tidemark_engine::Result;
 use tidemark_engine::scan::request::ScanRequest;
-use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_net::socket::system::AcceptedConnection;
 
 use super::request::{CoreReply, CoreRequest};
 use super::scans::ScanBatch;

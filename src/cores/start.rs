@@ -23,7 +23,7 @@ use tidemark_engine::store::{
 use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
-use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_runtime::{Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;

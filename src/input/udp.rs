@@ -56,7 +56,7 @@ pub(crate) trait DatagramSource {
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize>;
 }
 
-impl DatagramSource for tidemark_net::socket::uring::UdpSocket {
+impl DatagramSource for tidemark_net::socket::system::UdpSocket {
     async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize> {
         Self::receive_many(self, into).await
     }

@@ -77,6 +77,16 @@ pub(crate) fn deprioritize_thread() {
     }
 }
 
+/// Restricts the calling thread to one of [`Host::cpus`]. If that is not permitted, it stays unpinned.
+pub(crate) fn pin_thread(cpu: usize) {
+    // SAFETY: an all-zero `cpu_set_t` is valid, and the call receives its correct size.
+    unsafe {
+        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
+        libc::CPU_SET(cpu, &mut cpus);
+        libc::sched_setaffinity(0, size_of_val(&cpus), &cpus);
+    }
+}
+
 /// Minimum locked memory per core, for its rings and read buffers.
 pub const MEMLOCK_BYTES_PER_CORE: u64 = 256 << 10;
 
@@ -96,8 +106,8 @@ const REQUIRED_OPERATIONS: [(u8, &str); 9] = [
     (io_uring::opcode::Statx::CODE, "statx"),
 ];
 
-/// Checks that the host can run `cores` cores. The error says what is missing and how to fix it.
-pub fn check(host: &Host, cores: usize) -> Result<(), String> {
+/// Checks that the host can run `cores` cores on io_uring. The error says what is missing and how to fix it.
+pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), String> {
     let ring = io_uring::IoUring::new(8).map_err(|error| match error.raw_os_error() {
         Some(libc::EPERM) | Some(libc::EACCES) => "io_uring is not permitted for this process: set the \
              sysctl kernel.io_uring_disabled to 0, or allow the io_uring system calls in the container's \
@@ -122,6 +132,11 @@ pub fn check(host: &Host, cores: usize) -> Result<(), String> {
     if let Some((_, name)) = REQUIRED_OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
         return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required"));
     }
+    // Linux 5.11 added this feature. Earlier kernels list the operations, but are not supported.
+    if !ring.params().is_feature_ext_arg() {
+        return Err("this kernel's io_uring is too old: Linux 5.11 or newer is required".to_owned());
+    }
+    ring.submit().map_err(|error| format!("failed to submit to io_uring: {error}"))?;
     let needed = (MEMLOCK_BYTES_PER_CORE * cores as u64).max(MEMLOCK_BYTES_MIN);
     if host.memlock_bytes < needed {
         return Err(format!(
@@ -134,8 +149,8 @@ pub fn check(host: &Host, cores: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Formats the error for a core that failed to start. The locked memory limit applies per user, so other
-/// processes can exhaust it.
+/// Formats the error for a core that failed to start on io_uring. The locked memory limit applies per user,
+/// so other processes can exhaust it.
 pub fn core_start_error(host: &Host, core: usize, error: &std::io::Error) -> String {
     format!(
         "failed to start core {core}: {error}; if this user's processes have exhausted the locked \
@@ -296,13 +311,7 @@ mod tests {
         let thread = std::thread::spawn(move || {
             // SAFETY: `getpriority` takes no pointers. ID 0 refers to the calling thread.
             let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-            // SAFETY: an all-zero `cpu_set_t` is valid, its size is passed correctly, and the CPU index is
-            // below `CPU_SETSIZE`.
-            unsafe {
-                let mut single_cpu: libc::cpu_set_t = std::mem::zeroed();
-                libc::CPU_SET(first, &mut single_cpu);
-                libc::sched_setaffinity(0, size_of_val(&single_cpu), &single_cpu);
-            }
+            pin_thread(first);
             let before = (allowed_cpus(), nice());
             deprioritize_thread();
             (before, (allowed_cpus(), nice()))
@@ -315,7 +324,7 @@ mod tests {
     #[test]
     fn low_memlock_limit_error_suggests_a_fix() {
         let host = Host { memlock_bytes: 64 << 10, ..detect() };
-        let message = check(&host, 4).unwrap_err();
+        let message = check_io_uring(&host, 4).unwrap_err();
         assert!(message.contains("ulimit -l") || message.contains("io_uring"), "{message}");
     }
 }

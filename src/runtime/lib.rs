@@ -1,8 +1,8 @@
 //! The runtime abstraction: tasks, time, randomness and communication between cores.
 //!
-//! A [`Runtime`] is a cheaply cloneable handle to one core. [`glommio`] is the production implementation,
-//! with pinned threads on io_uring. `sim` is the simulated one, with a single thread, virtual time, and a
-//! task order determined by a seed.
+//! A [`Runtime`] is a cheaply cloneable handle to one core. There are two production implementations with
+//! pinned threads: [`glommio`] on io_uring, and the [`epoll`] fallback. `sim` is the simulated one, with a
+//! single thread, virtual time, and a task order determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
 //! [`SharedAtomics`] holds the only mutable state that cores share.
@@ -14,9 +14,17 @@
 //! network protocols. To the scheduler, a query is only a task with a [`Priority`].
 
 pub mod allocator;
+mod clock;
+pub mod core_thread;
+mod cpu_yielder;
+pub mod epoll;
 pub mod glommio;
+mod heartbeat;
+mod helper;
 pub mod host;
+mod policy;
 pub mod retention_clock;
+mod short_query;
 #[cfg(feature = "sim")]
 pub mod sim;
 
@@ -309,6 +317,12 @@ impl Runtime {
     pub fn random(&self) -> u64 {
         self.0.random()
     }
+}
+
+/// Advances a splitmix64 generator and returns its next number.
+fn next_random(state: &Cell<u64>) -> u64 {
+    state.set(state.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
+    mix(state.get())
 }
 
 /// The mixing step of splitmix64.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_net::socket::draining::DrainingStream;
+use tidemark_net::socket::system::{AcceptedConnection, SocketListener};
 use tidemark_net::socket::tls::Tls;
-use tidemark_net::socket::uring::{AcceptedConnection, SocketListener};
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
 use tidemark_runtime::{Priority, Runtime};
 

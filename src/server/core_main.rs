@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_config::Config;
-use tidemark_engine::disk::uring::UringDisk;
+use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::MetaStore;
 use tidemark_net::http1::Connections;
-use tidemark_net::socket::uring::{SocketConnector, SocketListener};
+use tidemark_net::socket::system::{SocketConnector, SocketListener};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::bootstrap::join::NodeDescriptor;
@@ -103,7 +103,7 @@ impl CoreMain {
             rpc_listener::bootstrap_peers(&runtime, &peers, &self.config.join, meta_requests, on_removed)
         });
         let _ = registry.peers.set(peers.clone());
-        let disks = Disks { data: UringDisk::new(&self.data_dir), meta: UringDisk::new(&self.meta_dir) };
+        let disks = Disks { data: SystemDisk::new(&self.data_dir), meta: SystemDisk::new(&self.meta_dir) };
         let StartedCore { core, meta } =
             start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, Rc::clone(&registry) as _)
                 .await?;
@@ -118,7 +118,7 @@ impl CoreMain {
         registry.update_peers();
 
         let Services { cores, config, executor, writer, connections, .. } = &*services;
-        let hints_disk = UringDisk::new(&self.hints_dir);
+        let hints_disk = SystemDisk::new(&self.hints_dir);
         let hints = attach_to_cluster(
             cores,
             executor,
@@ -136,7 +136,7 @@ impl CoreMain {
         }
         if cores.this() == 0 {
             let pending = Rc::clone(&registry.pending_rejects);
-            if let Some(rejects) = services.open_rejects(UringDisk::new(&self.data_dir), pending).await {
+            if let Some(rejects) = services.open_rejects(SystemDisk::new(&self.data_dir), pending).await {
                 let _ = registry.rejects.set(rejects);
             }
         }
@@ -147,7 +147,7 @@ impl CoreMain {
         let input_shutdown = Shutdown::new(runtime.clone());
         inputs::start(&services, config, input_sockets, &certificates, &input_shutdown, &registry.listeners)?;
         if cores.this() == 0 {
-            start_node_tasks(&services, &registry, UringDisk::new(&self.data_dir), meta.clone());
+            start_node_tasks(&services, &registry, SystemDisk::new(&self.data_dir), meta.clone());
         }
         let _ = self.events.send(Event::Serving);
 
@@ -194,7 +194,7 @@ impl CoreMain {
 fn start_node_tasks(
     services: &Services,
     registry: &ServiceRegistry,
-    disk: UringDisk,
+    disk: SystemDisk,
     meta: Option<MetaStore>,
 ) {
     services.start_periodic_tasks();

@@ -12,7 +12,7 @@ use futures_lite::Future;
 use tidemark_config::{Config, socket_address};
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{Command, Privilege};
-use tidemark_net::socket::uring::{self, SocketListener, UdpSocket};
+use tidemark_net::socket::system::{self, SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
@@ -188,15 +188,15 @@ fn read_types_db(path: &Path) -> std::io::Result<TypesDb> {
 fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Result<Vec<OwnedFd>, String> {
     let requested = socket_address(address).map_err(|error| error.to_string())?;
     let listen_error = |error| format!("cannot listen on {requested}: {error}");
-    let check = if is_tcp { uring::check_free } else { uring::check_free_udp };
+    let check = if is_tcp { system::check_free } else { system::check_free_udp };
     wait_until_free(check, requested, BIND_TIMEOUT).map_err(listen_error)?;
     let mut address = requested;
     let mut sockets = Vec::with_capacity(cores);
     for _ in 0..cores {
-        let socket = if is_tcp { uring::bind_tcp(address) } else { uring::bind_udp(address, read_buffer) };
+        let socket = if is_tcp { system::bind_tcp(address) } else { system::bind_udp(address, read_buffer) };
         let socket = socket.map_err(listen_error)?;
         // With port 0, the other cores reuse the port assigned to the first socket.
-        address = uring::local_address(&socket).map_err(listen_error)?;
+        address = system::local_address(&socket).map_err(listen_error)?;
         sockets.push(socket);
     }
     Ok(sockets)
@@ -232,7 +232,7 @@ pub(crate) fn start(
         start_opentsdb(services, &config.opentsdb[position], socket, tls, shutdown, listeners)?;
     }
     for (position, socket, settings) in sockets.collectd {
-        start_collectd(services, &config.collectd[position], socket, settings, shutdown, listeners);
+        start_collectd(services, &config.collectd[position], socket, settings, shutdown, listeners)?;
     }
     Ok(())
 }
@@ -312,7 +312,7 @@ fn start_udp(
             ("datagramsDropped", input_counters.kernel_drops.get()),
         ],
     });
-    services.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket)));
+    services.cores.runtime().spawn(Priority::Ingest, input.run(open_udp(socket)?));
     Ok(())
 }
 
@@ -367,7 +367,8 @@ fn start_graphite(
             },
         );
     }
-    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket)).await });
+    let socket = open_udp(socket)?;
+    runtime.spawn(Priority::Ingest, async move { input.receive(socket).await });
     Ok(())
 }
 
@@ -436,7 +437,7 @@ fn start_collectd(
     settings: collectd::Settings,
     shutdown: &Rc<Shutdown>,
     listeners: &ListenerStats,
-) {
+) -> Result<(), String> {
     let runtime = services.cores.runtime();
     ensure_database(services, &section.database);
     let batching = batch::Settings {
@@ -469,7 +470,13 @@ fn start_collectd(
         values.extend(batch_stats(&stats_input.batcher.counters));
         TaggedStats { name: "collectd", tags: vec![("bind", bind.clone())], values }
     });
-    runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket)).await });
+    let socket = open_udp(socket)?;
+    runtime.spawn(Priority::Ingest, async move { input.receive(socket).await });
+    Ok(())
+}
+
+fn open_udp(socket: OwnedFd) -> Result<UdpSocket, String> {
+    UdpSocket::new(socket).map_err(|error| format!("failed to register a UDP socket: {error}"))
 }
 
 fn batch_stats(counters: &BatchCounters) -> [(&'static str, u64); 3] {

@@ -32,13 +32,14 @@ use futures_lite::future::{block_on, or};
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
 use tidemark_influxql::time_zone;
-use tidemark_runtime::{glommio, host, retention_clock};
+use tidemark_runtime::{host, retention_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
 use crate::cores::start::{
     CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
 };
+use bootstrap::io_backend::{CoreEntry, IoBackend};
 use bootstrap::resources::{Dirs, Resources};
 use control::{ControlCommand, Event};
 use core_main::CoreMain;
@@ -110,14 +111,15 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     }
 
     let host = host::detect();
-    let resources = Resources::divide(&config, &host)?;
-    host::check(&host, resources.cores)?;
+    let io = IoBackend::select(&config, &host)?;
+    let resources = Resources::divide(&config, &host, io)?;
     let dirs = Dirs::open(&config)?;
     retention_clock::start(&dirs.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
+        io = io.name(),
         memory_per_core_mib = resources.core_bytes >> 20,
         open_files_max = host.open_files_max,
         data = %dirs.data.display(),
@@ -133,6 +135,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         resources: &resources,
         dirs: &dirs,
         host: &host,
+        io,
         recent_warnings,
         auth_enabled,
     };
@@ -175,6 +178,7 @@ struct Node<'a> {
     resources: &'a Resources,
     dirs: &'a Dirs,
     host: &'a host::Host,
+    io: IoBackend,
     recent_warnings: RecentWarnings,
     /// `[http] auth-enabled` as configured. An offline server overrides it, but still has an RPC port.
     auth_enabled: bool,
@@ -235,7 +239,9 @@ impl Node<'_> {
         };
         let core_mains = self.prepare_cores(sockets, barriers, shared)?;
         let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
-        let threads = self.start_cores(core_mains)?;
+        let entry = |main: CoreMain| -> CoreEntry { Box::new(|runtime| Box::pin(main.run(runtime))) };
+        let entries = core_mains.into_iter().map(entry);
+        let threads = self.io.start_cores(config, self.host, &self.resources.cpus, entries)?;
 
         let is_any_serving = Cell::new(false);
         let starting = async {
@@ -355,25 +361,6 @@ impl Node<'_> {
         Ok(core_mains.collect())
     }
 
-    /// Starts one thread per core. Fails if any core cannot start, because the others would wait for it
-    /// forever.
-    fn start_cores(&self, core_mains: Vec<CoreMain>) -> Result<Vec<glommio::CoreThread<()>>, String> {
-        let memlock = self.host.memlock_bytes / core_mains.len() as u64;
-        let mut threads = Vec::with_capacity(core_mains.len());
-        for (core, core_main) in core_mains.into_iter().enumerate() {
-            let seed = u64::from(std::process::id()) << 32 ^ core as u64 ^ now_ns();
-            let cpu = self.resources.cpus[core];
-            threads.push(glommio::start_core(core, cpu, memlock as usize, seed, move |runtime| {
-                core_main.run(runtime)
-            }));
-        }
-        let started = threads.into_iter().enumerate().map(|(core, thread)| {
-            let started = thread.and_then(glommio::CoreThread::wait_until_started);
-            started.map_err(|error| host::core_start_error(self.host, core, &error))
-        });
-        started.collect()
-    }
-
     /// Handles SIGHUP.
     fn reload(
         &self,
@@ -418,12 +405,6 @@ fn hints_dir(config: &Config, dirs: &Dirs) -> PathBuf {
             dirs.data.clone()
         }
     }
-}
-
-fn now_ns() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| since.as_nanos() as u64)
 }
 
 fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]) -> StoreSetup {

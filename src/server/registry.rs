@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use tidemark_engine::disk::uring::UringDisk;
+use tidemark_engine::disk::system::SystemDisk;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
@@ -45,7 +45,7 @@ pub(crate) struct ServiceRegistry {
     /// Rejected lines waiting to be stored. Used only on core 0.
     pub pending_rejects: Rc<RejectBuffer>,
     /// The on-disk store of rejected lines. Set only on core 0.
-    pub rejects: OnceCell<Rc<RejectStore<UringDisk>>>,
+    pub rejects: OnceCell<Rc<RejectStore<SystemDisk>>>,
     pub recent_warnings: RecentWarnings,
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tidemark_config::{Config, socket_address};
 use tidemark_net::mux::handshake::Secret;
-use tidemark_net::socket::{Listener, uring};
+use tidemark_net::socket::{Listener, system};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::bind_retry::wait_until_free;
@@ -70,12 +70,12 @@ fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedF
         );
     }
     let error_text = |error: std::io::Error| error.to_string();
-    wait_until_free(uring::check_free, address, RPC_BIND_TIMEOUT).map_err(error_text)?;
+    wait_until_free(system::check_free, address, RPC_BIND_TIMEOUT).map_err(error_text)?;
     let mut sockets = Vec::with_capacity(cores);
     for _ in 0..cores {
-        let socket = uring::bind_tcp(address).map_err(error_text)?;
+        let socket = system::bind_tcp(address).map_err(error_text)?;
         // With port 0, the other cores reuse the port assigned to the first socket.
-        address = uring::local_address(&socket).map_err(error_text)?;
+        address = system::local_address(&socket).map_err(error_text)?;
         sockets.push(socket);
     }
     if auth.tls.is_none() && !address.ip().is_loopback() {

@@ -14,7 +14,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_meta::MetaStore;
 use tidemark_net::http1::Connections;
 use tidemark_net::pool::Pool;
-use tidemark_net::socket::uring::SocketConnector;
+use tidemark_net::socket::system::SocketConnector;
 use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;

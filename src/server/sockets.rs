@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use tidemark_config::{Config, socket_address};
-use tidemark_net::socket::uring;
+use tidemark_net::socket::system;
 
 use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
 use super::{bootstrap, inputs};
@@ -27,12 +27,12 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
     if config.http.enabled {
         let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
         let listen_error = |error| format!("cannot listen on {requested}: {error}");
-        wait_until_free(uring::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
+        wait_until_free(system::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
         let mut address = requested;
         for core in &mut sockets {
-            let socket = uring::bind_tcp(address).map_err(listen_error)?;
+            let socket = system::bind_tcp(address).map_err(listen_error)?;
             // With port 0, the other cores reuse the port assigned to the first socket.
-            address = uring::local_address(&socket).map_err(listen_error)?;
+            address = system::local_address(&socket).map_err(listen_error)?;
             core.http = Some(socket);
         }
         http_address = Some(address);
@@ -42,7 +42,7 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
         let mode = u32::from_str_radix(config.http.unix_socket_permissions.trim_start_matches("0o"), 8);
         let group = bootstrap::resources::group_id(&config.http.unix_socket_group)?;
         let mode = mode.unwrap_or(0o777);
-        let bind = |path| uring::bind_unix(path, mode, group);
+        let bind = |path| system::bind_unix(path, mode, group);
         let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
         // Core 0 accepts connections and distributes them to the other cores.
         sockets[0].unix =

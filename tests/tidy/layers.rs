@@ -15,8 +15,12 @@ const LAYERS: [&[&str]; 8] = [
 ];
 
 /// The paths that may use glommio: the production implementations of the disk, socket and runtime traits.
-const GLOMMIO_USERS: [&str; 4] =
-    ["engine/src/disk/buffer.rs", "engine/src/disk/uring", "net/src/socket/uring.rs", "src/runtime/glommio/"];
+const GLOMMIO_USERS: [&str; 4] = [
+    "engine/src/disk/buffer.rs",
+    "engine/src/disk/uring",
+    "net/src/socket/system/uring.rs",
+    "src/runtime/glommio/",
+];
 
 /// The paths that may use locks and atomics: code that does not run on a core, or that implements
 /// communication between cores.
@@ -93,7 +97,11 @@ fn glommio_is_used_only_behind_the_io_traits() {
 #[test]
 fn engine_reads_no_clock_and_spawns_no_task() {
     let words = ["SystemTime", "Instant::now", "thread::", "spawn(", "std::net"];
-    let violations = occurrences(&["engine/src/"], &words, &["engine/src/disk/uring"]);
+    let violations = occurrences(
+        &["engine/src/"],
+        &words,
+        &["engine/src/disk/threaded/", "engine/src/disk/write_lock.rs"],
+    );
     assert_none(&violations, "the engine's caller provides time and tasks");
 }
 

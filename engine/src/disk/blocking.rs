@@ -1,13 +1,12 @@
 //! A [`Disk`] that uses blocking system calls, for sequential tools that run without an executor. The server
-//! uses [`uring`](super::uring).
+//! uses [`system`](super::system).
 
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::file_system::{create_root, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir};
+use super::file_system::{create_root, free_bytes, ignore_not_found, list_dir, sync_dir, with_context};
 use super::overlay::OverlayDisk;
 use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::Result;
@@ -22,10 +21,6 @@ pub struct BlockingDisk {
 pub struct BlockingFile {
     file: File,
     path: PathBuf,
-}
-
-fn with_context<T>(operation: &'static str, path: &Path, result: io::Result<T>) -> Result<T> {
-    result.map_err(|error| disk_error(operation, path, error.raw_os_error().unwrap_or(libc::EIO)))
 }
 
 impl BlockingDisk {

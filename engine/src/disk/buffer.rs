@@ -15,6 +15,10 @@ pub struct AlignedBuffer {
     len: usize,
 }
 
+// SAFETY: `memory` always comes from `allocate_dma_buffer_global`. It is then a uniquely owned block of the
+// global allocator, with no reference to an executor.
+unsafe impl Send for AlignedBuffer {}
+
 impl AlignedBuffer {
     pub(crate) fn new() -> Self {
         Self::default()

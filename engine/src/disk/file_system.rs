@@ -16,6 +16,14 @@ pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Er
     }
 }
 
+pub(super) fn with_context<T>(
+    operation: &'static str,
+    path: &Path,
+    result: io::Result<T>,
+) -> Result<T, Error> {
+    result.map_err(|error| disk_error(operation, path, error.raw_os_error().unwrap_or(libc::EIO)))
+}
+
 pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

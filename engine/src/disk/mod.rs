@@ -12,10 +12,15 @@ pub mod blocking;
 mod buffer;
 pub mod file_system;
 mod overlay;
+mod read_range;
 mod removal;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod sysfs;
+pub mod system;
+pub mod threaded;
 pub mod uring;
+mod write_lock;
 
 use crate::error::Result;
 

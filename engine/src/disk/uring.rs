@@ -1,4 +1,4 @@
-//! The production disk. It uses glommio's io_uring rings and bypasses the page cache where possible.
+//! The disk of the io_uring backend. It uses glommio's rings and bypasses the page cache where possible.
 //!
 //! 1. Reads and writes use O_DIRECT. An unaligned read is widened to whole blocks and then trimmed. If the
 //!    file system rejects O_DIRECT, files are buffered, with the same guarantees.
@@ -11,40 +11,32 @@
 //! 5. Durable writes are completed by a kernel thread on the CPU that issued them. A busy core must yield the
 //!    CPU to that thread; see [`is_writing`].
 //! 6. glommio panics if a file is removed while it is being opened for direct I/O ([`open_file`]), or if a
-//!    blocking call outlives the executor ([`finish_blocking_calls`]).
+//!    blocking call outlives the executor ([`finish_blocking_calls`]). It also panics on some layouts of
+//!    `/sys`, so files on such devices are buffered; see [`sysfs`].
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
 use glommio::io::{BufferedFile, DmaBuffer, DmaFile, OpenOptions};
-use hashbrown::HashSet;
+use hashbrown::HashMap;
 
 use super::file_system::{
     create_and_sync_dirs, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir,
 };
-use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
+use super::read_range::read_range;
+use super::write_lock::{acquire_write_lock, try_lock};
+use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, sysfs};
 use crate::error::{Error, Result};
-
-/// The largest single read. It bounds the buffer of one operation; larger reads would not be faster.
-const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The capacity of the cache of directories with polling disabled. It fills only after many shards have been
 /// created and dropped, and is then cleared.
 const UNPOLLED_DIRS_MAX: usize = 16 * 1024;
-
-/// The most memory that a read allocates up front, because the file may be shorter than the caller expects.
-const READ_PREALLOCATION_MAX: usize = 16 * 1024 * 1024;
-
-/// How long opening a file for writing waits for a previous writer's lock, and how often it retries.
-const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-const WRITE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
     static WRITES_IN_FLIGHT: Cell<usize> = const { Cell::new(0) };
@@ -101,11 +93,12 @@ pub struct UringDisk {
     unpolled: Rc<RefCell<UnpolledCache>>,
 }
 
-/// The device numbers and directories for which completion polling is already disabled.
+/// The device numbers and directories for which completion polling is already disabled, and whether each
+/// allows direct I/O.
 #[derive(Default)]
 struct UnpolledCache {
-    devices: BTreeSet<u64>,
-    dirs: HashSet<PathBuf>,
+    devices: BTreeMap<u64, bool>,
+    dirs: HashMap<PathBuf, bool>,
 }
 
 /// An open file of a [`UringDisk`].
@@ -166,21 +159,28 @@ impl UringDisk {
     /// that cannot be polled. Where polling does work, the core spins while an operation is in flight. To
     /// prevent both problems, this method first opens an unnamed, write-only file. glommio's test read of
     /// that file fails, so it disables polling for the device.
-    async fn disable_polling(&self, dir: &Path) -> Result<()> {
-        if self.unpolled.borrow().dirs.contains(dir) {
-            return Ok(());
+    ///
+    /// Returns false if the device must use buffered I/O, which is never polled.
+    async fn disable_polling(&self, dir: &Path) -> Result<bool> {
+        if let Some(&allows_direct) = self.unpolled.borrow().dirs.get(dir) {
+            return Ok(allows_direct);
         }
         let device = self.run_blocking("open", dir, |dir| Ok(std::fs::metadata(dir)?.dev())).await?;
-        if !self.unpolled.borrow().devices.contains(&device) {
+        let cached = self.unpolled.borrow().devices.get(&device).copied();
+        let allows_direct = match cached {
+            Some(allows_direct) => allows_direct,
+            None => self.run_blocking("open", dir, move |_| Ok(sysfs::is_device_readable(device))).await?,
+        };
+        if allows_direct && cached.is_none() {
             self.disable_device_polling(dir).await?;
         }
         let mut unpolled = self.unpolled.borrow_mut();
         if unpolled.dirs.len() == UNPOLLED_DIRS_MAX {
             unpolled.dirs.clear();
         }
-        unpolled.devices.insert(device);
-        unpolled.dirs.insert(dir.to_path_buf());
-        Ok(())
+        unpolled.devices.insert(device, allows_direct);
+        unpolled.dirs.insert(dir.to_path_buf(), allows_direct);
+        Ok(allows_direct)
     }
 
     async fn disable_device_polling(&self, dir: &Path) -> Result<()> {
@@ -226,7 +226,11 @@ impl Disk for UringDisk {
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<UringFile> {
         let path = self.path(path);
-        self.disable_polling(path.parent().unwrap_or(&self.root)).await?;
+        let allows_direct = self.disable_polling(path.parent().unwrap_or(&self.root)).await?;
+        let open = async |options: &OpenOptions| match allows_direct {
+            true => open_file(options, &path).await,
+            false => open_buffered(options, &path).await.map(Handle::Buffered),
+        };
         let mut options = OpenOptions::new();
         options.read(true);
         if mode != OpenMode::Read {
@@ -237,14 +241,14 @@ impl Disk for UringDisk {
         }
         if mode == OpenMode::Read {
             // Background checks must not make an idle node write access times. Only a file's owner may ask.
-            let handle = match open_file(options.custom_flags(libc::O_NOATIME), &path).await {
-                Err(Error::Io { errno: libc::EPERM, .. }) => open_file(options.custom_flags(0), &path).await,
+            let handle = match open(options.custom_flags(libc::O_NOATIME)).await {
+                Err(Error::Io { errno: libc::EPERM, .. }) => open(options.custom_flags(0)).await,
                 opened => opened,
             };
             return Ok(UringFile { handle: handle?, path });
         }
-        let handle = open_file(&options, &path).await?;
-        acquire_write_lock(&handle, &path).await?;
+        let handle = open(&options).await?;
+        acquire_write_lock(&path, async || try_lock(handle.descriptor()), glommio::timer::sleep).await?;
         Ok(UringFile { handle, path })
     }
 
@@ -314,19 +318,7 @@ impl UringFile {
 
 impl DiskFile for UringFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(length.min(READ_PREALLOCATION_MAX));
-        while bytes.len() < length {
-            let from = offset + bytes.len() as u64;
-            let aligned = from & !(BLOCK_BYTES as u64 - 1);
-            let skipped = (from - aligned) as usize;
-            let chunk_len = (length - bytes.len()).min(READ_BYTES_MAX - BLOCK_BYTES);
-            let read = self.read_blocks(aligned, (skipped + chunk_len).next_multiple_of(BLOCK_BYTES)).await?;
-            if read.len() <= skipped {
-                break;
-            }
-            bytes.extend_from_slice(&read[skipped..read.len().min(skipped + chunk_len)]);
-        }
-        Ok(bytes)
+        read_range(offset, length, |offset, length| self.read_blocks(offset, length)).await
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
@@ -398,12 +390,16 @@ impl DiskFile for UringFile {
 /// avoid this, the file is first opened buffered and then reopened through its descriptor, whose path stays
 /// valid while it is open.
 async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
-    let buffered = options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))?;
+    let buffered = open_buffered(options, path).await?;
     let Ok(direct) = options.dma_open(descriptor_path(&buffered).await).await else {
         return Ok(Handle::Buffered(buffered));
     };
     buffered.close().await.map_err(|error| glommio_error("close", path, &error))?;
     Ok(Handle::Direct(direct))
+}
+
+async fn open_buffered(options: &OpenOptions, path: &Path) -> Result<BufferedFile> {
+    options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))
 }
 
 /// Returns the path of an open file in `/proc`.
@@ -426,25 +422,6 @@ async fn proc_directory() -> PathBuf {
     directory
 }
 
-/// Waits until no write through another descriptor can still reach this file.
-///
-/// A killed process's writes can complete after it exits. After a quick restart, they could overwrite newer
-/// data. An exclusive `flock` prevents this because the lock belongs to the open file description, which an
-/// in-flight write keeps alive.
-async fn acquire_write_lock(handle: &Handle, path: &Path) -> Result<()> {
-    let descriptor = handle.descriptor();
-    let started = Instant::now();
-    // SAFETY: the descriptor is open as long as the handle.
-    while unsafe { libc::flock(descriptor, libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        let error = io::Error::last_os_error();
-        if error.kind() != io::ErrorKind::WouldBlock || started.elapsed() > WRITE_LOCK_TIMEOUT {
-            return Err(disk_error("lock", path, error.raw_os_error().unwrap_or(libc::EIO)));
-        }
-        glommio::timer::sleep(WRITE_LOCK_RETRY_INTERVAL).await;
-    }
-    Ok(())
-}
-
 fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>) -> Error {
     // glommio looks up the path again after an open. If that lookup fails, its error has an `ErrorKind` but
     // no errno.
@@ -458,10 +435,13 @@ fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>)
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::time::Duration;
+
     use futures_lite::future::or;
     use glommio::{LocalExecutorBuilder, Placement};
 
     use super::*;
+    use crate::disk::write_lock::WRITE_LOCK_RETRY_INTERVAL;
 
     /// Runs a test on a real ring in a new subdirectory of `parent`.
     fn on_disk_in<F: Future<Output = ()>>(parent: &Path, test: impl FnOnce(UringDisk) -> F) {
@@ -474,14 +454,14 @@ pub(crate) mod tests {
         on_disk_in(&std::env::temp_dir(), test);
     }
 
-    fn pattern(blocks: usize) -> AlignedBuffer {
+    pub(crate) fn pattern(blocks: usize) -> AlignedBuffer {
         let mut buffer = AlignedBuffer::new();
         let bytes: Vec<u8> = (0..blocks * BLOCK_BYTES).map(|at| (at % 251) as u8).collect();
         buffer.extend_from_slice(&bytes);
         buffer
     }
 
-    async fn writes_and_reads(disk: UringDisk, mode: OpenMode) {
+    pub(crate) async fn writes_and_reads(disk: impl Disk, mode: OpenMode) {
         let file = disk.open("f", mode).await.unwrap();
         let buffer = file.write_at(0, pattern(600)).await.unwrap();
         file.sync().await.unwrap();
@@ -564,29 +544,31 @@ pub(crate) mod tests {
         }
     }
 
+    pub(crate) async fn changes_entries(disk: impl Disk) {
+        disk.create_dir_all("a/b/c").await.unwrap();
+        disk.create_dir_all("a/b/c").await.unwrap();
+        let file = disk.open("a/b/one", OpenMode::Write).await.unwrap();
+        file.write_at(0, pattern(1)).await.unwrap();
+        file.close().await.unwrap();
+        disk.rename("a/b/one", "a/b/two").await.unwrap();
+        disk.sync_dir("a/b").await.unwrap();
+        let dir = DirEntry { name: "c".into(), is_dir: true, length: 0 };
+        let two = DirEntry { name: "two".into(), is_dir: false, length: 4096 };
+        assert_eq!(disk.list("a/b").await.unwrap(), [dir.clone(), two]);
+        disk.remove_file("a/b/two").await.unwrap();
+        disk.remove_file("a/b/two").await.unwrap();
+        assert_eq!(disk.list("a/b").await.unwrap(), [dir]);
+        assert!(disk.remove_dir("a").await.is_err_and(|error| error.is_failed_removal()));
+        for directory in ["a/b/c", "a/b", "a", "a"] {
+            disk.remove_dir(directory).await.unwrap();
+        }
+        assert!(disk.list("").await.unwrap().is_empty() && disk.list("a").await.unwrap().is_empty());
+        assert!(disk.free_bytes().await.unwrap() > 0);
+    }
+
     #[test]
     fn entries_are_created_listed_renamed_and_removed() {
-        on_disk(|disk| async move {
-            disk.create_dir_all("a/b/c").await.unwrap();
-            disk.create_dir_all("a/b/c").await.unwrap();
-            let file = disk.open("a/b/one", OpenMode::Write).await.unwrap();
-            file.write_at(0, pattern(1)).await.unwrap();
-            file.close().await.unwrap();
-            disk.rename("a/b/one", "a/b/two").await.unwrap();
-            disk.sync_dir("a/b").await.unwrap();
-            let dir = DirEntry { name: "c".into(), is_dir: true, length: 0 };
-            let two = DirEntry { name: "two".into(), is_dir: false, length: 4096 };
-            assert_eq!(disk.list("a/b").await.unwrap(), [dir.clone(), two]);
-            disk.remove_file("a/b/two").await.unwrap();
-            disk.remove_file("a/b/two").await.unwrap();
-            assert_eq!(disk.list("a/b").await.unwrap(), [dir]);
-            assert!(disk.remove_dir("a").await.is_err_and(|error| error.is_failed_removal()));
-            for directory in ["a/b/c", "a/b", "a", "a"] {
-                disk.remove_dir(directory).await.unwrap();
-            }
-            assert!(disk.list("").await.unwrap().is_empty() && disk.list("a").await.unwrap().is_empty());
-            assert!(disk.free_bytes().await.unwrap() > 0);
-        });
+        on_disk(changes_entries);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The network I/O abstraction.
 //!
 //! A [`Stream`] is an ordered byte stream to a peer, and a [`Connector`] opens one. A [`Listener`] returns
-//! connections before reading from them, so that they can move to another core. [`uring`] is the production
+//! connections before reading from them, so that they can move to another core. [`system`] is the production
 //! implementation and `sim` the simulated one.
 
 use std::future::Future;
@@ -14,11 +14,12 @@ use futures_lite::{AsyncRead, AsyncWrite};
 
 pub mod draining;
 pub mod peeked;
+pub mod reactor;
 #[cfg(feature = "sim")]
 pub mod sim;
+pub mod system;
 pub mod tls;
 pub mod udp;
-pub mod uring;
 
 /// A connection owned by one core. Dropping it closes it.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {

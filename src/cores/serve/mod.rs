@@ -26,7 +26,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_meta::MetaUpdate;
-use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_runtime::Runtime;
 
 use super::calls::serve_call;

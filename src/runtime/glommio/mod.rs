@@ -1,25 +1,27 @@
-//! The production runtime: one pinned glommio executor per core.
+//! The io_uring backend: one pinned glommio executor per core.
 //!
 //! This module works around the following defects in glommio:
 //!
 //! * **Missed wakeups.** If a time slice expires before it starts, because the OS ran another process in the
 //!   meantime, the executor can sleep although a task is runnable. Timers bound such sleeps. The [`ticker`]
-//!   timers run while the core has work and after a fully used time slice, and the [`heartbeat`] always runs.
+//!   timers run while the core has work and after a fully used time slice, and the [`Heartbeat`] always runs.
 //!   The tasks that these timers wake can be missed too, so a [`TimerSet`] and the [`watchdog`] back them up.
 //!   The time slice that first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
 //! * **Unfair scheduling.** A queue that becomes active gets the lowest virtual time, and every socket event
 //!   ends the current time slice. Writes that arrive in small chunks therefore leave queries less than their
-//!   share. To compensate, a [`short_query`] gets longer time slices.
+//!   share. To compensate, a [`ShortQuery`] gets longer time slices.
 //! * **Panics.** A panic in a task would leave the core partly working, so panics abort the process instead.
 //! * **Shutdown.** Unfinished tasks are dropped after the executor has stopped, and spawning panics at that
 //!   point; see [`spawn_into`]. The blocking thread panics if a call outlives the executor; see
 //!   [`finish_blocking_calls`].
+//! * **Idle time counts as iowait.** See [`system_calls`].
+//! * **CPU topology.** Pinning a thread panics on some layouts of `/sys`; see [`has_topology`].
 
 mod alarm;
-mod heartbeat;
-mod short_query;
+mod query;
 mod spawn;
 mod spin;
+mod system_calls;
 mod ticker;
 mod watchdog;
 
@@ -27,22 +29,25 @@ use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::LazyLock;
 use std::task::Poll;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
+use glommio::{CpuSet, Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 use tidemark_engine::disk::uring::finish_blocking_calls;
 use tidemark_engine::task::yield_budget::set_preemption_check;
 
 use self::alarm::TimerSet;
-use self::heartbeat::{FAST_INTERVAL, Heartbeat};
-use self::short_query::ShortQuery;
+use self::query::QueryQueues;
 use self::spawn::{HAS_ENDED, spawn_into};
-use self::spin::{SPIN_BEFORE_PARK, Spinner};
-use self::ticker::{Ticker, with_ticker};
-use super::host::{MEMLOCK_BYTES_PER_CORE, deprioritize_thread};
-use super::{LocalFuture, Priority, Runtime, RuntimeBackend};
+use self::spin::Spinner;
+use self::ticker::{Ticker, TickerGuard, with_ticker};
+use self::watchdog::Watch;
+use crate::core_thread::CoreThread;
+use crate::heartbeat::{FAST_INTERVAL, Heartbeat};
+use crate::host::{MEMLOCK_BYTES_PER_CORE, pin_thread};
+use crate::policy::{SPIN_BEFORE_PARK, queue_settings};
+use crate::short_query::ShortQuery;
+use crate::{LocalFuture, Priority, Runtime, RuntimeBackend, clock, helper};
 
 /// Size of the registered read buffers for each of a core's three io_uring rings. The size is reduced to fit
 /// the locked memory limit. Reads that do not fit use ordinary memory.
@@ -57,44 +62,11 @@ const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER
 /// core.
 const HEARTBEAT_BACKUP_TIMERS: usize = 3;
 
-/// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
-///
-/// A write needs about eight such polls, so these values determine write latency while queries run. Shorter
-/// slices slow queries down: by 2% at 250 µs, 4% at 100 µs, and 6% at 50 µs.
-const INTERACTIVE_SLICE: Duration = Duration::from_micros(150);
-const QUERY_SLICE: Duration = Duration::from_micros(100);
-
-/// Time slice for all other work. With 5 ms (and 100 ms for background work), waiting for messages between
-/// busy cores dominated write and query latency.
-const DEFAULT_SLICE: Duration = Duration::from_micros(500);
-
 /// Length of a core's first time slice, which only sets the timers and then ends.
 ///
 /// With 500 µs on a busy machine, the slice expired before it started in one of a thousand startups. The core
 /// then slept forever, because no timer was set yet.
 const FIRST_SLICE: Duration = Duration::from_secs(3600);
-
-/// Returns a queue's CPU shares, which apply when all queues are busy, and its maximum time slice.
-///
-/// When a queue becomes active, glommio uses the shortest slice among the waiting queues and ignores the
-/// running one. No slice may therefore be much longer than the others. With 2 ms for `Control`, every queue
-/// got 2 ms slices whenever a `Control` task became ready during a slice.
-///
-/// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query (one that has
-/// run for more than 8 ms) gets one seventh of the time, the same as background work. With 400 shares it got
-/// two fifths, which delayed writes.
-fn queue_settings(priority: Priority) -> (Shares, Latency) {
-    match priority {
-        Priority::Control => (Shares::Static(1000), Latency::Matters(DEFAULT_SLICE)),
-        Priority::Ingest => (Shares::Static(600), Latency::Matters(DEFAULT_SLICE)),
-        Priority::Interactive => (Shares::Static(500), Latency::Matters(INTERACTIVE_SLICE)),
-        Priority::Query => (Shares::Static(100), Latency::Matters(QUERY_SLICE)),
-        Priority::Background => (Shares::Static(100), Latency::Matters(DEFAULT_SLICE)),
-    }
-}
-
-/// The origin of monotonic time for all cores.
-static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The production [`RuntimeBackend`] of one core.
 struct Core {
@@ -112,11 +84,11 @@ impl Core {
     fn new(seed: u64) -> Self {
         let executor = glommio::executor();
         let queues = Priority::ALL.map(|priority| {
-            let (shares, latency) = queue_settings(priority);
-            executor.create_task_queue(shares, latency, priority.name())
+            let (shares, slice) = queue_settings(priority);
+            executor.create_task_queue(Shares::Static(shares), Latency::Matters(slice), priority.name())
         });
         let queue = queues[Priority::Control as usize];
-        let heartbeat = Heartbeat::new();
+        let heartbeat = Heartbeat::new(sleep);
         let other_work_ticker = Ticker::for_other_work(queue, &heartbeat);
         let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&other_work_ticker));
         let tickers = [Ticker::for_queries(queue, &other_work_ticker), other_work_ticker];
@@ -124,15 +96,10 @@ impl Core {
         Self { spinner, heartbeat, queues, rng_state: random, tickers, is_marked_long }
     }
 
-    fn short_query(&self, task: LocalFuture<()>, ticker: &Rc<Ticker>) -> ShortQuery {
-        let (ticker, is_marked_long) = (Rc::clone(ticker), Rc::clone(&self.is_marked_long));
-        ShortQuery::new(task, ticker, self.queue(Priority::Query), is_marked_long)
-    }
-
-    /// Spawns a query in the interactive queue.
-    fn spawn_query(&self, task: LocalFuture<()>, ticker: Rc<Ticker>) {
-        let query = self.short_query(task, &ticker);
-        spawn_into(self.queue(Priority::Interactive), query.into_task(ticker));
+    fn short_query(&self, task: LocalFuture<()>) -> ShortQuery<QueryQueues> {
+        let ticker = TickerGuard::new(self.ticker(Priority::Query));
+        let (short, long) = (self.queue(Priority::Interactive), self.queue(Priority::Query));
+        ShortQuery::new(task, QueryQueues { ticker, short, long }, Rc::clone(&self.is_marked_long))
     }
 
     fn queue(&self, priority: Priority) -> TaskQueueHandle {
@@ -155,11 +122,10 @@ impl RuntimeBackend for Core {
         if priority == Priority::Control {
             return spawn_into(self.queue(priority), task);
         }
-        let ticker = self.ticker(priority);
         if priority == Priority::Query {
-            return self.spawn_query(task, ticker);
+            return self.short_query(task).detach();
         }
-        let mut task = with_ticker(task, ticker);
+        let mut task = with_ticker(task, self.ticker(priority));
         if priority != Priority::Interactive {
             return spawn_into(self.queue(priority), task);
         }
@@ -200,26 +166,13 @@ impl RuntimeBackend for Core {
     }
 
     fn begin_query(&self, task: LocalFuture<()>, should_detach: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
-        let (interactive, ticker) = (self.queue(Priority::Interactive), Rc::clone(&self.tickers[0]));
+        let (interactive, query) = (self.queue(Priority::Interactive), self.short_query(task));
         if !self.is_lightly_loaded() || glommio::executor().current_task_queue() != interactive {
             // The core is busy, or the connection has not moved to the interactive queue yet.
-            self.spawn_query(task, ticker);
+            query.detach();
             return Box::pin(std::future::ready(()));
         }
-        let mut query = Some(self.short_query(task, &ticker));
-        Box::pin(poll_fn(move |cx| {
-            let Some(running) = &mut query else { return Poll::Ready(()) };
-            if running.poll(cx).is_ready() {
-                return Poll::Ready(());
-            }
-            if !should_detach() {
-                return Poll::Pending;
-            }
-            if let Some(query) = query.take() {
-                spawn_into(interactive, query.into_task(Rc::clone(&ticker)));
-            }
-            Poll::Ready(())
-        }))
+        query.run_inline(should_detach)
     }
 
     fn is_lightly_loaded(&self) -> bool {
@@ -231,7 +184,7 @@ impl RuntimeBackend for Core {
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
-        Box::pin(glommio::timer::sleep(time))
+        sleep(time)
     }
 
     fn housekeeping_tick(&self) -> LocalFuture<()> {
@@ -239,47 +192,29 @@ impl RuntimeBackend for Core {
     }
 
     fn wall_ns(&self) -> i64 {
-        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+        clock::wall_ns()
     }
 
     fn monotonic_ns(&self) -> u64 {
-        STARTED.elapsed().as_nanos() as u64
+        clock::monotonic_ns()
     }
 
     fn random(&self) -> u64 {
-        let state = self.rng_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        self.rng_state.set(state);
-        super::mix(state)
+        crate::next_random(&self.rng_state)
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {
-        // If the queue is full, the work is dropped and the caller gets `None`.
-        let _ = helper().try_send(work);
+        helper::offload(work);
     }
 }
 
-/// Capacity of the helper thread's queue. Further work is rejected. The thread hashes passwords, so a longer
-/// queue suggests a password-guessing attack.
-const HELPER_QUEUE_MAX: usize = 1024;
+pub(crate) fn sleep(time: Duration) -> LocalFuture<()> {
+    Box::pin(glommio::timer::sleep(time))
+}
 
-type Work = Box<dyn FnOnce() + Send>;
-
-/// Returns the queue of the process's helper thread, starting the thread on first use.
-fn helper() -> &'static flume::Sender<Work> {
-    static HELPER: std::sync::OnceLock<flume::Sender<Work>> = std::sync::OnceLock::new();
-    HELPER.get_or_init(|| {
-        let (sender, receiver) = flume::bounded::<Work>(HELPER_QUEUE_MAX);
-        std::thread::Builder::new()
-            .name("helper".to_owned())
-            .spawn(move || {
-                deprioritize_thread();
-                for work in receiver {
-                    work();
-                }
-            })
-            .expect("failed to spawn the helper thread");
-        sender
-    })
+/// Returns whether glommio can pin a thread to `cpu`. It panics unless `/sys` has that CPU's topology.
+fn has_topology(cpu: usize) -> bool {
+    CpuSet::online().is_ok_and(|online| online.iter().any(|location| location.cpu == cpu))
 }
 
 /// Spawns a thread that runs the future returned by `main` to completion. The thread is pinned to `cpu`, if
@@ -295,7 +230,8 @@ where
     F: Future<Output = T> + 'static,
     T: Send + 'static,
 {
-    let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
+    let known_cpu = cpu.filter(|&cpu| has_topology(cpu));
+    let placement = known_cpu.map_or(Placement::Unbound, Placement::Fixed);
     let io_memory =
         (memlock_bytes.saturating_sub(RINGS_BYTES) / 3).clamp(IO_MEMORY_BYTES_MIN, IO_MEMORY_BYTES);
     let (started_sender, started) = flume::bounded(1);
@@ -306,6 +242,9 @@ where
         // Applies to the default queue, in which the core starts.
         .preempt_timer(FIRST_SLICE)
         .spawn(move || async move {
+            if let (Some(cpu), None) = (cpu, known_cpu) {
+                pin_thread(cpu);
+            }
             let _ = started_sender.send(());
             set_preemption_check(|| glommio::executor().need_preempt());
             let core = Rc::new(Core::new(seed));
@@ -314,7 +253,14 @@ where
             // Set the alarm before anything waits, because the heartbeat task itself may miss its first
             // wakeup.
             alarm.set(FAST_INTERVAL);
-            let heartbeat_task = Rc::clone(&core.heartbeat).run(alarm, move || heartbeat_core.is_working());
+            let heartbeat_task = async move {
+                let watch = poll_fn(|cx| Poll::Ready(Watch::start(cx.waker().clone()))).await;
+                let expect_within = |time| {
+                    alarm.set(time);
+                    watch.expect_within(time);
+                };
+                Rc::clone(&heartbeat_core.heartbeat).run(expect_within, || heartbeat_core.is_working()).await;
+            };
             let control = core.queue(Priority::Control);
             spawn_into(control, heartbeat_task);
             let main_task = async move {
@@ -331,41 +277,19 @@ where
             outcome
         })
         .map_err(|error| std::io::Error::other(error.to_string()))?;
-    Ok(CoreThread { handle, started })
-}
-
-/// A core's thread.
-pub struct CoreThread<T: Send + 'static> {
-    handle: glommio::ExecutorJoinHandle<T>,
-    started: flume::Receiver<()>,
-}
-
-impl<T: Send + 'static> CoreThread<T> {
-    /// Waits until the core is running. Returns its error if it failed to start, which would otherwise go
-    /// unnoticed.
-    pub fn wait_until_started(self) -> std::io::Result<Self> {
-        match self.started.recv() {
-            Ok(()) => Ok(self),
-            Err(_) => match self.join() {
-                Ok(_) => Err(std::io::Error::other("the thread exited immediately")),
-                Err(error) => Err(error),
-            },
-        }
-    }
-
-    /// Waits for the core to exit.
-    pub fn join(self) -> std::io::Result<T> {
-        self.handle.join().map_err(|error| std::io::Error::other(error.to_string()))
-    }
+    let join = Box::new(move || handle.join().map_err(|error| std::io::Error::other(error.to_string())));
+    Ok(CoreThread { join, started })
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Instant;
 
-    use super::short_query::SHORT_QUERY_MAX;
     use super::*;
     use crate::SPIN_WAIT_MAX;
+    use crate::policy::DEFAULT_SLICE;
+    use crate::short_query::SHORT_QUERY_MAX;
 
     /// Spins for `time`, yielding every 100 µs.
     async fn work(time: Duration) {

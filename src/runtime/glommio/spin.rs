@@ -9,13 +9,7 @@ use glommio::TaskQueueHandle;
 
 use super::spawn::spawn_into;
 use super::ticker::Ticker;
-
-/// An idle core spins for this long before it sleeps, which cuts the latency of a message between busy cores
-/// from 25 µs to 7 µs. Spinning for longer takes CPU time from other processes.
-pub(crate) const SPIN_BEFORE_PARK: Duration = Duration::from_micros(20);
-
-/// Time for a client on the same machine to wake up, read a response, and send its next query.
-const SPIN_TIME: Duration = Duration::from_micros(100);
+use crate::policy::{SPIN_BEFORE_PARK, SPIN_TIME};
 
 /// A timer with this period keeps the executor spinning, because it only sleeps after [`SPIN_BEFORE_PARK`]
 /// without work.
@@ -64,8 +58,8 @@ impl Spinner {
 mod tests {
     use glommio::LocalExecutor;
 
-    use super::super::heartbeat::Heartbeat;
     use super::*;
+    use crate::heartbeat::Heartbeat;
 
     /// Waits until the core stops spinning.
     async fn wait_until_stopped(spinner: &Spinner) {
@@ -78,7 +72,7 @@ mod tests {
     fn core_spins_briefly_and_only_without_other_work() {
         LocalExecutor::default().run(async {
             let queue = glommio::executor().current_task_queue();
-            let other_work_ticker = Ticker::for_other_work(queue, &Heartbeat::new());
+            let other_work_ticker = Ticker::for_other_work(queue, &Heartbeat::new(crate::glommio::sleep));
             let spinner = Spinner::new(queue, Rc::clone(&other_work_ticker));
             spinner.keep_awake();
             spinner.keep_awake();

@@ -5,15 +5,16 @@ use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::ops::Deref;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use glommio::TaskQueueHandle;
 use tidemark_engine::disk::uring::is_writing;
 
 use super::alarm::TimerSet;
-use super::heartbeat::Heartbeat;
 use super::spawn::spawn_into;
 use crate::LocalFuture;
+use crate::cpu_yielder::{CpuYielder, QUERY_YIELD_BACKOFF, YIELD_BACKOFF};
+use crate::heartbeat::Heartbeat;
 
 /// The timer interval while queries run, and how long the timer continues after the last poll, because
 /// queries may be waiting for other cores. During that time the interval stays constant if the core has
@@ -23,11 +24,6 @@ const QUERY_TICK_IDLE_MAX: Duration = Duration::from_millis(10);
 
 /// Delay of the one-shot timer that follows a fully used time slice.
 const POST_SLICE_DELAY: Duration = Duration::from_micros(200);
-
-/// After yielding the CPU, a core does not yield again for this multiple of the time that the yield took.
-/// This limits the cost to about a quarter of the time for queries and a tenth for other work.
-const QUERY_YIELD_BACKOFF: u32 = 3;
-const YIELD_BACKOFF: u32 = 10;
 
 /// The timer interval for non-query work. Every sleep forces a memory barrier on all cores, so an interval of
 /// 1 ms slowed small writes by 8%.
@@ -59,27 +55,6 @@ pub(crate) struct Ticker {
     always_yields: bool,
 }
 
-/// Yields this core's CPU to other threads, at a limited rate.
-///
-/// A kernel thread has little to do and returns the CPU quickly. A CPU-bound process would keep it for a
-/// whole OS time slice each time, so each yield is followed by a pause of `backoff` times its duration.
-struct CpuYielder {
-    backoff: u32,
-    /// The earliest time of the next yield.
-    next: Cell<Option<Instant>>,
-}
-
-impl CpuYielder {
-    fn maybe_yield(&self) {
-        let start = Instant::now();
-        if self.next.get().is_none_or(|next| next <= start) {
-            std::thread::yield_now();
-            let end = Instant::now();
-            self.next.set(Some(end + (end - start) * self.backoff));
-        }
-    }
-}
-
 impl Ticker {
     /// Creates the ticker for queries, linked to the ticker for other work.
     pub(crate) fn for_queries(queue: TaskQueueHandle, other_work_ticker: &Rc<Self>) -> Rc<Self> {
@@ -106,8 +81,8 @@ impl Ticker {
         idle_max: Duration,
         backoff: u32,
     ) -> Self {
-        let (idle, tasks, is_active, generation, is_post_slice_timer_armed, next) = Default::default();
-        let yielder = CpuYielder { backoff, next };
+        let (idle, tasks, is_active, generation, is_post_slice_timer_armed) = Default::default();
+        let yielder = CpuYielder::new(backoff);
         let (linked, heartbeat, always_yields) = (None, Rc::clone(heartbeat), false);
         Self {
             queue,
@@ -229,7 +204,8 @@ mod tests {
 
     #[test]
     fn timer_stops_when_the_last_task_is_idle() {
-        let ticker = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
+        let ticker =
+            Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new(crate::glommio::sleep));
         let tasks = [(); 2].map(|()| TickerGuard::new(Rc::clone(&ticker)));
         let [first, _second] = tasks;
         ticker.mark_idle();
@@ -241,7 +217,8 @@ mod tests {
 
     #[test]
     fn idle_timer_slows_down_unless_other_work_is_active() {
-        let other_work_ticker = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
+        let other_work_ticker =
+            Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new(crate::glommio::sleep));
         let queries = Ticker::for_queries(TaskQueueHandle::default(), &other_work_ticker);
         let delays = || {
             queries.idle.set(Duration::ZERO);

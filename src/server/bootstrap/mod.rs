@@ -1,5 +1,6 @@
 //! Startup: opens the directories, establishes the node's identity and joins the cluster.
 
+pub(crate) mod io_backend;
 pub mod join;
 pub(crate) mod offline;
 pub mod open;

@@ -10,6 +10,7 @@ use tidemark_engine::disk::file_system::{create_root, sync_dir};
 use tidemark_meta::directory_kind::{is_backup, is_data_directory};
 use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 
+use super::io_backend::IoBackend;
 use super::wal_link::{claim_wal, link_wal, wal_ids};
 
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
@@ -36,7 +37,7 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn divide(config: &Config, host: &Host) -> Result<Self, String> {
+    pub(crate) fn divide(config: &Config, host: &Host, io: IoBackend) -> Result<Self, String> {
         // Leave half of the memory for allocator overhead, stacks, socket buffers and the page cache.
         let memory = match config.engine.memory.0 {
             0 => host.memory_bytes / 2,
@@ -45,7 +46,10 @@ impl Resources {
         let cores = match config.engine.cores {
             0 => {
                 let cores = host.cpu_quota.min((host.memory_bytes / HOST_BYTES_PER_CORE) as usize).max(1);
-                let lockable = (host.memlock_bytes / MEMLOCK_BYTES_PER_CORE) as usize;
+                let lockable = match io {
+                    IoBackend::IoUring => (host.memlock_bytes / MEMLOCK_BYTES_PER_CORE) as usize,
+                    IoBackend::Epoll => usize::MAX,
+                };
                 if lockable < cores {
                     tracing::warn!(
                         cores = lockable.max(1),
@@ -294,14 +298,19 @@ mod tests {
 
     #[test]
     fn cores_follow_cpus_and_memory() {
-        let resources = Resources::divide(&config(""), &host(8, 16 << 30)).unwrap();
+        let resources = Resources::divide(&config(""), &host(8, 16 << 30), IoBackend::IoUring).unwrap();
         assert_eq!((resources.cores, resources.core_bytes), (8, 1 << 30));
-        let resources = Resources::divide(&config(""), &host(8, 512 << 20)).unwrap();
+        let resources = Resources::divide(&config(""), &host(8, 512 << 20), IoBackend::IoUring).unwrap();
         assert_eq!((resources.cores, resources.core_bytes), (4, 64 << 20));
-        let resources = Resources::divide(&config(""), &host(64, 64 << 30)).unwrap();
+        let resources = Resources::divide(&config(""), &host(64, 64 << 30), IoBackend::IoUring).unwrap();
         assert_eq!(resources.cores, 32, "limited by 8 MiB of locked memory");
-        let result =
-            Resources::divide(&config("[engine]\ncores = 8\nmemory = \"256m\"\n"), &host(8, 16 << 30));
+        let resources = Resources::divide(&config(""), &host(64, 64 << 30), IoBackend::Epoll).unwrap();
+        assert_eq!(resources.cores, 64);
+        let result = Resources::divide(
+            &config("[engine]\ncores = 8\nmemory = \"256m\"\n"),
+            &host(8, 16 << 30),
+            IoBackend::IoUring,
+        );
         assert!(result.unwrap_err().contains("[engine] cores"));
     }
 

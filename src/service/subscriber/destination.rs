@@ -13,8 +13,8 @@ use http::{Method, Request, header};
 use http_body_util::Full;
 use tidemark_influxql::redact_url;
 use tidemark_net::http1::client::Client;
+use tidemark_net::socket::system::{UdpSocket, bind_udp};
 use tidemark_net::socket::tls::Tls;
-use tidemark_net::socket::uring::{UdpSocket, bind_udp};
 use tidemark_net::socket::{Connector, Stream};
 use tidemark_runtime::Runtime;
 
@@ -99,7 +99,7 @@ impl Destination {
                 SocketAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
                 SocketAddr::V6(_) => SocketAddr::from(([0; 16], 0)),
             };
-            return Ok(Connection::Udp(UdpSocket::new(bind_udp(bind_address, 0)?), address));
+            return Ok(Connection::Udp(UdpSocket::new(bind_udp(bind_address, 0)?)?, address));
         }
         let mut stream = connector.connect(address).await?;
         if self.scheme == Scheme::Https {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
-use tidemark_net::socket::uring::{SocketConnector, SocketListener, bind_tcp, local_address};
+use tidemark_net::socket::system::{SocketConnector, SocketListener, bind_tcp, local_address};
 use tidemark_runtime::glommio::start_core;
 
 use super::*;

@@ -8,9 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use super::alarm::TimerSet;
-use super::watchdog::Watch;
-use crate::HOUSEKEEPING_INTERVAL;
+use crate::{HOUSEKEEPING_INTERVAL, LocalFuture};
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
@@ -25,6 +23,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The heartbeat state of one core.
 pub(crate) struct Heartbeat {
     started: Instant,
+    /// The backend's timer.
+    sleep: fn(Duration) -> LocalFuture<()>,
     /// Heartbeats since the last work.
     idle_beats: Cell<u32>,
     /// Tasks waiting for a tick. They are woken early when an idle core gets work.
@@ -34,9 +34,9 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub(crate) fn new() -> Rc<Self> {
+    pub(crate) fn new(sleep: fn(Duration) -> LocalFuture<()>) -> Rc<Self> {
         let (idle_beats, waiters, wake_count) = Default::default();
-        Rc::new(Self { started: Instant::now(), idle_beats, waiters, wake_count })
+        Rc::new(Self { started: Instant::now(), sleep, idle_beats, waiters, wake_count })
     }
 
     /// Records that the core has work again after a pause.
@@ -60,13 +60,12 @@ impl Heartbeat {
         }
     }
 
-    /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
-    pub(crate) async fn run(self: Rc<Self>, alarm: TimerSet, is_working: impl Fn() -> bool) {
-        let watch = poll_fn(|cx| Poll::Ready(Watch::start(cx.waker().clone()))).await;
+    /// Runs the heartbeat for the lifetime of the core. Before each wait, calls `expect_within` with the time
+    /// after which the heartbeat counts as missed.
+    pub(crate) async fn run(self: Rc<Self>, expect_within: impl Fn(Duration), is_working: impl Fn() -> bool) {
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
-            alarm.set(interval * 2);
-            watch.expect_within(interval * 2);
+            expect_within(interval * 2);
             self.wait_aligned(interval).await;
             self.idle_beats.set(if is_working() { 0 } else { self.idle_beats.get().saturating_add(1) });
         }
@@ -84,7 +83,7 @@ impl Heartbeat {
     /// Waits until the core's uptime is a multiple of `interval`, or until an idle core gets work.
     async fn wait_aligned(&self, interval: Duration) {
         let delay = time_until_next_multiple(self.started.elapsed(), interval);
-        futures_lite::future::or(self.wait_for_work(), glommio::timer::sleep(delay)).await;
+        futures_lite::future::or(self.wait_for_work(), (self.sleep)(delay)).await;
     }
 
     fn wait_for_work(&self) -> impl Future<Output = ()> {
@@ -129,7 +128,7 @@ mod tests {
     #[test]
     fn idle_core_ticks_slowly_and_new_work_wakes_waiters() {
         LocalExecutor::default().run(async {
-            let heartbeat = Heartbeat::new();
+            let heartbeat = Heartbeat::new(crate::glommio::sleep);
             assert_eq!(heartbeat.interval(), HOUSEKEEPING_INTERVAL);
             heartbeat.idle_beats.set(BEATS_UNTIL_IDLE);
             assert_eq!(heartbeat.interval(), IDLE_INTERVAL);
@@ -149,7 +148,7 @@ mod tests {
 
     #[test]
     fn peer_traffic_keeps_the_normal_tick_interval() {
-        let heartbeat = Heartbeat::new();
+        let heartbeat = Heartbeat::new(crate::glommio::sleep);
         for (before, after) in [(BEATS_UNTIL_IDLE, FAST_BEATS), (1, 1)] {
             heartbeat.idle_beats.set(before);
             heartbeat.record_peer_traffic();
@@ -160,7 +159,7 @@ mod tests {
     #[test]
     fn repeated_waits_register_one_waker() {
         LocalExecutor::default().run(async {
-            let heartbeat = Heartbeat::new();
+            let heartbeat = Heartbeat::new(crate::glommio::sleep);
             for _ in 0..3 {
                 heartbeat.wait_aligned(Duration::from_millis(2)).await;
             }

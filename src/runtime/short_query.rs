@@ -1,21 +1,14 @@
 //! Gives a query longer time slices than competing work until it has run long enough to count as a long
 //! query.
-//!
-//! Each query holds a [`TickerGuard`]. While the query runs, the guard keeps a periodic timer going that
-//! recovers from wakeups that glommio misses.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
-use glommio::TaskQueueHandle;
-
-use super::spawn::spawn_into;
-use super::ticker::{Ticker, TickerGuard, with_ticker};
 use crate::LocalFuture;
 
 /// A query that has run for this long on a core moves to the queue for long queries, where it runs seven
@@ -26,41 +19,37 @@ pub(crate) const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 /// Time slice of a short query. After a yield, the query is polled again until the slice is used up.
 const SHORT_QUERY_SLICE: Duration = Duration::from_micros(750);
 
+/// The operations that a [`ShortQuery`] needs from its backend.
+pub(crate) trait QueryScheduler: Sized + 'static {
+    /// Records that the core has work.
+    fn before_poll(&self);
+    /// Spawns a task in the interactive queue that polls `query`.
+    fn spawn_short(query: ShortQuery<Self>);
+    /// Spawns `task` in the queue for long queries.
+    fn spawn_long(&self, task: LocalFuture<()>);
+}
+
 /// A query in the interactive queue. It moves to the queue for long queries once it has run for
 /// [`SHORT_QUERY_MAX`] or marks itself as long.
-pub(crate) struct ShortQuery {
+pub(crate) struct ShortQuery<S> {
     task: Option<LocalFuture<()>>,
     run_time: Duration,
     wake_tracker: Option<(Arc<WakeTracker>, Waker)>,
-    ticker: TickerGuard,
-    long_queue: TaskQueueHandle,
+    pub scheduler: S,
     /// Set by the query to request its own demotion.
     is_marked_long: Rc<Cell<bool>>,
 }
 
-impl ShortQuery {
-    pub(crate) fn new(
-        task: LocalFuture<()>,
-        ticker: Rc<Ticker>,
-        long_queue: TaskQueueHandle,
-        is_marked_long: Rc<Cell<bool>>,
-    ) -> Self {
-        let ticker = TickerGuard::new(ticker);
-        Self {
-            task: Some(task),
-            run_time: Duration::ZERO,
-            wake_tracker: None,
-            ticker,
-            long_queue,
-            is_marked_long,
-        }
+impl<S: QueryScheduler> ShortQuery<S> {
+    pub(crate) fn new(task: LocalFuture<()>, scheduler: S, is_marked_long: Rc<Cell<bool>>) -> Self {
+        Self { task: Some(task), run_time: Duration::ZERO, wake_tracker: None, scheduler, is_marked_long }
     }
 
     /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (tracker, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
         let mut start = Instant::now();
-        self.ticker.before_poll();
+        self.scheduler.before_poll();
         let deadline = start + SHORT_QUERY_SLICE;
         loop {
             let Some(running) = &mut self.task else { return Poll::Ready(()) };
@@ -72,7 +61,7 @@ impl ShortQuery {
             start = now;
             if polled.is_pending() && (self.run_time > SHORT_QUERY_MAX || self.is_marked_long.get()) {
                 if let Some(task) = self.task.take() {
-                    spawn_into(self.long_queue, with_ticker(task, Rc::clone(&self.ticker)));
+                    self.scheduler.spawn_long(task);
                 }
                 return Poll::Ready(());
             }
@@ -83,15 +72,29 @@ impl ShortQuery {
         }
     }
 
-    /// Converts the query into a standalone task. Discards the cached waker, which belongs to the task that
-    /// polled the query until now.
-    pub(crate) fn into_task(mut self, ticker: Rc<Ticker>) -> impl Future<Output = ()> {
+    /// Continues the query as its own task in the interactive queue.
+    pub(crate) fn detach(mut self) {
+        // The cached waker belongs to the task that polled the query until now.
         self.wake_tracker = None;
-        poll_fn(move |cx| {
-            let polled = self.poll(cx);
-            ticker.after_poll();
-            polled
-        })
+        S::spawn_short(self);
+    }
+
+    /// Runs the query in the calling task until it ends, is demoted, or `should_detach` returns true.
+    pub(crate) fn run_inline(self, should_detach: Box<dyn Fn() -> bool>) -> LocalFuture<()> {
+        let mut query = Some(self);
+        Box::pin(poll_fn(move |cx| {
+            let Some(running) = &mut query else { return Poll::Ready(()) };
+            if running.poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            if !should_detach() {
+                return Poll::Pending;
+            }
+            if let Some(query) = query.take() {
+                query.detach();
+            }
+            Poll::Ready(())
+        }))
     }
 }
 
