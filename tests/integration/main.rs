@@ -32,6 +32,7 @@ mod import_sources;
 mod incomplete_backup;
 mod inputs;
 mod inspect;
+mod io_backend;
 mod kill;
 mod large_requests;
 mod last_backup;

@@ -9,6 +9,7 @@ pub mod ports;
 pub mod proxy;
 pub mod receiver;
 pub mod repository;
+pub mod seccomp;
 pub mod volume;
 
 use std::time::{Duration, Instant};

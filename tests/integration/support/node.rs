@@ -224,6 +224,7 @@ impl Node {
             .stdout(log.try_clone().expect("failed to clone the log handle"))
             .stderr(log);
         (self.prepare)(&mut command);
+        super::seccomp::apply_test_mode(&mut command);
         self.child = Some(command.spawn().expect("failed to spawn the process"));
     }
 
@@ -249,6 +250,15 @@ impl Node {
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
         line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
+    }
+
+    /// Returns the given file in `/proc` for each core's thread.
+    pub fn core_thread_files(&self, name: &str) -> Vec<String> {
+        let id = self.child.as_ref().map_or(0, Child::id);
+        let read = |path: PathBuf| std::fs::read_to_string(path).unwrap_or_default();
+        let threads = std::fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+        let cores = threads.filter(|thread| read(thread.path().join("comm")).starts_with("core-"));
+        cores.map(|thread| read(thread.path().join(name))).collect()
     }
 
     /// Returns the number of open file descriptors.
