@@ -1,0 +1,81 @@
+#!/bin/bash
+# The container's entry point, with the conventions of the influxdb:1.8 image; see docs/containers.md.
+# Under the name init-influxdb.sh, it initializes the volume and exits.
+set -euo pipefail
+# Process 1 does not receive signals that it has no handler for.
+trap 'exit 143' TERM
+trap 'exit 130' INT
+here=$(dirname "$(readlink --canonicalize "$0")")
+# shellcheck source=scripts/packaging/container/settings.sh
+. "$here/settings.sh"
+# shellcheck source=scripts/packaging/container/steps.sh
+. "$here/steps.sh"
+# shellcheck source=scripts/packaging/container/initialize.sh
+. "$here/initialize.sh"
+
+# An empty server in place of the expected data would look like data loss, so this prevents startup.
+reject_influxdb_data() {
+    [[ ! -e $meta_dir/meta.db ]] ||
+        fail "$meta_dir belongs to InfluxDB. Give Tidemark directories of its own, and import the data" \
+            "with \`tidemarkd import-influxdb\`."
+    has_influxdb_data || return 0
+    fail "$influxdb_volume has InfluxDB's directories, which Tidemark cannot use in place.
+Nothing was changed. Stop InfluxDB, and import its volume (OLD) into a new volume with this image (IMAGE):
+
+    docker run --rm --user 0 --volume OLD:$influxdb_volume:ro --volume tidemark:$tidemark_volume \\
+        IMAGE tidemarkd import-influxdb $influxdb_volume
+
+Then start this container with --volume tidemark:$tidemark_volume.
+To start without the data, remove the mount at $influxdb_volume."
+}
+
+check_volume() {
+    local dir
+    is_in_use "$meta_dir" "$data_dir" || reject_influxdb_data
+    for dir in "$data_dir" "$meta_dir"; do
+        until [[ -e $dir ]]; do dir=$(dirname "$dir"); done
+        [[ -w $dir && -x $dir ]] ||
+            fail "user $EUID cannot write to $dir. Mount it read-write, and either run" \
+                "\`chown -R $EUID\` on it or start the container with --user $(stat --format=%u:%g "$dir")."
+    done
+    [[ ! -d $data_dir/move-in ]] ||
+        log "warning: an import from InfluxDB is incomplete. Stop this container and repeat the import."
+    log "the data directory is $data_dir"
+}
+
+init_only=false
+if [[ ${0##*/} == init-influxdb.sh ]]; then
+    init_only=true
+elif [[ ${1:--} != -* ]]; then
+    [[ ${1##*/} == tidemarkd || ${1##*/} == influxd ]] || exec "$@"
+    shift
+fi
+for argument; do
+    [[ ! $argument =~ ^--?(h|help|version)$ ]] || exec tidemarkd "$@"
+done
+# Every user may enter the volume, so that the container can run under any user id.
+umask o-rwx
+case ${1:--} in
+    run) shift ;;
+    -*) ;;
+    *)
+        # Tools must see the server's directories. Those that need a configuration report its errors.
+        if read_settings "$@" 2>/dev/null; then choose_directories "$@"; fi
+        exec tidemarkd "$@"
+        ;;
+esac
+
+read_settings "$@"
+choose_directories
+check_volume
+if ! needs_initialization; then
+    if $init_only; then log "nothing to initialize"; fi
+elif [[ -z ${settings[join]} ]]; then
+    initialize_standalone "$@"
+elif $init_only; then
+    fail "init-influxdb.sh cannot be used with join. Start the nodes normally to initialize a cluster."
+else
+    initialize_cluster_and_serve "$@"
+    exit
+fi
+$init_only || exec tidemarkd run "$@"
