@@ -1,5 +1,5 @@
 # A three-node cluster for Docker Compose. Build the image from Containerfile, and then run:
-#     export TIDEMARK_SECRET=$(openssl rand -hex 32)
+#     export TIDEMARK_SECRET=$(openssl rand -hex 32) INFLUX_PASSWORD=change-me
 #     docker compose --file scripts/packaging/compose.yaml up --detach
 # docs/containers.md has the next steps.
 name: tidemark
@@ -14,11 +14,15 @@ x-node: &node
     TIDEMARK_NODES_SHARED_SECRET: "${TIDEMARK_SECRET:?}"
     TIDEMARK_HTTP_BIND_ADDRESS: ":8086"
     TIDEMARK_HTTP_AUTH_ENABLED: "true"
+    INFLUXDB_ADMIN_USER: admin
+    INFLUXDB_ADMIN_PASSWORD: "${INFLUX_PASSWORD:?}"
     # The nodes share one machine.
     TIDEMARK_ENGINE_CORES: "1"
     TIDEMARK_ENGINE_MEMORY: "1g"
-  # The default profile blocks io_uring.
-  security_opt: ["seccomp=unconfined"]
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
   # Shutdown takes at most 30 seconds.
   stop_grace_period: 45s

@@ -1,5 +1,6 @@
 # A three-node cluster for Kubernetes. Build the image from Containerfile, set `image` below, and then run:
-#     kubectl create secret generic tidemark --from-literal=shared-secret="$(openssl rand -hex 32)"
+#     kubectl create secret generic tidemark --from-literal=shared-secret="$(openssl rand -hex 32)" \
+#         --from-literal=admin-password=change-me
 #     kubectl apply --filename scripts/packaging/kubernetes.yaml
 # docs/containers.md has the next steps.
 apiVersion: v1
@@ -57,8 +58,8 @@ spec:
       securityContext:
         fsGroup: 8086
         fsGroupChangePolicy: OnRootMismatch
-        # The default profile blocks io_uring.
-        seccompProfile: {type: Unconfined}
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -71,7 +72,8 @@ spec:
         - name: tidemark
           image: localhost/tidemark
           imagePullPolicy: IfNotPresent
-          command: ["tidemarkd", "run", "-config", "/etc/tidemark/tidemark.conf"]
+          # `command` would bypass the image's entry point.
+          args: ["tidemarkd", "run", "-config", "/etc/tidemark/tidemark.conf"]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -88,6 +90,10 @@ spec:
               value: ":8086"
             - name: TIDEMARK_HTTP_AUTH_ENABLED
               value: "true"
+            - name: INFLUXDB_ADMIN_USER
+              value: admin
+            - name: INFLUXDB_ADMIN_PASSWORD
+              valueFrom: {secretKeyRef: {name: tidemark, key: admin-password}}
             - name: TIDEMARK_HTTP_SHUTDOWN_DRAIN_PERIOD
               value: "5s"
             - name: TIDEMARK_ENGINE_CORES

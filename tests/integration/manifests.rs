@@ -1,7 +1,7 @@
 //! Runs the commands and environments of the deployment manifests as local processes.
 //!
 //! Only what a container runtime provides is substituted: host names and ports become loopback addresses,
-//! and the image's paths become a temporary directory.
+//! and the image's paths become a temporary directory. `scripts/test-container` covers the entry point.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -46,8 +46,8 @@ impl Container {
         };
         fs::write(dir.path().join("tidemark.conf"), localize(IMAGE_CONFIG))
             .expect("failed to write the file");
-        let words: Vec<String> =
-            serde_json::from_str(&values(manifest, "command")[0]).expect("invalid command");
+        let lists = [values(manifest, "command"), values(manifest, "args")].concat();
+        let words: Vec<String> = serde_json::from_str(&lists[0]).expect("invalid command");
         assert_eq!(words[0], "tidemarkd");
         let client = Client { address: format!("127.0.0.1:{}", free_port()) };
         let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
