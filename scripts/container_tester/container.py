@@ -1,0 +1,189 @@
+"""A simulated container.
+
+If CONTAINER_ROOT names the image's root, commands run there as process 1. Otherwise they run on this machine,
+from a copy of the scripts whose paths lead into a temporary directory.
+"""
+
+import contextlib
+import http.client
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from collections.abc import Callable
+from pathlib import Path
+from urllib.parse import urlencode
+
+from . import image, sandbox
+
+ROOT = os.environ.get("CONTAINER_ROOT")
+DATA, INFLUXDB, CONFIG, INIT = sandbox.VOLUMES
+TIMEOUT_SECONDS = 60
+ADMIN = {
+    "INFLUXDB_HTTP_AUTH_ENABLED": "true",
+    "INFLUXDB_ADMIN_USER": "admin",
+    "INFLUXDB_ADMIN_PASSWORD": "secret",
+}
+# Below the ephemeral range, so that no client takes a port while its server restarts.
+PORTS = iter(range(random.randrange(20000, 31000), 32000))
+
+
+def free_port() -> int:
+    for port in PORTS:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise AssertionError("no port is free")
+
+
+class Container:
+    process: subprocess.Popen[bytes]
+
+    def __init__(self, test: unittest.TestCase, **variables: str) -> None:
+        self.dir = tempfile.mkdtemp()
+        test.addCleanup(shutil.rmtree, self.dir)
+        test.addCleanup(self.kill)
+        self.user = image.argument("USER")
+        self.port = free_port()
+        self.variables = {
+            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+            "INFLUXDB_HTTP_BIND_ADDRESS": f"127.0.0.1:{self.port}",
+            "INFLUXDB_BIND_ADDRESS": f"127.0.0.1:{free_port()}",
+            "TIDEMARK_ENGINE_CORES": "1",
+            "TIDEMARK_ENGINE_MEMORY": "256m",
+            **{name: value for name, value in os.environ.items() if name.startswith("CONTAINER_")},
+            **variables,
+        }
+        self.mount(DATA)
+        if not ROOT:
+            self._install_scripts()
+
+    def _install_scripts(self) -> None:
+        for script in (image.PACKAGING / "container").iterdir():
+            self.write(f"/{script.name}", script.read_text()).chmod(0o755)
+        self.path("/init-influxdb.sh").symlink_to("entrypoint.sh")
+        self.write("/.tidemark/tidemark.conf", (image.PACKAGING / "tidemark.conf").read_text())
+        self.write("/bin/mountpoint", '#!/bin/sh\ntest -d "$2"\n').chmod(0o755)
+        path = f"{self.dir}/bin:{os.environ['CONTAINER_BINARIES']}:{os.environ['PATH']}"
+        self.variables.update(HOME=self.dir, PATH=path)
+
+    def localize(self, text: str) -> str:
+        if not ROOT:
+            for path in [*sandbox.VOLUMES, "/entrypoint.sh", "/init-influxdb.sh", "/proc/1/cmdline"]:
+                text = text.replace(path, self.dir + path)
+        return text
+
+    def path(self, path: str) -> Path:
+        return Path(self.dir + path)
+
+    def mount(self, path: str) -> None:
+        """Adds an empty volume, which inherits the owner and mode of its mount point."""
+        self.path(path).mkdir(parents=True)
+        if ROOT:
+            status = os.stat(ROOT + path)
+            os.chown(self.path(path), status.st_uid, status.st_gid)
+            self.path(path).chmod(status.st_mode)
+
+    def write(self, path: str, text: str, encoding: str = "utf-8") -> Path:
+        file = self.path(path)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(self.localize(text).encode(encoding))
+        return file
+
+    def start(self, *arguments: str) -> None:
+        words = [*image.command("ENTRYPOINT"), *(arguments or image.command("CMD"))]
+        if ROOT:
+            launcher = ["unshare", "--mount", "--pid", "--fork", sys.executable, sandbox.__file__]
+            words = [*launcher, ROOT, self.dir, self.user, *words]
+        else:
+            self.write("/proc/1/cmdline", "\0".join(words))
+        with self.path("/log").open("wb") as log:
+            self.process = subprocess.Popen(
+                [self.localize(word) for word in words],
+                env=self.variables,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def log(self) -> str:
+        return self.path("/log").read_text()
+
+    def expect_exit(self, status: int, message: str = "") -> None:
+        actual = self.process.wait(TIMEOUT_SECONDS)
+        assert actual == status and self.localize(message) in self.log(), f"status {actual}:\n{self.log()}"
+
+    def run(self, *arguments: str, status: int = 0, message: str = "") -> None:
+        self.start(*arguments)
+        self.expect_exit(status, message)
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not condition():
+            assert self.process.poll() is None and time.monotonic() < deadline, self.log()
+            time.sleep(0.02)
+
+    def wait_for_log(self, text: str) -> None:
+        self.wait_until(lambda: text in self.log())
+
+    def serve(self, *arguments: str) -> None:
+        """Starts the container, and waits until a healthy server has replaced the entry point."""
+        self.start(*arguments)
+        self.wait_for_log("the data directory is")
+        self.wait_until(lambda: Path(f"/proc/{self.pid()}/comm").read_text() == "tidemarkd\n")
+        self.wait_until(self.is_healthy)
+
+    def pid(self) -> int:
+        """Returns the id of the container's first process."""
+        if not ROOT:
+            return self.process.pid
+        children = [child for child, parent in self.processes().items() if parent == self.process.pid]
+        assert children, f"the container has exited:\n{self.log()}"
+        return children[0]
+
+    def processes(self) -> dict[int, int]:
+        """Returns the parent of each live process in the container's session."""
+        found = {}
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):
+                if os.getsid(int(pid)) == self.process.pid:
+                    state, parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[:2]
+                    if state != "Z":
+                        found[int(pid)] = int(parent)
+        return found
+
+    def is_healthy(self) -> bool:
+        words = [f"{self.dir}/healthcheck.sh"]
+        if ROOT:
+            enter = ["nsenter", f"--target={self.pid()}", "--mount", "--pid", "--root", "--wd"]
+            words = [*enter, *sandbox.as_user(self.user), *image.command("HEALTHCHECK")]
+        return subprocess.run(words, env=self.variables, capture_output=True, check=False).returncode == 0
+
+    def stop(self, status: int = 0) -> None:
+        os.kill(self.pid(), signal.SIGTERM)
+        self.expect_exit(status)
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while self.processes():
+            assert time.monotonic() < deadline, "a process has outlived the entry point"
+            time.sleep(0.02)
+
+    def kill(self) -> None:
+        if hasattr(self, "process"):
+            while processes := self.processes():
+                for pid in processes:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
+            self.process.wait()
+
+    def query(self, statement: str, user: str = "admin", password: str = "secret") -> str:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)
+        with contextlib.closing(connection):
+            connection.request("POST", "/query?" + urlencode({"q": statement, "u": user, "p": password}))
+            return connection.getresponse().read().decode()

@@ -1,0 +1,39 @@
+"""Tests that need the image's files, its users or a private network."""
+
+import socket
+import unittest
+from pathlib import Path
+
+from .container import ADMIN, DATA, INIT, Container
+
+
+class Image(unittest.TestCase):
+    def test_image_has_certificates_and_the_usual_programs(self) -> None:
+        script = "test -s /etc/ssl/certs/ca-certificates.crt; influx -version; influxd version; wget -V; id"
+        Container(self).run("sh", "-ec", script, message="uid=999(tidemark)")
+
+    def test_any_user_id_works_without_capabilities(self) -> None:
+        node = Container(self, **ADMIN, INFLUXDB_DB="d")
+        node.user = "1000710000:4321"
+        node.serve()
+        self.assertIn("CapEff:\t0000000000000000", Path(f"/proc/{node.pid()}/status").read_text())
+        self.assertNotIn("error", node.query("SELECT v FROM d..m tz('Europe/Paris')"))
+        node.stop()
+        node.user = "999:999"
+        node.run(status=1, message="--user 1000710000:4321")
+
+    def test_port_8086_opens_to_other_addresses_after_initialization(self) -> None:
+        node = Container(self)
+        del node.variables["INFLUXDB_HTTP_BIND_ADDRESS"]
+        node.write(f"{INIT}/1.sh", "curl --fail localhost:8086/ping && ! curl 127.0.0.2:8086/ping")
+        node.serve()
+        socket.create_connection(("127.0.0.2", 8086)).close()
+
+    def test_permission_errors_name_the_path(self) -> None:
+        node = Container(self)
+        node.write(f"{INIT}/1.iql", "SHOW DATABASES").chmod(0o600)
+        node.run(status=1, message="1.iql must be a file that user 999 can read")
+        node.path(INIT).chmod(0o700)
+        node.run(status=1, message=f"{INIT} must be a directory that user 999 can read")
+        node.path(DATA).chmod(0o555)
+        node.run(status=1, message=f"user 999 cannot write to {DATA}")
