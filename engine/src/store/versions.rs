@@ -94,7 +94,8 @@ impl<D: Disk> Store<D> {
         has_sealed_rows: bool,
     ) {
         if let Some(replica) = shard.replica() {
-            manifest.watermark = manifest.watermark.max(settled);
+            // `settled` is infinite if the node had no peers when it began to write the files.
+            manifest.watermark = manifest.watermark.max(settled.min((replica.state().watermark, 0)));
             replica.save_to(manifest, has_sealed_rows);
         }
     }
