@@ -2,7 +2,7 @@
 
 use tidemark_engine::model::NodeId;
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
-use tidemark_meta::ShardOwner;
+use tidemark_meta::{LossCause, ShardOwner};
 
 use super::plan::{Plan, Shard, staying, with_leaving};
 
@@ -25,9 +25,18 @@ impl Plan<'_> {
                 || self.inputs.failed.contains(&node) && has_alternative()
         };
         let mut owners = before.clone();
-        owners.retain(|owner| owner.state != Joining || !is_canceled(owner.node));
+        owners.retain(|it| it.state != Joining || !is_canceled(it.node) || self.is_rejoining(shard, it.node));
         owners.iter_mut().filter(|owner| owner.state == Leaving).for_each(|owner| owner.state = Serving);
         (owners.len() < before.len()).then_some(owners)
+    }
+
+    /// Returns whether `node` has lost the shard with its data directory. Its WAL may still have the only
+    /// copy of some writes.
+    fn is_rejoining(&self, shard: Shard<'_>, node: NodeId) -> bool {
+        self.inputs.meta.losses.reports.iter().any(|report| {
+            (report.node, report.cause) == (node, LossCause::LostDataDirectory)
+                && report.shards.binary_search_by_key(&shard.info.id, |lost| lost.id).is_ok()
+        })
     }
 
     pub(super) fn add_missing_replicas(&mut self, shard: Shard<'_>) -> Option<Vec<ShardOwner>> {
