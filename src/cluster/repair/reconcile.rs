@@ -278,6 +278,8 @@ async fn run_repair(
     match cause {
         // A joining replica has acknowledged nothing, and may have data from an earlier time as an owner.
         _ if is_joining(cores, shard) => {}
+        // The others may have removed this owner, and raised their watermarks without it.
+        _ if is_replaced(cores, shard) => {}
         // Whatever rolled back this replica has probably affected the others too. Those whose peers have
         // lost the same writes would never show it.
         None if is_whole => report_rollback(cores, |_| true),
@@ -299,6 +301,13 @@ async fn run_repair(
     };
     tracing::warn!(shard, %source, bytes, reason, "rebuilt a replica that differed from another one");
     Ok(())
+}
+
+/// Returns whether this node's replica only waits to be removed, or has been.
+fn is_replaced(cores: &Cores, shard: ShardRef) -> bool {
+    let (node, meta) = (NodeId(cores.node()), cores.view().current());
+    let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+    info.is_some_and(|info| !info.has_replica_on(node) || info.replaced_owners().any(|owner| owner == node))
 }
 
 /// Reports that the local replicas that match `is_affected` may have lost writes that only they had.
