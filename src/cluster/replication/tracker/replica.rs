@@ -28,9 +28,10 @@ const HINT_WAIT_NS: u64 = 10_000_000_000;
 /// How long a missing import may take to arrive. A restore sends each file to one owner after another.
 const IMPORT_WAIT_NS: u64 = 30_000_000_000;
 
-/// The delay after a failed repair, which doubles with each further failure.
+/// The delay after a failed repair, which doubles with each further failure. Queries may warn until the
+/// retry, so the maximum is below the default backoff of hints.
 const RETRY_DELAY_MIN_NS: u64 = 500_000_000;
-const RETRY_DELAY_MAX_NS: u64 = 30_000_000_000;
+const RETRY_DELAY_MAX_NS: u64 = 8_000_000_000;
 
 /// Work on one replica that takes time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
