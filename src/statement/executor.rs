@@ -313,7 +313,9 @@ impl Executor {
         let source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
         let mut lacks_lease = false;
         let execution = async {
-            lacks_lease = reads_cluster_state(statement) && !inner.cores.confirm_lease().await;
+            // A draining node may have been removed already, and nobody waits for the lease of such a node.
+            lacks_lease = reads_cluster_state(statement)
+                && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
             let members: Option<Vec<_>> = is_drop_or_delete(statement)
                 .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
             let user = request.user.as_ref();

@@ -42,12 +42,20 @@ pub struct Audit {
     last_removal_ns: Option<u64>,
     /// When a decommission last left fewer than three data nodes, and so possibly one voter.
     pub shrunk_ns: Option<u64>,
+    /// When each node last stopped draining.
+    undrained_ns: BTreeMap<NodeId, u64>,
     pub disks: Vec<DiskRecord>,
     /// When any disk last had a corrupt block. `None` if no block was ever corrupted.
     pub corrupt_ns: Option<u64>,
 }
 
 impl Audit {
+    pub fn was_draining_since(&self, node: usize, since_ns: u64) -> bool {
+        self.id_of(node).is_some_and(|id| {
+            self.meta.topology.drain_index(id).is_some() || self.undrained_ns.get(&id) >= Some(&since_ns)
+        })
+    }
+
     pub fn new(nodes: usize) -> Self {
         Self { disks: (0..nodes).map(|_| DiskRecord::default()).collect(), ..Self::default() }
     }
@@ -165,6 +173,10 @@ impl Run {
         if is_shrinking(&previous) || is_shrinking(&meta) {
             audit.shrunk_ns = Some(now_ns);
         }
+        let ended = previous.nodes.iter().map(|info| info.id).filter(|id| {
+            previous.topology.drain_index(*id).is_some() && meta.topology.drain_index(*id).is_none()
+        });
+        audit.undrained_ns.extend(ended.map(|id| (id, now_ns)));
         // A decommission excuses nothing.
         let is_removed = |id| meta.node(id).is_none() && !meta.topology.was_decommissioned(id);
         for removed in previous.nodes.iter().filter(|info| is_removed(info.id)) {

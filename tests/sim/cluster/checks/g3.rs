@@ -110,6 +110,7 @@ impl Query<'_> {
         let Self { response, window, audit, timeline } = self;
         if *window.start() <= timeline.formed_ns
             || audit.was_decommissioned(response.node)
+            || audit.was_draining_since(response.node, *window.start())
             || audit.corrupt_ns.is_some_and(|ns| ns + GRACE_NS >= *window.start())
         {
             return true;
