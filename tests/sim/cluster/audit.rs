@@ -17,6 +17,9 @@ use super::history::{Action, Cause, History, Key, OperationId, Written};
 use super::run::Run;
 use super::world::address;
 
+/// How long a node keeps resending a proposal.
+const PROPOSAL_TIMEOUT_NS: u64 = 10_000_000_000;
+
 /// What is known about one node's disk.
 #[derive(Default)]
 pub struct DiskRecord {
@@ -44,6 +47,8 @@ pub struct Audit {
     pub shrunk_ns: Option<u64>,
     /// When each node last stopped draining.
     undrained_ns: BTreeMap<NodeId, u64>,
+    /// When the wanted number of replicas last rose, and its value before that.
+    raised: Option<(u64, usize)>,
     pub disks: Vec<DiskRecord>,
     /// When any disk last had a corrupt block. `None` if no block was ever corrupted.
     pub corrupt_ns: Option<u64>,
@@ -187,6 +192,9 @@ impl Run {
             audit.last_removal_ns = Some(now_ns);
             audit.mark_undone_deletes(&mut self.history.borrow_mut());
         }
+        if (1..wanted_replicas(&meta)).contains(&wanted_replicas(&previous)) {
+            audit.raised = Some((now_ns, wanted_replicas(&previous)));
+        }
         for (group, shard) in meta.live_shards() {
             let before = previous.live_group(group.id).and_then(|group| group.shard(shard.id));
             if before.is_none_or(|before| before.owners != shard.owners) {
@@ -197,6 +205,9 @@ impl Run {
             }
             if let Some(before) = before {
                 let replicas = wanted_replicas(&previous).min(wanted_replicas(&meta));
+                // A plan from before the rise can commit after it, with the same result as just before it.
+                let raised = audit.raised.filter(|(ns, _)| now_ns < ns + PROPOSAL_TIMEOUT_NS);
+                let replicas = raised.map_or(replicas, |(_, earlier)| earlier.min(replicas));
                 self.check("G6", g6::check_owners((&previous, before), (&meta, shard), replicas));
             }
         }

@@ -3,7 +3,7 @@
 use tidemark_meta::ShardInfo;
 use tidemark_meta::apply::owners::needs_owners;
 
-use super::Verdict;
+use super::{Verdict, g1};
 use crate::cluster::audit::Audit;
 use crate::cluster::faults::Fault;
 use crate::cluster::history::Values;
@@ -72,6 +72,8 @@ async fn check_data(run: &Run, random: &mut Random) -> Verdict {
     }
     run.audit_disks();
     let audit = run.audit.borrow();
+    // A write at `any` may still be in a hint.
+    g1::check_owners(&audit, &run.history.borrow())?;
     let mut stored = Values::new();
     for (_, shard) in audit.meta.live_shards().filter(|(_, shard)| !audit.is_beyond_repair(shard)) {
         stored.append(&mut equal_replicas(&audit, shard)?);

@@ -94,15 +94,19 @@ impl Run {
     /// Repeats the command until it has verified all shards. It starts late, so that it finds some damage.
     pub(super) async fn repair(&self, random: &mut Random) -> Verdict {
         self.sleep_ms(random.below(self.scenario.intensity.round_start_ms)).await;
-        let start_ns = self.retry(async || {
+        let finished = self.retry(async || {
             self.audit_disks();
             let (start_ns, mut report) = (self.now_ns(), self.repair_page(None, random).await?);
             while let Some(cursor) = report.next.clone() {
                 report.append(self.repair_page(Some(&cursor), random).await?);
             }
-            report.is_success().then_some(start_ns).ok_or_else(|| format!("{report:?}"))
+            // A reported loss fails the command until it is acknowledged. G8 checks that it has a cause.
+            let lost = report.unverified.extract_if(.., |it| it.reason.starts_with("rows may be lost"));
+            let lost = Vec::from_iter(lost.map(|shard| shard.id));
+            report.is_success().then_some((start_ns, lost)).ok_or_else(|| format!("{report:?}"))
         });
-        self.check_repair(start_ns.await?)
+        let (start_ns, lost) = finished.await?;
+        self.check_repair(start_ns, &lost)
     }
 
     async fn repair_page(&self, cursor: Option<&str>, random: &mut Random) -> Result<RepairReport, String> {
@@ -112,7 +116,7 @@ impl Run {
     }
 
     /// Checks that each replica is readable, and has the writes that any owner had before the command.
-    fn check_repair(&self, start_ns: u64) -> Verdict {
+    fn check_repair(&self, start_ns: u64, lost_shards: &[u64]) -> Verdict {
         self.audit_disks();
         let (audit, history) = (self.audit.borrow(), self.history.borrow());
         for (written, shard) in history.durable(&audit.meta) {
@@ -124,6 +128,7 @@ impl Run {
                         || !history.may_contain(&contents.values, written))
             };
             if audit.owners_changed_ns[&shard.id] < start_ns
+                && !lost_shards.contains(&shard.id.0)
                 && written.write.acknowledged_by(start_ns)
                 && audit.serving(shard).any(had_it)
                 && let Some(owner) = audit.serving(shard).find(lacks_it)
