@@ -12,7 +12,7 @@ use tidemark_engine::Error;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
+use tidemark_meta::{ClusterMeta, LossCause, LossReport, ShardInfo};
 
 use super::compare::{Digests, History, Outcome, are_equal};
 use super::replicas::Replicas;
@@ -250,14 +250,19 @@ impl<'a> Verification<'a> {
 /// Returns the cause of an unacknowledged loss of stored rows that no other replica can make up for.
 fn unrepairable_loss(meta: &ClusterMeta, info: &ShardInfo) -> Option<LossCause> {
     let reports = meta.losses.reports.iter();
-    let reports = reports.filter(|report| report.shards.binary_search_by_key(&info.id, |it| it.id).is_ok());
-    reports.map(|report| report.cause).find(|cause| match cause {
+    let mut reports =
+        reports.filter(|report| report.shards.binary_search_by_key(&info.id, |it| it.id).is_ok());
+    let mut unaffected = Vec::from_iter(info.serving_replicas());
+    let is_only_replica = unaffected.len() == 1;
+    let is_unrepairable = |report: &&LossReport| match report.cause {
         LossCause::CorruptFile | LossCause::LostShard => true,
         LossCause::LostDataDirectory | LossCause::LostWal | LossCause::CorruptWal | LossCause::RolledBack => {
-            info.serving_replicas().count() == 1
+            unaffected.retain(|node| *node != report.node);
+            is_only_replica || unaffected.is_empty()
         }
         LossCause::RemovedNode | LossCause::DroppedHints => false,
-    })
+    };
+    reports.find(is_unrepairable).map(|report| report.cause)
 }
 
 async fn fetch_digest(replicas: Replicas<'_>, owner: NodeId) -> Result<(NodeId, Digest), ReplicaError> {
