@@ -80,4 +80,7 @@ pub struct RecoverArgs {
     /// Recover the cluster, and accept the reported loss.
     #[arg(long)]
     pub force: bool,
+    /// Print the result as JSON.
+    #[arg(long)]
+    pub json: bool,
 }

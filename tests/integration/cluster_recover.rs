@@ -44,6 +44,9 @@ fn learner_recovers_a_cluster_that_lost_its_voter() {
     recover(&survivor, &["-force", "-keep", "1,99"]).fails_with("cannot keep node 99");
     recover(&survivor, &["-keep", "1"]).succeeds().prints("no shard is lost");
     recover(&survivor, &[]).succeeds().prints("log position").prints("shards are lost");
+    let run = recover(&survivor, &["-json"]).succeeds();
+    let report: serde_json::Value = serde_json::from_str(&run.text).expect("the output is not JSON");
+    assert!(report["recovered"] == false && report["lost_shards"][0]["owners"][0].is_u64(), "{report}");
     assert_eq!(tree(&root), before);
 
     // This changes the owner only if the test runs as root.

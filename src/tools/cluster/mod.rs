@@ -3,6 +3,7 @@
 mod decommission;
 mod print;
 mod recover;
+mod recovery_report;
 mod repair;
 
 use std::process::ExitCode;

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_lite::future::block_on;
-use tidemark_cli::outln;
 use tidemark_cli::server::{RecoverArgs, config_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::NodeId;
@@ -15,10 +14,9 @@ use tidemark_meta::codec::{FORMAT, decode_meta};
 use tidemark_meta::store::recover::{RecoveryPlan, former_journal};
 use tidemark_shell::connection::{Address, Connection, RequestError, Target};
 
-use super::print::table;
+use super::recovery_report::Report;
 use crate::common::file_owner::Owner;
 use crate::common::offline_server::load_config;
-use crate::common::units::format_time;
 use crate::{Result, failed_to};
 
 /// Covers a busy node. All nodes are probed at once.
@@ -35,14 +33,13 @@ pub fn recover(args: &RecoverArgs) -> Result<()> {
     let plan =
         block_on(RecoveryPlan::read(&meta_disk, &BlockingDisk::new(data_dir), &keep)).map_err(describe)?;
     let running = running_peers(&plan, config.http.https_enabled)?;
-    print_plan(&plan, &running);
+    let mut report = Report::new(&plan, &running);
+    if !args.json {
+        report.print_plan();
+    }
     check_majority(&plan, &running)?;
     if !args.force {
-        outln!(
-            "nothing was changed. Choose the survivor with the highest term, and then the highest index. Run \
-             the command there with -force, and list all other survivors with -keep"
-        );
-        return Ok(());
+        return report.print_result(args.json);
     }
     if let Some(node) = running.iter().find(|node| !keep.contains(node)) {
         return Err(format!("node {node} is running; add it to -keep, or stop it to give up its data"));
@@ -52,10 +49,9 @@ pub fn recover(args: &RecoverArgs) -> Result<()> {
     }
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
     block_on(plan.execute(&meta_disk, RandomState::new().hash_one(now), now)).map_err(describe)?;
-    outln!("saved the old metadata in {}", meta_dir.join(former_journal(plan.former.cluster_id)).display());
-    outln!("recovered the cluster. Start this node, then any kept nodes, and review SHOW LOSS");
-    outln!("if -keep lacks a survivor, run the command again before you start this node");
-    Ok(())
+    report.old_metadata = Some(meta_dir.join(former_journal(plan.former.cluster_id)).display().to_string());
+    report.recovered = true;
+    report.print_result(args.json)
 }
 
 /// Keeps a server from starting.
@@ -118,48 +114,4 @@ fn check_majority(plan: &RecoveryPlan, running: &[NodeId]) -> Result<()> {
          this node, and remove dead nodes with `tidemarkd cluster remove`. If a running node has lost its \
          directories, stop it and repeat this command"
         .to_owned())
-}
-
-fn print_plan(plan: &RecoveryPlan, running: &[NodeId]) {
-    let (term, index) = plan.last_entry;
-    outln!("log position of node {}: term {term}, index {index}\n", plan.survivor);
-    let node_row = |node: &NodeInfo| {
-        let state = match running.contains(&node.id) {
-            _ if node.id == plan.survivor => "this node",
-            true => "running",
-            false => "unreachable",
-        };
-        let role = if plan.voters.contains(&Some(node.id)) { "voter" } else { "learner" };
-        let outcome = if plan.staying.contains(&node.id) { "kept" } else { "removed" };
-        [&node.id.to_string(), &node.tcp_address, role, state, outcome].map(str::to_owned)
-    };
-    table(["ID", "RPC", "ROLE", "STATE", "OUTCOME"], plan.former.nodes.iter().map(node_row));
-    let lost = lost_shards(plan);
-    if lost.is_empty() {
-        outln!("no shard is lost, but writes that only the removed nodes had are");
-    } else {
-        outln!("these shards are lost, unless -keep lists one of their owners:");
-        table(["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS"], lost.into_iter());
-    }
-}
-
-fn lost_shards(plan: &RecoveryPlan) -> Vec<[String; 6]> {
-    let mut rows = Vec::new();
-    for database in &plan.former.databases {
-        for policy in &database.retention_policies {
-            for group in policy.live_groups() {
-                rows.extend(group.shards.iter().filter(|shard| plan.loses(shard)).map(|shard| {
-                    [
-                        shard.id.to_string(),
-                        database.name.escape_debug().to_string(),
-                        policy.name.escape_debug().to_string(),
-                        format_time(group.start),
-                        format_time(group.end),
-                        Vec::from_iter(shard.serving_replicas().map(|node| node.to_string())).join(","),
-                    ]
-                }));
-            }
-        }
-    }
-    rows
 }
