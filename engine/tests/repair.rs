@@ -1,6 +1,6 @@
 //! Repairs replicas from each other, and checks that their coverage always matches their rows.
 
-use futures_lite::future::{block_on, zip};
+use futures_lite::future::{block_on, yield_now, zip};
 use proptest::prelude::*;
 use tidemark_engine::Result;
 use tidemark_engine::disk::BLOCK_BYTES;
@@ -312,6 +312,26 @@ fn rows_from_a_standalone_server_count_as_an_import() {
     assert!(standalone.repair(&joining, true).is_err());
     assert_eq!(joining.repair(&standalone, true), Ok(true));
     assert_eq!((joining.contents(), joining.state(shards()[0]).imports.len()), (model_of(&[write(1, 1)]), 1));
+}
+
+#[test]
+fn standalone_server_accepts_writes_after_it_gains_a_peer_during_a_snapshot() {
+    for polls in 0..100 {
+        let disk = SimDisk::new(1);
+        let options = StoreOptions { cluster_node: None, ..replica_options() };
+        let server = Replica { store: block_on(open(&disk, options)).expect("open failed"), disk };
+        server.deliver(0, &write(1, 1));
+        server.disk.set_max_delay_polls(3);
+        let join = async {
+            for _ in 0..polls {
+                yield_now().await;
+            }
+            server.store.enable_replication(1);
+        };
+        run(&server.store, zip(server.store.export_files(shards()[0], NOW), join)).0.expect("export failed");
+        server.deliver(1, &write(2, 1));
+        assert_eq!(server.contents(), model_of(&[write(1, 1), write(2, 1)]), "after {polls} polls");
+    }
 }
 
 #[test]

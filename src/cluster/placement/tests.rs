@@ -4,7 +4,7 @@ use futures_lite::future::block_on;
 use proptest::prelude::*;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::apply::apply;
-use tidemark_meta::{ClusterMeta, Command, OwnerState, RetentionPolicyChange, ShardInfo};
+use tidemark_meta::{ClusterMeta, Command, LossCause, OwnerState, RetentionPolicyChange, ShardInfo};
 
 use super::plan::{Inputs, Plan, QUEUED_COPIES_MAX};
 use super::usage::Usage;
@@ -207,6 +207,22 @@ fn move_to_a_failed_node_is_canceled_only_while_the_source_is_up() {
     assert_eq!(cluster.pass(), 0);
     cluster.down.remove(0);
     assert_eq!((cluster.pass(), cluster.bytes(NodeId(2))), (moves, 0));
+}
+
+#[test]
+fn copy_that_replaces_a_lost_data_directory_is_not_canceled() {
+    let mut cluster = Cluster::new(&[""], 2, 1);
+    cluster.add_node("");
+    assert!(cluster.pass() > 0);
+    let shards = cluster.shards().map(|shard| shard.id).collect();
+    cluster.apply(&Command::ReportLoss {
+        node: NodeId(2),
+        cause: LossCause::LostDataDirectory,
+        shards,
+        now: 0,
+    });
+    cluster.set_replicas(1);
+    assert_eq!(cluster.pass(), 0);
 }
 
 #[test]

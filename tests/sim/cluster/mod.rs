@@ -70,6 +70,24 @@ fn cluster_survives_random_operations() {
 }
 
 #[test]
+fn cluster_survives_operations_that_once_failed() {
+    with_large_stack(|| {
+        for (seed, situation) in [
+            (1644, "hints for a new owner whose disk has stalled"),
+            (8603, "the first peer joins during a snapshot"),
+            (9585, "a replaced owner is cut off from the leader"),
+            (12474, "the WAL of a wiped node has the only copy of a write"),
+            (16795, "repairs have failed on a full disk"),
+            (18988, "a query on a node that has just been removed"),
+        ] {
+            let violations =
+                run_seed(seed, Scenario::with_operations(seed), &Options::default()).violations.take();
+            assert!(violations.is_empty(), "seed {seed} ({situation}): {violations:?}");
+        }
+    });
+}
+
+#[test]
 fn cluster_simulation_is_deterministic() {
     with_large_stack(|| {
         for seed in 1..=env_number("TIDEMARK_CLUSTER_SEEDS", 12) {
