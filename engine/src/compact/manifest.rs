@@ -220,7 +220,11 @@ impl Manifest {
                 }
                 file.floor = take_version()?;
             }
-            manifest.watermark = (take_varint(bytes)?, take_varint(bytes)?);
+            manifest.watermark = match (take_varint(bytes)?, take_varint(bytes)?) {
+                // Release 7031218 saved this if a node gained its first peer during a snapshot.
+                (u64::MAX, _) => (0, 0),
+                watermark => watermark,
+            };
         }
         if format == FORMAT_COVERAGE {
             manifest.coverage = Some(SavedCoverage::take(bytes).ok()?);
@@ -315,6 +319,8 @@ mod tests {
         assert_eq!(Manifest::from_bytes(&with_versions.to_bytes()), Ok(with_versions));
         let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
+        let infinite = Manifest { watermark: (u64::MAX, 0), ..manifest() };
+        assert_eq!(Manifest::from_bytes(&infinite.to_bytes()), Ok(manifest()));
         let coverage = [Span::standalone((7, 1), b"delete")].into_iter().collect();
         let mut saved = SavedCoverage { coverage, base: 5, ..SavedCoverage::default() };
         saved.imports.add(2);
