@@ -11,7 +11,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
-use tidemark_runtime::{Priority, host};
+use tidemark_runtime::{LocalFuture, Priority, host};
 
 use super::{
     ClientRequestCount, CoreReply, CoreReport, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, Lag,
@@ -255,15 +255,27 @@ impl Cores {
 
     /// Records in the background that `node` may have lost writes to `shards`. Retries until it has a quorum.
     pub(crate) fn report_loss(&self, node: NodeId, cause: LossCause, shards: Vec<ShardId>) {
+        drop(self.start_loss_report(node, cause, shards));
+    }
+
+    /// Like [`report_loss`](Self::report_loss), and returns a future that waits for the commit.
+    pub(crate) fn start_loss_report(
+        &self,
+        node: NodeId,
+        cause: LossCause,
+        shards: Vec<ShardId>,
+    ) -> LocalFuture<()> {
+        let (pending, finished) = flume::bounded::<()>(0);
         let (cores, command) =
             (self.clone(), Command::ReportLoss { node, cause, shards, now: self.runtime().wall_ns() });
         let request = self.in_flight().begin_request();
         self.runtime().spawn(Priority::Control, async move {
-            let _request = request;
+            let _guards = (request, pending);
             while matches!(cores.propose(command.clone()).await, Err(MetaError::Unavailable(_))) {
                 cores.runtime().sleep(LOSS_RETRY_DELAY).await;
             }
         });
+        Box::pin(async move { _ = finished.recv_async().await })
     }
 
     /// Waits until no node can answer without a warning from metadata that is older than this node's.

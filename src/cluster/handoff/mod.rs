@@ -115,6 +115,7 @@ pub(crate) struct HintContext {
     /// because its own cores may reject a write.
     pub write_locally: LocalWriteFn,
     /// Reports that hints for a node were lost, which may have been the only copy of writes to these shards.
+    /// The future only waits for the report, and may be dropped.
     pub report_loss: ReportLossFn,
     /// Tells this core's queries that a node will not receive some of its hints.
     pub record_dropped: Rc<dyn Fn(NodeId)>,
@@ -123,7 +124,7 @@ pub(crate) struct HintContext {
 }
 
 /// See [`HintContext::report_loss`].
-pub(crate) type ReportLossFn = Rc<dyn Fn(NodeId, Vec<ShardId>)>;
+pub(crate) type ReportLossFn = Rc<dyn Fn(NodeId, Vec<ShardId>) -> LocalFuture<()>>;
 
 /// See [`HintContext::write_locally`].
 pub(crate) type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
@@ -146,7 +147,7 @@ impl HintContext {
                 Rc::new(move |node| _ = cores.lagging().record_unhinted(node, cores.next_version().0))
             },
             report_loss: Rc::new(move |node, shards| {
-                loss_cores.report_loss(node, LossCause::DroppedHints, shards)
+                loss_cores.start_loss_report(node, LossCause::DroppedHints, shards)
             }),
             stale_replicas: Rc::new(move || {
                 let progress = progress_cores.cluster_progress();
@@ -212,7 +213,7 @@ impl<D: Disk> HintQueues<D> {
                     tracing::error!(%node, number, %error, "failed to recover a hint queue");
                 });
                 if !recovered.is_ok_and(|queue| queue.was_intact) {
-                    recovering.report_unreadable_hints(node);
+                    drop(recovering.report_unreadable_hints(node));
                 }
                 recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
             }
@@ -221,10 +222,10 @@ impl<D: Disk> HintQueues<D> {
     }
 
     /// Reports all shards, because the hints may be for any that `node` has ever owned.
-    fn report_unreadable_hints(&self, node: NodeId) {
+    fn report_unreadable_hints(&self, node: NodeId) -> LocalFuture<()> {
         let context = &self.0.context;
         let shards = context.view.current().live_shards().map(|(_, shard)| shard.id).collect();
-        (context.report_loss)(node, shards);
+        (context.report_loss)(node, shards)
     }
 
     /// Returns true if this core is responsible for queues with this number.
@@ -287,7 +288,8 @@ impl<D: Disk> HintQueues<D> {
         });
         let unstored: Vec<ShardId> = unstored.map(|(_, shard)| shard.id).collect();
         if !unstored.is_empty() {
-            (self.0.context.report_loss)(queue.node, unstored);
+            // The limits must hold even without a leader.
+            drop((self.0.context.report_loss)(queue.node, unstored));
         }
         (self.0.context.record_dropped)(queue.node);
         queue.drop_oldest(first, reason).await

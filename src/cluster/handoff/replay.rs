@@ -221,7 +221,8 @@ impl<D: Disk> HintQueues<D> {
     ) -> Result<()> {
         if queue.has_skipped(records, through, unread) {
             tracing::error!(dir = queue.dir, "hint queue is corrupt; see SHOW LOSS");
-            self.report_unreadable_hints(queue.node);
+            // After a crash, only the corrupt records could show the loss.
+            self.report_unreadable_hints(queue.node).await;
             (self.0.context.record_dropped)(queue.node);
         }
         queue.acknowledge(through).await

@@ -194,7 +194,10 @@ impl Fixture {
                 Box::pin(async move { Some(response) })
             }),
             record_dropped: Rc::new(|_| {}),
-            report_loss: Rc::new(move |node, shards| loss_cluster.losses.borrow_mut().push((node, shards))),
+            report_loss: Rc::new(move |node, shards| {
+                loss_cluster.losses.borrow_mut().push((node, shards));
+                Box::pin(async {})
+            }),
             stale_replicas: Rc::new(|| 0),
         };
         HintQueues::open(self.disk.clone(), context, limits).await.expect("failed to open the hint queues")
