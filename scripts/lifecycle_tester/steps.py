@@ -19,6 +19,8 @@ from .workload import GROUP_WEIGHTS, Outage, Workload
 
 # The seconds for which the clients run against each intermediate state.
 DWELL = 3
+# This many seconds after a crash, only writes at `all` may still fail.
+FAILOVER_DEADLINE = 6
 
 
 @dataclass
@@ -184,6 +186,8 @@ class Lifecycle:
         self.workload.outage = Outage.CRASH
         node.kill()
         self.cluster.balancer.withdraw(node)
+        time.sleep(FAILOVER_DEADLINE)
+        self.workload.outage = Outage.RESTART
         time.sleep(DWELL)
         return node
 
