@@ -8,10 +8,16 @@ use std::path::Path;
 use super::DirEntry;
 use crate::error::Error;
 
+/// The free space assumed on a file system that reports no size, such as ramfs or some FUSE mounts. It is
+/// enough for any operation, and small enough that sums do not overflow.
+const UNKNOWN_FREE_BYTES: u64 = 1 << 50;
+
 /// Converts an errno to an engine error. ENOSPC and EDQUOT become [`Error::DiskFull`].
 pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
     match errno {
-        libc::ENOSPC | libc::EDQUOT => Error::DiskFull { free_bytes: free_bytes(path).unwrap_or(0) },
+        libc::ENOSPC | libc::EDQUOT => {
+            Error::DiskFull { free_bytes: reported_free_bytes(path).ok().flatten().unwrap_or(0) }
+        }
         errno => Error::Io { operation: operation.into(), path: path.display().to_string(), errno },
     }
 }
@@ -93,6 +99,11 @@ pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
 
 /// Returns the space available to an unprivileged user on the file system of `path`.
 pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
+    Ok(reported_free_bytes(path)?.unwrap_or(UNKNOWN_FREE_BYTES))
+}
+
+/// Returns `None` if the file system reports no size.
+fn reported_free_bytes(path: &Path) -> io::Result<Option<u64>> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
@@ -100,5 +111,15 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
     if unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(stats.f_bavail * stats.f_frsize)
+    Ok((stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_system_without_a_size_is_not_full() {
+        assert_eq!(free_bytes(Path::new("/proc")).unwrap(), UNKNOWN_FREE_BYTES);
+    }
 }
