@@ -90,6 +90,22 @@ class Initialization(unittest.TestCase):
         self.assertIn(ONE_ROW, node.query(COUNT, password=password))
         self.assertFalse(progress.exists())
 
+    def test_incomplete_initialization_does_not_resume_on_imported_data(self) -> None:
+        source = Container(self, INFLUXDB_DB="d")
+        source.write(f"{INIT}/1.iql", INSERT)
+        source.write(f"{INIT}/2.sh", "false")
+        source.run(status=1, message="2.sh failed")
+        source.run("tidemarkd", "restore", INFLUXDB, status=1, message="would resume on the new data")
+        source.mount(INFLUXDB)
+        source.run("tidemarkd", "export-influxdb", f"{INFLUXDB}/export")
+        node = Container(self)
+        node.write(f"{INIT}/1.iql", "DROP DATABASE d")
+        node.run("-mistyped", status=1, message="the server failed to start")
+        source.path(f"{INFLUXDB}/export").rename(node.path(INFLUXDB))
+        node.run("tidemarkd", "import-influxdb", INFLUXDB)
+        node.serve()
+        self.assertIn(ONE_ROW, node.query(COUNT))
+
     def test_invalid_variables_leave_the_volume_empty(self) -> None:
         for variables, message in [
             ({"INFLUXDB_ADMIN_USER": ""}, "requires INFLUXDB_ADMIN_USER"),

@@ -43,6 +43,17 @@ check_volume() {
     log "the data directory is $data_dir"
 }
 
+# Keeps the next start from running init files on imported or restored data. Arguments: a tool's command line.
+prepare_for_tool() {
+    [[ $1 =~ ^(import-influxdb|restore)$ && -z $(flag_value host "$@") ]] || return 0
+    [[ -e $progress_file ]] || return 0
+    ! is_in_use "$meta_dir" "$data_dir" ||
+        fail "initialization is incomplete, and would resume on the new data. Start the container to" \
+            "complete it, or delete $progress_file to skip it. Then repeat this command."
+    rm "$progress_file"
+    sync "$data_dir"
+}
+
 init_only=false
 if [[ ${0##*/} == init-influxdb.sh ]]; then
     init_only=true
@@ -60,7 +71,10 @@ case ${1:--} in
     -*) ;;
     *)
         # Tools must see the server's directories. Those that need a configuration report its errors.
-        if read_settings "$@" 2>/dev/null; then choose_directories "$@"; fi
+        if read_settings "$@" 2>/dev/null; then
+            choose_directories "$@"
+            prepare_for_tool "$@"
+        fi
         exec tidemarkd "$@"
         ;;
 esac
