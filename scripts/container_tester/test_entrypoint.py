@@ -153,6 +153,18 @@ class Volumes(unittest.TestCase):
         self.assertIn(ONE_ROW, node.query(COUNT))
         self.assertEqual((os.listdir(node.path(DATA)), os.listdir(node.path(INFLUXDB))), ([], ["tidemark"]))
 
+    def test_volume_may_move_to_the_other_mount_point(self) -> None:
+        for old, new in [(INFLUXDB, DATA), (DATA, INFLUXDB)]:
+            node = Container(self, INFLUXDB_DB="original")
+            if old == INFLUXDB:
+                node.mount(old)
+            node.run("/init-influxdb.sh")
+            del node.variables["INFLUXDB_DB"]
+            node.path(old).rename(node.path(new))
+            node.mount(old)
+            node.serve()
+            self.assertIn("original", node.query("SHOW DATABASES"))
+
     def test_influxdb_data_is_imported_as_advised_and_never_changed(self) -> None:
         source = Container(self, INFLUXDB_DB="d")
         source.write(f"{INIT}/1.iql", INSERT)

@@ -3,6 +3,8 @@
 
 tidemark_volume=/var/lib/tidemark
 influxdb_volume=/var/lib/influxdb
+# Where the data can be, since a volume may move from one mount point to the other.
+known_directories=({"$tidemark_volume","$influxdb_volume"}{,/tidemark})
 influxdb_config=/etc/influxdb/influxdb.conf
 # The effective configuration, with keys such as `join` and `http.bind-address`.
 declare -A settings
@@ -51,7 +53,12 @@ has_influxdb_data() {
 
 # Prints the data directory to use unless the operator has chosen one. Arguments: a tool's command line.
 default_directory() {
-    local nested=$influxdb_volume/tidemark
+    local dir nested=$influxdb_volume/tidemark
+    for dir in "${known_directories[@]}"; do
+        [[ -e $dir/node ]] || continue
+        echo "$dir"
+        return
+    done
     if is_in_use "$tidemark_volume/meta" "$tidemark_volume"; then
         echo "$tidemark_volume"
     elif [[ -d $nested ]]; then
