@@ -165,6 +165,12 @@ class Volumes(unittest.TestCase):
             node.serve()
             self.assertIn("original", node.query("SHOW DATABASES"))
 
+    def test_data_in_both_volumes_prevents_startup(self) -> None:
+        node = Container(self)
+        node.write(f"{DATA}/node", "")
+        node.write(f"{INFLUXDB}/tidemark/node", "")
+        node.run(status=1, message=f"both {DATA} and {INFLUXDB}/tidemark have")
+
     def test_influxdb_data_is_imported_as_advised_and_never_changed(self) -> None:
         source = Container(self, INFLUXDB_DB="d")
         source.write(f"{INIT}/1.iql", INSERT)

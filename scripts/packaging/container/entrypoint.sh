@@ -29,8 +29,20 @@ Then start this container with --volume tidemark:$tidemark_volume.
 To start without the data, remove the mount at $influxdb_volume."
 }
 
+# Compose keeps anonymous volumes, so one from an earlier start could hide the operator's data.
+reject_ambiguous_data() {
+    local dir
+    [[ " ${known_directories[*]} " == *" $data_dir "* ]] || return 0
+    for dir in "${known_directories[@]}"; do
+        [[ ! -e $dir/node || ! -e $data_dir/node || $dir -ef $data_dir ]] ||
+            fail "both $data_dir and $dir have Tidemark's data. Unmount or move one of them." \
+                "With Compose, --renew-anon-volumes replaces an anonymous volume."
+    done
+}
+
 check_volume() {
     local dir
+    reject_ambiguous_data
     is_in_use "$meta_dir" "$data_dir" || reject_influxdb_data
     for dir in "$data_dir" "$meta_dir"; do
         until [[ -e $dir ]]; do dir=$(dirname "$dir"); done
@@ -40,6 +52,9 @@ check_volume() {
     done
     [[ ! -d $data_dir/move-in ]] ||
         log "warning: an import from InfluxDB is incomplete. Stop this container and repeat the import."
+    [[ ! -e $influxdb_volume/meta/meta.db ]] ||
+        log "warning: InfluxDB's files in $influxdb_volume are not used. Import them with" \
+            "\`tidemarkd import-influxdb\` if you have not, and then remove the mount."
     log "the data directory is $data_dir"
 }
 
