@@ -8,7 +8,7 @@ mod pool;
 mod tests;
 
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
+use std::io;
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -166,8 +166,7 @@ impl DiskFile for ThreadedFile {
     }
 
     async fn length(&self) -> Result<u64> {
-        // Reads and writes do not use the file position.
-        with_context("length", &self.path, self.file().as_ref().seek(SeekFrom::End(0)))
+        with_context("length", &self.path, self.call(|file| file.metadata().map(|it| it.len())).await)
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
