@@ -49,7 +49,7 @@ _tidemark_words() {
         'tidemarkd cluster recover') ;;
         'tidemarkd cluster recover -config') ;;
         'tidemarkd cluster recover -keep') ;;
-        'tidemarkd cluster recover flags') echo '-config -keep -force -help' ;;
+        'tidemarkd cluster recover flags') echo '-config -keep -force -json -help' ;;
         'tidemarkd cluster repair') ;;
         'tidemarkd cluster repair -database') ;;
         'tidemarkd cluster repair -shard') ;;
