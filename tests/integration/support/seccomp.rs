@@ -28,10 +28,20 @@ impl Filter {
     pub fn argument(call: libc::c_long, index: usize, bits: u32, errno: i32) -> Self {
         Self::new(
             errno,
+            &[(BPF_JMP | BPF_JEQ, call as u32, 0, 3), load_argument(index), (BPF_JMP | BPF_JSET, bits, 0, 1)],
+        )
+    }
+
+    /// Fails `fcntl(F_SETFL)` with one of `flags`. Other commands leave their third argument undefined.
+    pub fn status_flags(flags: i32, errno: i32) -> Self {
+        Self::new(
+            errno,
             &[
-                (BPF_JMP | BPF_JEQ, call as u32, 0, 3),
-                (BPF_LD | BPF_ABS, (offset_of!(seccomp_data, args) + 8 * index) as u32, 0, 0),
-                (BPF_JMP | BPF_JSET, bits, 0, 1),
+                (BPF_JMP | BPF_JEQ, libc::SYS_fcntl as u32, 0, 5),
+                load_argument(1),
+                (BPF_JMP | BPF_JEQ, libc::F_SETFL as u32, 0, 3),
+                load_argument(2),
+                (BPF_JMP | BPF_JSET, flags as u32, 0, 1),
             ],
         )
     }
@@ -62,6 +72,10 @@ impl Filter {
         };
         if is_installed { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
+}
+
+fn load_argument(index: usize) -> (u32, u32, u8, u8) {
+    (BPF_LD | BPF_ABS, (offset_of!(seccomp_data, args) + 8 * index) as u32, 0, 0)
 }
 
 /// Applies `TIDEMARK_TEST_IO` before a node starts. `epoll` denies io_uring to every process from now on,
