@@ -14,7 +14,7 @@ use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_gr
 use crate::command::{NewOwner, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
-use crate::shard_group;
+use crate::{OPERATIONS_LEVEL, shard_group};
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
@@ -61,9 +61,12 @@ pub(super) fn refuse_only_replicas(
 }
 
 /// Makes `node`, which has lost its files, a joining owner of each of its shards that another node has.
-/// A leaving owner then serves again.
+/// Any other leaving owner then serves again.
 pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     let epoch = meta.index;
+    // Even if the node was leaving, its WAL may have the only copy of some writes. Nodes at level 1 remove
+    // such an owner, and all nodes must reach the same state.
+    let removes_leaving_owner = meta.feature_level < OPERATIONS_LEVEL;
     let can_copy = |shard: &ShardInfo| shard.has_replica_on(node) && shard.has_copy_besides(node);
     for_each_live_group(meta, |_, group| {
         if !group.shards.iter().any(can_copy) {
@@ -71,8 +74,9 @@ pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
         }
         let group = Arc::make_mut(group);
         for shard in group.shards.iter_mut().filter(|shard| can_copy(shard)) {
-            // A leaving owner has no reason to copy the shard again.
-            shard.owners.retain(|owner| owner.node != node || owner.state != OwnerState::Leaving);
+            if removes_leaving_owner {
+                shard.owners.retain(|owner| owner.node != node || owner.state != OwnerState::Leaving);
+            }
             for owner in shard.owners.iter_mut().filter(|owner| owner.node == node) {
                 owner.state = OwnerState::Joining;
             }
@@ -290,6 +294,23 @@ pub(crate) mod tests {
         assert!(owners(&emptied).iter().all(|owners| *owners == [(1, Leaving), (2, Joining)]));
         assert_eq!(remove_node(&mut meta, NodeId(2)).map(drop), Ok(()));
         assert!(owners(&meta).iter().all(|owners| *owners == [(1, Serving)]));
+    }
+
+    #[test]
+    fn leaving_owner_without_data_joins_again_except_at_level_1() {
+        use OwnerState::{Joining, Leaving, Serving};
+
+        let check = |level: u32, expected: &[(u64, OwnerState)]| {
+            let mut meta = cluster(2);
+            meta.feature_level = level;
+            for_each_live_group(&mut meta, |_, group| {
+                Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.owners[0].state = Leaving);
+            });
+            restart_copies(&mut meta, NodeId(1));
+            assert_eq!(owners(&meta), vec![expected.to_vec(); 2]);
+        };
+        check(1, &[(2, Serving)]);
+        check(OPERATIONS_LEVEL, &[(1, Joining), (2, Serving)]);
     }
 
     #[test]

@@ -208,7 +208,7 @@ impl Run {
                 // A plan from before the rise can commit after it, with the same result as just before it.
                 let raised = audit.raised.filter(|(ns, _)| now_ns < ns + PROPOSAL_TIMEOUT_NS);
                 let replicas = raised.map_or(replicas, |(_, earlier)| earlier.min(replicas));
-                self.check("G6", g6::check_owners((&previous, before), (&meta, shard), replicas));
+                self.check("G6", g6::check_owners(&meta, before, shard, replicas));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! G6: no replica's files are deleted until a replacement has been verified and is alive. Repair never lowers
 //! the number of good replicas.
 
-use tidemark_meta::{ClusterMeta, LossCause, OwnerState, ShardInfo};
+use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};
 
 use super::{DurablePoints, Verdict};
 use crate::cluster::audit::Audit;
@@ -9,21 +9,11 @@ use crate::cluster::disks::Contents;
 use crate::cluster::history::History;
 
 /// Checks that a shard has fewer serving owners than it should only because a node was removed, or has lost
-/// its data directory. Such a node joins again, unless it was leaving.
-pub fn check_owners(
-    (previous, before): (&ClusterMeta, &ShardInfo),
-    (meta, after): (&ClusterMeta, &ShardInfo),
-    replicas: usize,
-) -> Verdict {
-    let has_lost_data = |node| match after.owner(node) {
-        Some(owner) => owner.state == OwnerState::Joining,
-        None => meta.losses.reports.iter().any(|report| {
-            (report.node, report.cause) == (node, LossCause::LostDataDirectory)
-                && !previous.losses.reports.contains(report)
-        }),
-    };
+/// its data directory and is joining again.
+pub fn check_owners(meta: &ClusterMeta, before: &ShardInfo, after: &ShardInfo, replicas: usize) -> Verdict {
+    let is_rejoining = |node| after.owner(node).is_some_and(|owner| owner.state == OwnerState::Joining);
     let remaining =
-        before.serving_replicas().filter(|node| meta.node(*node).is_some() && !has_lost_data(*node));
+        before.serving_replicas().filter(|node| meta.node(*node).is_some() && !is_rejoining(*node));
     let remaining = remaining.count();
     if after.serving_replicas().count() < remaining.min(replicas) {
         return Err(format!(
