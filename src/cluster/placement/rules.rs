@@ -33,9 +33,12 @@ impl Plan<'_> {
     /// Returns whether `node` has lost the shard with its data directory. Its WAL may still have the only
     /// copy of some writes.
     fn is_rejoining(&self, shard: Shard<'_>, node: NodeId) -> bool {
-        self.inputs.meta.losses.reports.iter().any(|report| {
+        let losses = &self.inputs.meta.losses;
+        // A full list omits some of the node's shards.
+        let is_full = losses.unlisted_shards > 0;
+        losses.reports.iter().any(|report| {
             (report.node, report.cause) == (node, LossCause::LostDataDirectory)
-                && report.shards.binary_search_by_key(&shard.info.id, |lost| lost.id).is_ok()
+                && (is_full || report.shards.binary_search_by_key(&shard.info.id, |lost| lost.id).is_ok())
         })
     }
 

@@ -223,6 +223,11 @@ fn copy_that_replaces_a_lost_data_directory_is_not_canceled() {
     });
     cluster.set_replicas(1);
     assert_eq!(cluster.pass(), 0);
+
+    let losses = std::sync::Arc::make_mut(&mut cluster.meta.losses);
+    losses.reports[0].shards.remove(0);
+    losses.unlisted_shards = 1;
+    assert_eq!(cluster.pass(), 0);
 }
 
 #[test]
