@@ -26,6 +26,11 @@ pub enum MetaError {
     SubscriptionNotFound,
     NodeNotFound,
     LossNotFound(u64),
+    /// The report is about a lost data directory, and the node has yet to copy some of its shards.
+    LossBeingRepaired {
+        id: u64,
+        node: NodeId,
+    },
     TooManyNodes,
     /// The node cannot be removed because it has the only replica of some shards.
     OnlyReplica {
@@ -80,6 +85,11 @@ impl fmt::Display for MetaError {
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
             Self::LossNotFound(id) => write!(f, "loss report not found: {id}"),
+            Self::LossBeingRepaired { id, node } => write!(
+                f,
+                "node {node} is still copying the shards of loss report {id}; try again when it has \
+                 finished, or has been removed"
+            ),
             Self::TooManyNodes => write!(f, "a cluster cannot have more than {NODES_MAX} nodes"),
             Self::OnlyReplica { node, shards, first_shard: first } => write!(
                 f,

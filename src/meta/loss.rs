@@ -71,6 +71,17 @@ impl Losses {
         visible.count() as u64 + u64::from(self.unlisted_shards > 0)
     }
 
+    /// Returns the reports that `node` has lost `shard` with its data directory. While there is one, the
+    /// node's new copy must not be canceled, because its WAL may have the only copy of some writes.
+    pub fn of_data_directory(&self, node: NodeId, shard: ShardId) -> impl Iterator<Item = &LossReport> {
+        // A full list omits some of the node's shards.
+        let is_full = self.unlisted_shards > 0;
+        self.reports.iter().filter(move |report| {
+            (report.node, report.cause) == (node, LossCause::LostDataDirectory)
+                && (is_full || report.shards.binary_search_by_key(&shard, |lost| lost.id).is_ok())
+        })
+    }
+
     /// Returns the shards to show for `report`. A forced removal reports the node's only replicas as lost,
     /// and again among all of its shards. The second mention is hidden while the first exists.
     pub fn visible_shards<'a>(&'a self, report: &'a LossReport) -> impl Iterator<Item = &'a LostShard> {

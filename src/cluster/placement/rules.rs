@@ -2,7 +2,7 @@
 
 use tidemark_engine::model::NodeId;
 use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
-use tidemark_meta::{LossCause, ShardOwner};
+use tidemark_meta::ShardOwner;
 
 use super::plan::{Plan, Shard, staying, with_leaving};
 
@@ -24,22 +24,12 @@ impl Plan<'_> {
                 || !self.may_own_shards(node)
                 || self.inputs.failed.contains(&node) && has_alternative()
         };
+        let losses = &self.inputs.meta.losses;
+        let is_rejoining = |node| losses.of_data_directory(node, shard.info.id).next().is_some();
         let mut owners = before.clone();
-        owners.retain(|it| it.state != Joining || !is_canceled(it.node) || self.is_rejoining(shard, it.node));
+        owners.retain(|it| it.state != Joining || !is_canceled(it.node) || is_rejoining(it.node));
         owners.iter_mut().filter(|owner| owner.state == Leaving).for_each(|owner| owner.state = Serving);
         (owners.len() < before.len()).then_some(owners)
-    }
-
-    /// Returns whether `node` has lost the shard with its data directory. Its WAL may still have the only
-    /// copy of some writes.
-    fn is_rejoining(&self, shard: Shard<'_>, node: NodeId) -> bool {
-        let losses = &self.inputs.meta.losses;
-        // A full list omits some of the node's shards.
-        let is_full = losses.unlisted_shards > 0;
-        losses.reports.iter().any(|report| {
-            (report.node, report.cause) == (node, LossCause::LostDataDirectory)
-                && (is_full || report.shards.binary_search_by_key(&shard.info.id, |lost| lost.id).is_ok())
-        })
     }
 
     pub(super) fn add_missing_replicas(&mut self, shard: Shard<'_>) -> Option<Vec<ShardOwner>> {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use tidemark_engine::model::{NodeId, ShardId};
 
-use crate::{ClusterMeta, LossCause, LossReport, LostShard, MetaError, Outcome};
+use crate::{
+    ClusterMeta, LossCause, LossReport, LostShard, MetaError, OPERATIONS_LEVEL, Outcome, OwnerState,
+};
 
 /// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
 const LISTED_SHARDS_MAX: usize = 10_000;
@@ -20,6 +22,10 @@ pub(super) fn report(
 ) -> Outcome {
     let mut ids: HashSet<ShardId> = shards.iter().copied().collect();
     let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
+    // Placement needs one such report for each node, even if the list is full.
+    let is_required = cause == LossCause::LostDataDirectory
+        && meta.feature_level >= OPERATIONS_LEVEL
+        && similar.clone().next().is_none();
     for shard in similar.flat_map(|report| &report.shards) {
         ids.remove(&shard.id);
     }
@@ -28,7 +34,7 @@ pub(super) fn report(
     let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
     // Every lost node reports dropped hints for most shards, which must leave room for the other causes.
     let listed_max = if cause == LossCause::DroppedHints { LISTED_SHARDS_MAX / 2 } else { LISTED_SHARDS_MAX };
-    let room = listed_max.saturating_sub(listed);
+    let room = listed_max.saturating_sub(listed).max(usize::from(is_required));
     losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
     // Keep the newest shards, which are the most likely to lack writes.
     shards.sort_by_key(|shard| shard.id);
@@ -77,6 +83,12 @@ pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Out
     if let Some(id) = id.filter(|id| meta.losses.reports.iter().all(|report| report.id != *id)) {
         return Err(MetaError::LossNotFound(id));
     }
+    // Nodes at level 1 lack this check, and all nodes must reach the same state.
+    if meta.feature_level >= OPERATIONS_LEVEL
+        && let Some(report) = being_repaired(meta).find(|report| id.is_none_or(|id| id == report.id))
+    {
+        return Err(MetaError::LossBeingRepaired { id: report.id, node: report.node });
+    }
     let losses = Arc::make_mut(&mut meta.losses);
     losses.reports.retain(|report| id.is_some_and(|id| id != report.id));
     if id.is_none() {
@@ -85,11 +97,20 @@ pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Out
     Ok(Outcome::default())
 }
 
+/// Returns the reports that protect an unfinished copy. See [`crate::Losses::of_data_directory`].
+fn being_repaired(meta: &ClusterMeta) -> impl Iterator<Item = &LossReport> {
+    meta.live_shards().flat_map(move |(_, shard)| {
+        let joining = shard.owners.iter().filter(|owner| owner.state == OwnerState::Joining);
+        joining.flat_map(move |owner| meta.losses.of_data_directory(owner.node, shard.id))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Command;
     use crate::apply::apply;
+    use crate::apply::owners::restart_copies;
     use crate::apply::owners::tests::cluster;
 
     fn listed(meta: &ClusterMeta) -> Vec<(u64, Vec<u64>)> {
@@ -109,6 +130,28 @@ mod tests {
         report(&mut meta, NodeId(1), LossCause::CorruptFile, &[ShardId(1)], 6);
         apply(&mut meta, &Command::DropDatabase { name: "db".to_owned() }).expect("failed to drop");
         assert_eq!(listed(&meta), [(2, vec![3]), (3, vec![1])]);
+    }
+
+    #[test]
+    fn lost_data_directory_stays_listed_while_its_node_copies() {
+        for earlier_reports in [0, 2_000] {
+            let (mut meta, node) = (cluster(3), NodeId(1));
+            meta.feature_level = OPERATIONS_LEVEL;
+            let shards: Vec<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
+            for other in 0..earlier_reports {
+                report(&mut meta, NodeId(other), LossCause::CorruptFile, &shards, 5);
+            }
+            let id = meta.losses.last_id + 1;
+            report_node(&mut meta, node, LossCause::LostDataDirectory, 5);
+            assert!(acknowledge(&mut meta.clone(), Some(id)).is_ok());
+            restart_copies(&mut meta, node);
+            for selection in [Some(id), None] {
+                let error = acknowledge(&mut meta, selection).err();
+                assert_eq!(error, Some(MetaError::LossBeingRepaired { id, node }));
+            }
+            let other = if id == 1 { 2 } else { 1 };
+            assert!(acknowledge(&mut meta, Some(other)).is_ok());
+        }
     }
 
     #[test]
