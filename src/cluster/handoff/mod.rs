@@ -209,10 +209,8 @@ impl<D: Disk> HintQueues<D> {
         let recovering = queues.clone();
         queues.0.context.runtime.spawn(Priority::Background, async move {
             for (node, number) in existing {
-                let recovered = recovering.queue(node, number).await.inspect_err(|error| {
+                if let Err(error) = recovering.queue(node, number).await {
                     tracing::error!(%node, number, %error, "failed to recover a hint queue");
-                });
-                if !recovered.is_ok_and(|queue| queue.was_intact) {
                     drop(recovering.report_unreadable_hints(node));
                 }
                 recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
@@ -243,7 +241,14 @@ impl<D: Disk> HintQueues<D> {
         let queue = Rc::new(Queue::open(inner.disk.clone(), node, number).await?);
         inner.queues.borrow_mut().insert((node, number), Rc::clone(&queue));
         let replay = replay::run(self.clone(), Rc::clone(&queue));
-        inner.context.runtime.spawn(Priority::Background, replay);
+        let report = (!queue.was_intact).then(|| self.report_unreadable_hints(node));
+        inner.context.runtime.spawn(Priority::Background, async move {
+            // Replay deletes the corrupt records, which are the only evidence until the report commits.
+            if let Some(report) = report {
+                report.await;
+            }
+            replay.await;
+        });
         Ok(queue)
     }
 

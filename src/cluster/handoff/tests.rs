@@ -34,6 +34,8 @@ struct Cluster {
     accepted: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// The reported losses: the node whose hints were dropped, and the shards.
     losses: RefCell<Vec<(NodeId, Vec<ShardId>)>>,
+    /// Whether loss reports never commit.
+    has_no_leader: Cell<bool>,
 }
 
 impl Cluster {
@@ -196,7 +198,10 @@ impl Fixture {
             record_dropped: Rc::new(|_| {}),
             report_loss: Rc::new(move |node, shards| {
                 loss_cluster.losses.borrow_mut().push((node, shards));
-                Box::pin(async {})
+                match loss_cluster.has_no_leader.get() {
+                    true => Box::pin(std::future::pending()),
+                    false => Box::pin(async {}),
+                }
             }),
             stale_replicas: Rc::new(|| 0),
         };
@@ -450,6 +455,26 @@ fn corrupt_hint_queue_reports_a_loss() {
         let _queues = fixture.queues(0, 1, LIMITS).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(*fixture.cluster.losses.borrow(), [(NodeId(2), vec![ShardId(1), ShardId(2)])]);
+    });
+}
+
+#[test]
+fn corrupt_hints_stay_until_their_report_has_committed() {
+    run(2, |mut fixture| async move {
+        let queues = fixture.queues(0, 1, LIMITS).await;
+        for version in 1..=3 {
+            enqueue(&queues, 2, 1, version, 10).await;
+        }
+        queues.close().await.expect("failed to close the hint queues");
+        fixture.disk.files().iter().for_each(|(path, _)| fixture.disk.flip_bits(path, 50, 1));
+        fixture.cluster.has_no_leader.set(true);
+        fixture.cluster.up_nodes.replace(vec![2]);
+        for _ in 0..2 {
+            fixture.disk = fixture.disk.kill();
+            enqueue(&fixture.queues(0, 1, LIMITS).await, 2, 1, 4, 10).await;
+            fixture.runtime.sleep(Duration::from_secs(5)).await;
+            assert_eq!(fixture.cluster.losses.take().len(), 1);
+        }
     });
 }
 
