@@ -50,6 +50,7 @@ class Node:
         self.cores = cores
         # In bytes per second. 0 means no limit.
         self.move_rate = 0
+        self.environment: dict[str, str] = {}
         self.rpc_address = f"127.0.0.1:{port + 2}"
 
     def start(self) -> None:
@@ -68,6 +69,7 @@ class Node:
             "DATA_COMPACT_FULL_WRITE_COLD_DURATION": "5s",
         }
         environment = os.environ | {f"TIDEMARK_{key}": str(value) for key, value in settings.items()}
+        environment |= self.environment
         self.directory.mkdir(parents=True, exist_ok=True)
         log_path = self.directory.with_suffix(".log")
         with log_path.open("ab") as output:
