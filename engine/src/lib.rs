@@ -17,7 +17,7 @@
 //! | [`store`] | a core's shards, their shared WAL and the background work |
 //!
 //! They share [`task`] (cooperative yielding and synchronization), [`pool`] (memory accounting),
-//! [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
+//! [`cpu`] (instruction sets), [`postings`], [`checksum`], [`limits`], [`stats`] and [`error`].
 //!
 //! This crate must not know about task spawning, clocks, sockets, query text or other cores. Callers pass in
 //! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait
@@ -27,6 +27,7 @@ pub mod cache;
 pub mod checksum;
 pub mod codec;
 pub mod compact;
+pub mod cpu;
 pub mod disk;
 pub mod error;
 pub mod index;

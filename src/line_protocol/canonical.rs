@@ -6,6 +6,7 @@
 
 use super::Options;
 use super::limits::FAST_KEY_BYTES_MAX;
+use super::masks::Classifier;
 use super::predict::ExpectedText;
 use super::structure::{DelimiterCursor, Delimiters};
 
@@ -88,12 +89,13 @@ impl Canonicalizer {
     #[inline(always)]
     pub(crate) fn read_same_layout(
         &mut self,
+        cpu: impl Classifier,
         body: &[u8],
         at: usize,
         name_end: usize,
     ) -> Option<(usize, KeyForm)> {
         let mut end = name_end;
-        let mut cursor = DelimiterCursor::new(body, end)?;
+        let mut cursor = DelimiterCursor::new(cpu, body, end)?;
         for (name, start) in self.names.iter().zip(&mut self.starts) {
             if !name.matches_at(body, end) {
                 return None;
@@ -214,6 +216,7 @@ fn copy_long_segment(out: &mut [u8], segment: &[u8]) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidemark_engine::cpu::Baseline;
 
     use super::super::structure::DelimiterScanner;
     use super::super::{Options, Precision};
@@ -240,7 +243,7 @@ mod tests {
                     let form = scanned.read(&body, 0, delimiters, &OPTIONS)?;
                     Some((end, form, scanned.key().to_vec()))
                 });
-                let read = cached.read_same_layout(&body, 0, name.len());
+                let read = cached.read_same_layout(Baseline, &body, 0, name.len());
                 if let Some((end, form)) = read {
                     let (expected_end, expected_form, key) = expected.expect("the full scan failed");
                     prop_assert_eq!((end, form), (expected_end, expected_form));
@@ -248,7 +251,7 @@ mod tests {
                 }
                 // A truncated body yields either the same key or none.
                 let length = truncate_at.index(body.len());
-                let truncated = cached.read_same_layout(&body[..length], 0, name.len());
+                let truncated = cached.read_same_layout(Baseline, &body[..length], 0, name.len());
                 prop_assert!(truncated.is_none() || truncated == read);
                 if let Some(delimiters) = scanner.find(&body, 0) {
                     cached.read(&body, 0, delimiters, &OPTIONS);

@@ -40,7 +40,7 @@ pub(super) enum FastResult {
 
 /// Tries to parse the line at `at` and pass it to the sink. `line` is its line number, and `now` is the
 /// timestamp to use if it has none.
-#[inline]
+#[inline(always)]
 pub(super) fn read_line<S: Sink>(
     body: &[u8],
     at: usize,
@@ -97,7 +97,7 @@ pub(super) fn read_line<S: Sink>(
 
 /// Returns the cache ID of the raw key (the series key exactly as sent) at `at`, and the position of the
 /// first field.
-#[inline]
+#[inline(always)]
 fn read_key(
     body: &[u8],
     at: usize,

@@ -25,6 +25,7 @@ pub mod format;
 mod fuzz;
 mod limits;
 mod line;
+mod masks;
 mod number;
 mod options;
 mod parse;

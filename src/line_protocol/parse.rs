@@ -3,11 +3,13 @@
 //!
 //! A row layout is a measurement plus the names and types of a line's fields, in order.
 
+use tidemark_engine::dispatch;
 use tidemark_engine::model::series_key;
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
 use super::fast;
 use super::line::{self, Line, ParseError};
+use super::masks::Classifier;
 use super::pattern::RowLayoutPattern;
 use super::tables::{RowLayout, extend_signature, start_signature};
 use super::{KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, Sink, SinkAction, uncached};
@@ -106,6 +108,12 @@ impl Parser {
         if self.is_utf16 {
             self.at = body.len();
         }
+        dispatch!(|cpu| self.read_lines(cpu, body, sink, stop))
+    }
+
+    /// Parses the lines that start before `stop`.
+    #[inline(always)]
+    fn read_lines<S: Sink>(&mut self, cpu: impl Classifier, body: &[u8], sink: &mut S, stop: usize) -> Step {
         while self.at < body.len() {
             if self.at >= stop {
                 return Step::More;
@@ -114,7 +122,7 @@ impl Parser {
                 let (at, line, now) = (self.at, self.line, self.now);
                 let (options, scratch) = (&self.options, &mut self.scratch);
                 let result = match scratch.cache.is_series_cache_disabled() {
-                    true => uncached::read_line(body, at, line, now, options, scratch, sink)
+                    true => uncached::read_line(cpu, body, at, line, now, options, scratch, sink)
                         .unwrap_or(fast::FastResult::Fallback),
                     false => fast::read_line(body, at, line, now, options, scratch, sink),
                 };

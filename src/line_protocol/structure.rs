@@ -1,16 +1,13 @@
 //! Finds the structural bytes in a series key: comma, equals sign, space, quote, backslash and newline.
 //!
-//! A table lookup on the low nibble matches five of the six, 32 bytes at a time, and a comparison matches the
-//! backslash. The resulting bitmask is converted to positions. The SIMD code requires AVX2, which
-//! `.cargo/config.toml` enables; other targets use an equivalent scalar loop.
+//! `masks` marks them in a bitmask for each block, which is converted to positions here.
+
+use tidemark_engine::dispatch;
+
+use super::masks::{BLOCK_BYTES, Classifier};
 
 /// The maximum number of positions for one key. A key with more falls back to the slow path.
 pub(super) const POSITIONS_MAX: usize = 512;
-
-/// The number of bytes scanned per iteration.
-const BLOCK_BYTES: usize = 64;
-/// The size of one SIMD vector.
-const VECTOR_BYTES: usize = 32;
 
 /// The number of positions that [`write_positions`] writes unconditionally. The smaller count is used for
 /// blocks with few delimiters, typically the last block of a key.
@@ -47,6 +44,13 @@ impl DelimiterScanner {
     /// the body, or if there are too many positions. The caller then uses the slow path.
     #[inline]
     pub(crate) fn find(&mut self, body: &[u8], at: usize) -> Option<Delimiters<'_>> {
+        let (count, none_adjacent) = dispatch!(|cpu| self.scan(cpu, body, at))?;
+        Some(Delimiters { positions: &self.positions[..count], none_adjacent })
+    }
+
+    /// Returns the number of positions, and whether no two are adjacent.
+    #[inline(always)]
+    fn scan(&mut self, cpu: impl Classifier, body: &[u8], at: usize) -> Option<(usize, bool)> {
         let mut count = 0;
         let mut at = at;
         // `adjacent` marks structural bytes that directly follow another. `carry` is 1 if the previous block
@@ -54,7 +58,7 @@ impl DelimiterScanner {
         let (mut adjacent, mut carry) = (0, 0);
         loop {
             let block: &[u8; BLOCK_BYTES] = body.get(at..at + BLOCK_BYTES)?.try_into().ok()?;
-            let (structural, terminators) = masks(block);
+            let (structural, terminators) = cpu.masks(block);
             let slots: &mut [u32; BLOCK_BYTES] =
                 (&mut self.positions[count..count + BLOCK_BYTES]).try_into().ok()?;
             // Keep the bits up to and including the first terminator.
@@ -64,10 +68,7 @@ impl DelimiterScanner {
             count += write_positions(bits, at as u32, slots);
             if terminators != 0 {
                 let is_space = block[terminators.trailing_zeros() as usize] == b' ';
-                return is_space.then(|| Delimiters {
-                    positions: &self.positions[..count],
-                    none_adjacent: adjacent == 0,
-                });
+                return is_space.then_some((count, adjacent == 0));
             }
             if count > POSITIONS_MAX {
                 return None;
@@ -79,7 +80,7 @@ impl DelimiterScanner {
 
 /// Writes the positions of the set bits to `out` and returns their count. Later entries may be overwritten
 /// with garbage.
-#[inline]
+#[inline(always)]
 fn write_positions(bits: u64, base: u32, out: &mut [u32; BLOCK_BYTES]) -> usize {
     let count = bits.count_ones() as usize;
     // Write a fixed number of entries, because a mispredicted loop exit costs more than the extra stores.
@@ -109,18 +110,19 @@ fn write_first<const N: usize>(mut bits: u64, base: u32, out: &mut [u32; BLOCK_B
 
 /// A forward-only cursor over structural bytes, for callers that skip parts of the key. It caches the mask of
 /// the current block.
-pub(super) struct DelimiterCursor {
+pub(super) struct DelimiterCursor<C> {
+    cpu: C,
     /// The start of the current block. `mask` marks its structural bytes.
     block_at: usize,
     mask: u64,
 }
 
-impl DelimiterCursor {
+impl<C: Classifier> DelimiterCursor<C> {
     /// Creates a cursor at `at`. Returns `None` if less than a block remains.
     #[inline(always)]
-    pub(crate) fn new(body: &[u8], at: usize) -> Option<Self> {
-        let (mask, _) = masks(body.get(at..)?.first_chunk()?);
-        Some(Self { block_at: at, mask })
+    pub(crate) fn new(cpu: C, body: &[u8], at: usize) -> Option<Self> {
+        let (mask, _) = cpu.masks(body.get(at..)?.first_chunk()?);
+        Some(Self { cpu, block_at: at, mask })
     }
 
     /// Returns the first structural byte at or after `at`, which must not decrease between calls. Returns
@@ -136,102 +138,8 @@ impl DelimiterCursor {
             if offset == 0 {
                 at += BLOCK_BYTES;
             }
-            *self = Self::new(body, at)?;
+            *self = Self::new(self.cpu, body, at)?;
         }
-    }
-}
-
-/// Combines the [`vector_masks`] of both halves of a block.
-#[inline(always)]
-fn masks(block: &[u8; BLOCK_BYTES]) -> (u64, u64) {
-    let half =
-        |at: usize| vector_masks(block[at..].first_chunk().expect("BUG: block is shorter than two vectors"));
-    let ((low, low_terminators), (high, high_terminators)) = (half(0), half(VECTOR_BYTES));
-    (
-        u64::from(low) | u64::from(high) << VECTOR_BYTES,
-        u64::from(low_terminators) | u64::from(high_terminators) << VECTOR_BYTES,
-    )
-}
-
-/// Returns bitmasks of the structural bytes and of the terminators (space, newline and backslash).
-#[cfg(not(all(target_arch = "x86_64", target_feature = "avx2")))]
-#[inline]
-fn vector_masks(half: &[u8; VECTOR_BYTES]) -> (u32, u32) {
-    scalar_masks(half)
-}
-
-#[cfg(any(test, not(all(target_arch = "x86_64", target_feature = "avx2"))))]
-fn scalar_masks(half: &[u8; VECTOR_BYTES]) -> (u32, u32) {
-    let (mut structural, mut terminators) = (0, 0);
-    for (at, byte) in half.iter().enumerate() {
-        structural |= u32::from(matches!(byte, b',' | b'=' | b' ' | b'"' | b'\\' | b'\n')) << at;
-        terminators |= u32::from(matches!(byte, b' ' | b'\n' | b'\\')) << at;
-    }
-    (structural, terminators)
-}
-
-#[cfg(all(target_arch = "x86_64", target_feature = "avx2"))]
-#[inline(always)]
-fn vector_masks(half: &[u8; VECTOR_BYTES]) -> (u32, u32) {
-    use std::arch::x86_64::*;
-
-    // The structural byte for each low nibble. Unused entries are 0 and never match, because a zero byte
-    // selects entry 0, which is the space.
-    const NIBBLE_TABLE: [i8; 16] = {
-        let mut table = [0; 16];
-        table[0x0] = b' ' as i8;
-        table[0x2] = b'"' as i8;
-        table[0xa] = b'\n' as i8;
-        table[0xc] = b',' as i8;
-        table[0xd] = b'=' as i8;
-        table
-    };
-    // SAFETY: The unaligned load reads exactly the 32 bytes of `half`. The `cfg` above guarantees AVX2, and
-    // the other intrinsics only use registers.
-    unsafe {
-        let table = _mm256_setr_epi8(
-            NIBBLE_TABLE[0],
-            NIBBLE_TABLE[1],
-            NIBBLE_TABLE[2],
-            NIBBLE_TABLE[3],
-            NIBBLE_TABLE[4],
-            NIBBLE_TABLE[5],
-            NIBBLE_TABLE[6],
-            NIBBLE_TABLE[7],
-            NIBBLE_TABLE[8],
-            NIBBLE_TABLE[9],
-            NIBBLE_TABLE[10],
-            NIBBLE_TABLE[11],
-            NIBBLE_TABLE[12],
-            NIBBLE_TABLE[13],
-            NIBBLE_TABLE[14],
-            NIBBLE_TABLE[15],
-            NIBBLE_TABLE[0],
-            NIBBLE_TABLE[1],
-            NIBBLE_TABLE[2],
-            NIBBLE_TABLE[3],
-            NIBBLE_TABLE[4],
-            NIBBLE_TABLE[5],
-            NIBBLE_TABLE[6],
-            NIBBLE_TABLE[7],
-            NIBBLE_TABLE[8],
-            NIBBLE_TABLE[9],
-            NIBBLE_TABLE[10],
-            NIBBLE_TABLE[11],
-            NIBBLE_TABLE[12],
-            NIBBLE_TABLE[13],
-            NIBBLE_TABLE[14],
-            NIBBLE_TABLE[15],
-        );
-        let backslash = _mm256_set1_epi8(b'\\' as i8);
-        let (space, newline) = (_mm256_set1_epi8(b' ' as i8), _mm256_set1_epi8(b'\n' as i8));
-        let bytes = _mm256_loadu_si256(half.as_ptr().cast());
-        let looked_up = _mm256_cmpeq_epi8(_mm256_shuffle_epi8(table, bytes), bytes);
-        let backslashes = _mm256_cmpeq_epi8(bytes, backslash);
-        let breaks = _mm256_or_si256(_mm256_cmpeq_epi8(bytes, space), _mm256_cmpeq_epi8(bytes, newline));
-        let structural = _mm256_or_si256(looked_up, backslashes);
-        let terminators = _mm256_or_si256(breaks, backslashes);
-        (_mm256_movemask_epi8(structural) as u32, _mm256_movemask_epi8(terminators) as u32)
     }
 }
 
@@ -240,17 +148,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn simd_masks_match_scalar_masks() {
-        for byte in 0..=u8::MAX {
-            for at in 0..VECTOR_BYTES {
-                let mut half = [b'x'; VECTOR_BYTES];
-                half[at] = byte;
-                assert_eq!(vector_masks(&half), scalar_masks(&half), "{byte} at {at}");
-            }
-        }
-    }
 
     #[test]
     fn key_near_the_end_of_the_body_falls_back() {

@@ -12,12 +12,14 @@ use tidemark_engine::model::series_key;
 use super::canonical::{Canonicalizer, KeyForm};
 use super::fast::{FastResult, read_tail};
 use super::fast_state::FastPath;
+use super::masks::Classifier;
 use super::structure::DelimiterScanner;
 use super::{Options, Point, Scratch, Sink, SinkAction, UNCACHED_SERIES};
 
 /// Tries to parse the line at `at` and pass it to the sink. Returns `None` if it needs the slow path.
-#[inline]
+#[inline(always)]
 pub(super) fn read_line<S: Sink>(
+    cpu: impl Classifier,
     body: &[u8],
     at: usize,
     line: u32,
@@ -39,7 +41,7 @@ pub(super) fn read_line<S: Sink>(
         if let Some(pattern) = &layout.pattern
             && let Some(name_end) = pattern.name_end(body, at)
             && let Some((end, form)) = canonicalizer
-                .read_same_layout(body, at, name_end)
+                .read_same_layout(cpu, body, at, name_end)
                 .or_else(|| scan_key(body, at, name_end, options, scanner, canonicalizer))
             && let Some(tail) = read_tail(body, end + 1, pattern, options, now, values, last_timestamp)
         {

@@ -16,9 +16,10 @@
 use std::mem::ManuallyDrop;
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
-use super::lanes::{Lanes, SHIFT_ORDER};
+use super::lanes::{Lanes, SHIFT_ORDER, Simd, Transform};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 use super::{DecodeError, SmallBuf, integer};
+use crate::dispatch;
 
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
@@ -75,43 +76,21 @@ fn to_digits(value: f64, power: f64) -> i64 {
 
 #[inline]
 fn from_digits(digits: i64, power: f64) -> f64 {
-    divide(f64::from_bits((digits as u64).wrapping_add(ROUNDING_BIAS.to_bits())) - ROUNDING_BIAS, power)
-}
-
-/// Returns the correctly rounded quotient of an integer below 2^52 and a power of ten. Multiplies by the
-/// inverse and applies one correction, which takes a third of the time of a division.
-///
-/// The result equals that of a division:
-/// 1. The first quotient is off by less than 1.5 ULP.
-/// 2. 10^n = 5^n · 2^n, and 5^n has at most 35 bits. The remainder is a multiple of ULP · 2^n and fits in a
-///    float, so it is exact.
-/// 3. Before rounding, the corrected quotient is therefore within 2^-52 ULP of the true quotient.
-/// 4. The true quotient is never a midpoint between two floats, because a midpoint has 54 significant bits
-///    and its product with 10^n cannot be an integer below 2^52. It is at least 2^-36 ULP from any midpoint,
-///    so both round the same way.
-#[cfg(any(target_feature = "fma", target_arch = "aarch64"))]
-#[inline]
-fn divide(value: f64, power: f64) -> f64 {
-    let inverse = 1.0 / power;
-    let quotient = value * inverse;
-    let remainder = quotient.mul_add(-power, value);
-    remainder.mul_add(inverse, quotient)
-}
-
-#[cfg(not(any(target_feature = "fma", target_arch = "aarch64")))]
-#[inline]
-fn divide(value: f64, power: f64) -> f64 {
-    value / power
+    (f64::from_bits((digits as u64).wrapping_add(ROUNDING_BIAS.to_bits())) - ROUNDING_BIAS) / power
 }
 
 /// Applies [`from_digits`] to four values at once.
-#[inline(always)]
-fn lanes_from_digits(digits: Lanes, power: f64) -> Lanes {
-    let value = digits.add(Lanes::all(ROUNDING_BIAS.to_bits() as i64)).subtract_float(ROUNDING_BIAS);
-    let inverse = 1.0 / power;
-    let quotient = value.multiply_float(inverse);
-    let remainder = quotient.multiply_add_float(-power, value);
-    remainder.multiply_add_float(inverse, quotient)
+struct FromDigits<S> {
+    cpu: S,
+    power: f64,
+}
+
+impl<S: Simd> Transform<S::Lanes> for FromDigits<S> {
+    #[inline(always)]
+    fn apply(&mut self, digits: S::Lanes) -> S::Lanes {
+        let biased = digits.add(self.cpu.all(ROUNDING_BIAS.to_bits() as i64));
+        biased.subtract_float(ROUNDING_BIAS).divide_by_power(self.power)
+    }
 }
 
 /// Returns whether `digits` decodes to exactly `value`. The range check rejects infinities and NaN, which
@@ -158,11 +137,10 @@ pub(crate) fn convert_to_digits(
 ) -> Vec<u16> {
     let power = places.power();
     digits.clear();
-    digits.extend(values.iter().map(|&value| to_digits(value, power)));
-    let mut exception_count = 0u64;
-    for (&digits, &value) in digits.iter().zip(values) {
-        exception_count += u64::from(!is_exact(digits, value, power));
-    }
+    let exception_count: u64 = dispatch!(|| {
+        digits.extend(values.iter().map(|&value| to_digits(value, power)));
+        digits.iter().zip(values).map(|(&digits, &value)| u64::from(!is_exact(digits, value, power))).sum()
+    });
     let mut exceptions = Vec::new();
     if exception_count > 0 {
         let mut fill =
@@ -209,7 +187,7 @@ pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Resu
     let start = out.len();
     let power = places.power();
     with_bits(out, |out| {
-        integer::decode_with(bytes, count, out, move |digits| lanes_from_digits(digits, power))
+        dispatch!(|cpu| integer::decode_with(cpu, bytes, count, out, FromDigits { cpu, power }))
     })?;
     let (positions, bits) = (positions.as_chunks::<2>().0, bits.as_chunks::<8>().0);
     for (position, bits) in positions.iter().zip(bits) {
@@ -307,18 +285,25 @@ pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> R
     }
     let shifts = SHIFT_ORDER.map(|at| at as u32 * id_width);
     // Eight ids take `id_width` bytes. Reading four bytes is in bounds because the right bits follow the ids.
-    let (ids, mut at) = (*bytes, 0u32);
+    let ids = *bytes;
     take_bytes(bytes, packed_len(count, id_width))?;
     let start = out.len();
     with_bits(out, |out| {
-        unpack_with(bytes, right, count, out, move |rights| {
-            let Some(packed_ids) = ids.get(at as usize..at as usize + 4) else { return rights };
-            at += id_width;
-            Lanes::with_upper(
-                rights,
-                u32::from_le_bytes(packed_ids.try_into().expect("BUG: slice is not 4 bytes long")),
-                &shifts,
-                &lefts,
+        dispatch!(|cpu| {
+            let mut at = 0u32;
+            unpack_with(
+                cpu,
+                bytes,
+                right,
+                count,
+                out,
+                #[inline(always)]
+                move |rights| {
+                    let Some(packed_ids) = ids.get(at as usize..at as usize + 4) else { return rights };
+                    at += id_width;
+                    let packed_ids = packed_ids.try_into().expect("BUG: slice is not 4 bytes long");
+                    Lanes::with_upper(rights, u32::from_le_bytes(packed_ids), &shifts, &lefts)
+                },
             )
         })
     })?;
@@ -353,7 +338,7 @@ mod tests {
     fn check(digits: i64, power: f64) -> Result<(), TestCaseError> {
         let divided = (digits as f64 / power).to_bits();
         prop_assert_eq!(from_digits(digits, power).to_bits(), divided, "{} / {}", digits, power);
-        let lanes = lanes_from_digits(Lanes::all(digits), power).to_array();
+        let lanes = dispatch!(|cpu| FromDigits { cpu, power }.apply(cpu.all(digits)).to_array());
         prop_assert_eq!(lanes, [divided as i64; 4], "{} / {}, four at once", digits, power);
         Ok(())
     }

@@ -8,7 +8,8 @@
 use std::mem::MaybeUninit;
 
 use super::DecodeError;
-use super::lanes::Lanes;
+use super::lanes::{Lanes, Simd, each};
+use crate::dispatch;
 
 /// Returns the number of bits needed to represent `value`.
 #[inline]
@@ -30,7 +31,13 @@ pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     let start = out.len();
     let length = packed_len(values.len(), width);
     out.resize(start + length.next_multiple_of(8), 0);
-    let mut words = out[start..].chunks_exact_mut(8);
+    dispatch!(|| pack_words(values, width, &mut out[start..]));
+    out.truncate(start + length);
+}
+
+#[inline(always)]
+fn pack_words(values: &[u64], width: u32, out: &mut [u8]) {
+    let mut words = out.chunks_exact_mut(8);
     let (mut word, mut bits) = (0u64, 0u32);
     for &value in values {
         debug_assert!(width == 64 || value >> width == 0, "BUG: value exceeds the bit width");
@@ -47,57 +54,60 @@ pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     if let Some(slot) = words.next() {
         slot.copy_from_slice(&word.to_le_bytes());
     }
-    out.truncate(start + length);
 }
 
 /// Appends `count` unpacked values to `out`. Fails unless `bytes` has exactly the packed length.
 pub(crate) fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
-    unpack_with(bytes, width, count, out, |values| values)
+    dispatch!(|cpu| unpack_with(cpu, bytes, width, count, out, |values| values))
 }
 
 /// Like [`unpack`], but applies `map` to each group of eight values. The last group may be padded with zeros.
-#[inline]
-pub(crate) fn unpack_with(
+/// `map` must be `#[inline(always)]` if it operates on the values.
+#[inline(always)]
+pub(crate) fn unpack_with<S: Simd>(
+    cpu: S,
     bytes: &[u8],
     width: u32,
     count: usize,
     out: &mut Vec<i64>,
-    map: impl FnMut([Lanes; 2]) -> [Lanes; 2],
+    map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
 ) -> Result<(), DecodeError> {
     if width > 64 || bytes.len() != packed_len(count, width) {
         return Err(DecodeError("invalid width or length of bit-packed values"));
     }
     out.reserve(count);
     let length = out.len();
-    unpack_slice(bytes, width, &mut out.spare_capacity_mut()[..count], map);
+    unpack_slice(cpu, bytes, width, &mut out.spare_capacity_mut()[..count], map);
     // SAFETY: capacity for `count` more values was reserved, and `unpack_slice` initializes every slot.
     unsafe { out.set_len(length + count) };
     Ok(())
 }
 
 /// Unpacks `out.len()` values and applies `map` to them. Initializes every element of `out`.
-fn unpack_slice(
+#[inline(always)]
+fn unpack_slice<S: Simd>(
+    cpu: S,
     bytes: &[u8],
     width: u32,
     out: &mut [MaybeUninit<i64>],
-    mut map: impl FnMut([Lanes; 2]) -> [Lanes; 2],
+    mut map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
 ) {
-    macro_rules! dispatch {
+    macro_rules! by_width {
         ($($w:literal)*) => {
             match width {
-                $($w => unpack_groups::<$w>(bytes, out, map),)*
+                $($w => dispatch!(cpu, |cpu| unpack_groups::<S, $w>(cpu, bytes, out, map)),)*
                 _ => {
                     for (group, slots) in out.chunks_mut(8).enumerate() {
                         let four = |first| {
                             std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64)
                         };
-                        write_partial(map([Lanes::new(four(0)), Lanes::new(four(4))]), slots);
+                        write_partial(map([cpu.lanes(four(0)), cpu.lanes(four(4))]), slots);
                     }
                 }
             }
         };
     }
-    dispatch!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33
+    by_width!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33
         34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50 51 52 53 54 55 56 57);
 }
 
@@ -106,10 +116,12 @@ const WIDTH_MAX: usize = 57;
 const LOAD_SPAN_MAX: usize = load_span(WIDTH_MAX);
 
 /// Unpacks values of a width up to [`WIDTH_MAX`]. Writes every slot of `out`.
-fn unpack_groups<const W: usize>(
+#[inline(always)]
+fn unpack_groups<S: Simd, const W: usize>(
+    cpu: S,
     bytes: &[u8],
     out: &mut [MaybeUninit<i64>],
-    map: impl FnMut([Lanes; 2]) -> [Lanes; 2],
+    map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
 ) {
     // Moving the closure into a local lets its state stay in registers between groups.
     let mut map = map;
@@ -119,7 +131,7 @@ fn unpack_groups<const W: usize>(
     let (fast, rest) = out.split_at_mut(fast_groups * 8);
     let groups = bytes.windows(span).step_by(W);
     for (group, [first, second]) in groups.zip(fast.as_chunks_mut::<4>().0.as_chunks_mut::<2>().0) {
-        let values = map([unpack_four::<W, 0>(group), unpack_four::<W, 4>(group)]);
+        let values = map([unpack_four::<S, W, 0>(cpu, group), unpack_four::<S, W, 4>(cpu, group)]);
         values[0].write(first);
         values[1].write(second);
     }
@@ -127,7 +139,7 @@ fn unpack_groups<const W: usize>(
     let bytes = &bytes[fast_groups * W..];
     padded[..bytes.len()].copy_from_slice(bytes);
     for (group, slots) in padded.windows(span).step_by(W).zip(rest.chunks_mut(8)) {
-        write_partial(map([unpack_four::<W, 0>(group), unpack_four::<W, 4>(group)]), slots);
+        write_partial(map([unpack_four::<S, W, 0>(cpu, group), unpack_four::<S, W, 4>(cpu, group)]), slots);
     }
 }
 
@@ -168,35 +180,31 @@ const fn load_span(width: usize) -> usize {
 
 /// Unpacks four values of a group, starting at index `FIRST` (0 or 4). All offsets and shifts are constants.
 #[inline(always)]
-fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
+fn unpack_four<S: Simd, const W: usize, const FIRST: usize>(cpu: S, group: &[u8]) -> S::Lanes {
     let start = FIRST * W / 8;
-    let bits = [0, 1, 2, 3].map(|at| FIRST * W % 8 + at * W);
+    let bits = each(|at| FIRST * W % 8 + at * W);
     let (words, shifts) = match const { load_strategy(W, FIRST) } {
         LoadStrategy::Word => {
             let word = group[start..start + 8].try_into().expect("BUG: slice is not 8 bytes long");
-            (Lanes::all(i64::from_le_bytes(word)), bits)
+            (cpu.all(i64::from_le_bytes(word)), bits)
         }
         LoadStrategy::HalfWords => {
             let halves = group[start..start + 32].try_into().expect("BUG: slice is not 32 bytes long");
-            (Lanes::from_halves(halves, bits.map(|bit| bit / 32)), bits.map(|bit| bit % 32))
+            (cpu.halves(halves, each(|at| bits[at] / 32)), each(|at| bits[at] % 32))
         }
-        LoadStrategy::Bytes => {
-            (Lanes::words(&group[start..], bits.map(|bit| bit / 8)), bits.map(|bit| bit % 8))
-        }
+        LoadStrategy::Bytes => (cpu.words(&group[start..], each(|at| bits[at] / 8)), each(|at| bits[at] % 8)),
     };
-    words.shift_right(Lanes::new(shifts.map(|shift| shift as i64))).and(Lanes::all((1 << W) - 1))
+    words.shift_right(cpu.lanes(each(|at| shifts[at] as i64))).and(cpu.all((1 << W) - 1))
 }
 
 /// Writes the first `slots.len()` of eight values.
-#[inline]
-fn write_partial(values: [Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
-    for (values, slots) in values.into_iter().zip(slots.chunks_mut(4)) {
-        match slots.try_into() {
-            Ok(four) => values.write(four),
-            Err(_) => slots.iter_mut().zip(values.to_array()).for_each(|(slot, value)| {
-                slot.write(value);
-            }),
-        }
+#[inline(always)]
+fn write_partial([first, second]: [impl Lanes; 2], slots: &mut [MaybeUninit<i64>]) {
+    if let [low, high] = slots.as_chunks_mut().0 {
+        first.write(low);
+        second.write(high);
+    } else {
+        slots.write_copy_of_slice(&[first.to_array(), second.to_array()].as_flattened()[..slots.len()]);
     }
 }
 

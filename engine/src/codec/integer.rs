@@ -14,9 +14,10 @@
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{PrefixSum, differences, min_max};
-use super::lanes::{Lanes, map_in_place, map_one};
+use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
 use super::varint::{put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
 use super::{DecodeError, SmallBuf, patched};
+use crate::dispatch;
 
 const CONSTANT: u8 = 0;
 const FRAME: u8 = 1;
@@ -54,7 +55,7 @@ pub fn encode(values: &[i64], out: &mut Vec<u8>) {
     let (mut zigzags, mut residuals): (SmallBuf<u64>, SmallBuf<u64>) = (SmallBuf::new(), SmallBuf::new());
     // At a width of one bit or less there are no outliers to patch.
     if count >= PATCHED_VALUES_MIN && delta_width.min(frame_width) > 1 {
-        zigzags = deltas.iter().map(|&delta| zigzag(delta)).collect();
+        zigzags = dispatch!(|| deltas.iter().map(|&delta| zigzag(delta)).collect());
         let (width, length) = patched::best_width(&patched::histogram(&zigzags), count - 1);
         consider(length, PATCHED_DELTA, width);
         if frame_width > 8 {
@@ -100,16 +101,27 @@ fn put_residuals(is_patched: bool, residuals: &mut [u64], width: u32, out: &mut 
 
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
-    decode_with(bytes, count, out, |values| values)
+    dispatch!(|cpu| decode_with(cpu, bytes, count, out, Identity))
 }
 
-/// Like [`decode`], but applies `map` to the values before appending them.
-#[inline]
-pub(crate) fn decode_with(
+/// Adds the frame of reference to each value.
+struct AddBase<L>(L);
+
+impl<L: Lanes> Transform<L> for AddBase<L> {
+    #[inline(always)]
+    fn apply(&mut self, residuals: L) -> L {
+        residuals.add(self.0)
+    }
+}
+
+/// Like [`decode`], but applies `map` to the values before appending them. `map` must be stateless.
+#[inline(always)]
+pub(crate) fn decode_with<S: Simd>(
+    cpu: S,
     mut bytes: &[u8],
     count: usize,
     out: &mut Vec<i64>,
-    map: impl Fn(Lanes) -> Lanes,
+    mut map: impl Transform<S::Lanes>,
 ) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() {
@@ -123,46 +135,56 @@ pub(crate) fn decode_with(
     match take_byte(bytes)? {
         CONSTANT => {
             let value = take_zigzag(bytes)?;
-            out.resize(start + count, map_one(value, map));
+            out.resize(start + count, map_one(cpu, value, &mut map));
         }
         FRAME => {
-            let base = Lanes::all(take_zigzag(bytes)?);
-            take_packed(bytes, count, out, move |residuals| map(residuals.add(base)))?;
+            let base = AddBase(cpu.all(take_zigzag(bytes)?));
+            take_packed(cpu, bytes, count, out, (base, map))?;
         }
         PATCHED_FRAME => {
-            let base = Lanes::all(take_zigzag(bytes)?);
+            let base = AddBase(cpu.all(take_zigzag(bytes)?));
             patched::decode(bytes, count, out)?;
-            map_in_place(&mut out[start..], |residuals| map(residuals.add(base)));
+            map_in_place(cpu, &mut out[start..], (base, map));
         }
         DELTA => {
             let first = take_zigzag(bytes)?;
-            let mut sums = PrefixSum::new(first, take_zigzag(bytes)?);
-            out.push(map_one(first, &map));
-            take_packed(bytes, count - 1, out, move |residuals| map(sums.next(residuals)))?;
+            let sums = PrefixSum::new(cpu, first, take_zigzag(bytes)?);
+            out.push(map_one(cpu, first, &mut map));
+            take_packed(cpu, bytes, count - 1, out, (sums, map))?;
         }
         PATCHED_DELTA => {
             let first = take_zigzag(bytes)?;
-            let mut sums = PrefixSum::new(first, 0);
-            out.push(map_one(first, &map));
+            let sums = PrefixSum::new(cpu, first, 0);
+            out.push(map_one(cpu, first, &mut map));
             patched::decode(bytes, count - 1, out)?;
             let residuals = &mut out[start + 1..];
             // This is a separate pass so that it vectorizes.
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
-            map_in_place(residuals, |residuals| map(sums.next(residuals)));
+            map_in_place(cpu, residuals, (sums, map));
         }
         _ => return Err(DecodeError("unknown integer encoding")),
     }
     if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integer column has trailing bytes")) }
 }
 
-fn take_packed(
+#[inline(always)]
+fn take_packed<S: Simd>(
+    cpu: S,
     bytes: &mut &[u8],
     count: usize,
     out: &mut Vec<i64>,
-    mut map: impl FnMut(Lanes) -> Lanes,
+    mut map: impl Transform<S::Lanes>,
 ) -> Result<(), DecodeError> {
     let width = u32::from(take_byte(bytes)?);
-    unpack_with(bytes, width, count, out, move |values| values.map(&mut map))?;
+    unpack_with(
+        cpu,
+        bytes,
+        width,
+        count,
+        out,
+        #[inline(always)]
+        move |[first, second]| [map.apply(first), map.apply(second)],
+    )?;
     *bytes = &[];
     Ok(())
 }

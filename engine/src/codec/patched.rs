@@ -10,6 +10,7 @@
 use super::DecodeError;
 use super::bitpack::{pack, packed_len, unpack, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
+use crate::dispatch;
 
 /// The number of values at each bit width.
 pub(crate) type Histogram = [u32; 65];
@@ -19,11 +20,13 @@ pub(crate) type Histogram = [u32; 65];
 pub(crate) fn histogram(values: &[u64]) -> Histogram {
     let mut lanes = [[0u32; 65]; 4];
     let (groups, rest) = values.as_chunks::<4>();
-    for group in groups {
-        for (lane, &value) in lanes.iter_mut().zip(group) {
-            lane[width_of(value) as usize] += 1;
+    dispatch!(|| {
+        for group in groups {
+            for (lane, &value) in lanes.iter_mut().zip(group) {
+                lane[width_of(value) as usize] += 1;
+            }
         }
-    }
+    });
     for &value in rest {
         lanes[0][width_of(value) as usize] += 1;
     }

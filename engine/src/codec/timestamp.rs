@@ -15,9 +15,10 @@
 
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{PrefixSum, min_max};
-use super::lanes::map_in_place;
+use super::lanes::{Simd, map_in_place};
 use super::varint::{put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag};
 use super::{DecodeError, SmallBuf, integer};
+use crate::dispatch;
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
@@ -126,19 +127,21 @@ pub fn decode(
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     let start = out.len();
-    decode_unvalidated(bytes, count, first, last, out)?;
+    dispatch!(|cpu| decode_unvalidated(cpu, bytes, count, first, last, out))?;
     let times = &out[start..];
     // Readers rely on the order. Checksums already detect disk corruption, so this guards against encoder
     // bugs.
     let inversions =
-        times.windows(2).fold(0u64, |inversions, pair| inversions + u64::from(pair[0] >= pair[1]));
+        dispatch!(|| times.windows(2).fold(0u64, |count, pair| count + u64::from(pair[0] >= pair[1])));
     if times.len() != count || inversions > 0 || times.last().is_some_and(|&time| time != last) {
         return Err(DecodeError("timestamps are out of order"));
     }
     Ok(())
 }
 
+#[inline(always)]
 fn decode_unvalidated(
+    cpu: impl Simd,
     mut bytes: &[u8],
     count: usize,
     first: i64,
@@ -205,12 +208,11 @@ fn decode_unvalidated(
         }
         _ => return Err(DecodeError("unknown timestamp encoding")),
     }
-    let mut sums = PrefixSum::new(first, 0);
-    map_in_place(&mut out[start + 1..], |differences| sums.next(differences));
+    map_in_place(cpu, &mut out[start + 1..], PrefixSum::new(cpu, first, 0));
     Ok(())
 }
 
-#[inline]
+#[inline(always)]
 fn multiply(values: &mut [i64], unit: i64) {
     if unit != 1 {
         for value in values {

@@ -17,6 +17,7 @@
 use std::ops::Range;
 
 use super::column::Bitmap;
+use crate::dispatch;
 
 /// Values per iteration of the vectorized kernels. Four AVX2 registers of 64-bit values are enough to hide
 /// instruction latency.
@@ -94,7 +95,7 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
     match present {
         _ if count == 0 => None,
         None if count < VECTORIZED_SUM_MIN => Some(values[rows].iter().fold(-0.0, |sum, value| sum + value)),
-        None => {
+        None => dispatch!(|| {
             let mut sums = [-0.0; LANES];
             let (chunks, rest) = values[rows].as_chunks::<LANES>();
             for chunk in chunks {
@@ -104,7 +105,7 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
             }
             sums.iter_mut().zip(rest).for_each(|(sum, value)| *sum += value);
             Some(sum_of_lanes(sums))
-        }
+        }),
         Some(_) if count < VECTORIZED_SUM_MIN => {
             let mut sum = -0.0;
             for_each_present(present, rows, |at| sum += values[at]);
@@ -199,11 +200,7 @@ pub fn sum_integers(values: &[i64], present: Option<&Bitmap>, rows: Range<usize>
     }
     let mut sum = 0i64;
     match present {
-        None => {
-            for value in &values[rows] {
-                sum = sum.wrapping_add(*value);
-            }
-        }
+        None => sum = dispatch!(|| values[rows].iter().fold(sum, |sum, value| sum.wrapping_add(*value))),
         Some(_) => for_each_present(present, rows, |at| sum = sum.wrapping_add(values[at])),
     }
     Some(sum)
@@ -216,11 +213,7 @@ pub(crate) fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range
     }
     let mut sum = 0u64;
     match present {
-        None => {
-            for value in &values[rows] {
-                sum = sum.wrapping_add(*value);
-            }
-        }
+        None => sum = dispatch!(|| values[rows].iter().fold(sum, |sum, value| sum.wrapping_add(*value))),
         Some(_) => for_each_present(present, rows, |at| sum = sum.wrapping_add(values[at])),
     }
     Some(sum)
@@ -279,8 +272,8 @@ fn best_row<T: Scalar>(
         return best;
     }
     let slice = &values[rows.clone()];
-    let best = best_value(slice, &better)?;
-    if let Some(at) = position_of(slice, best) {
+    let best = dispatch!(|| best_value(slice, &better))?;
+    if let Some(at) = dispatch!(|| position_of(slice, best)) {
         return Some(rows.start + at);
     }
     // The first value is NaN, so no comparison succeeded. Search again, preferring any number to NaN.
@@ -294,7 +287,7 @@ fn best_row<T: Scalar>(
 }
 
 /// Returns the best value according to `better`. If the first value is NaN, returns NaN.
-#[inline]
+#[inline(always)]
 fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
     let mut best = *slice.first()?;
     if T::IS_TOTALLY_ORDERED {
@@ -314,7 +307,7 @@ fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<
 }
 
 /// Returns the first position of `target`, testing a whole chunk at a time.
-#[inline]
+#[inline(always)]
 fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
     let (chunks, tail) = slice.as_chunks::<LANES>();
     let contains_target =
@@ -328,7 +321,9 @@ fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
 /// slice is empty or starts with NaN.
 #[inline]
 pub(crate) fn extreme_value<T: Scalar>(slice: &[T], is_max: bool) -> Option<T> {
-    let best = if is_max { best_value(slice, &|a, b| a > b) } else { best_value(slice, &|a, b| a < b) };
+    let best = dispatch!(|| {
+        if is_max { best_value(slice, &|a, b| a > b) } else { best_value(slice, &|a, b| a < b) }
+    });
     best.filter(|best| best.partial_cmp(best).is_some())
 }
 

@@ -14,6 +14,7 @@
 use crate::codec::alp::DecimalPlaces;
 use crate::codec::varint::{put_varint, put_zigzag, take_byte, take_u64, take_varint, take_zigzag};
 use crate::codec::{DecodeError, Values};
+use crate::dispatch;
 use crate::model::{FieldType, kernel};
 
 /// Aggregates of a column's non-null values, in time order. Integer sums wrap, float sums use
@@ -77,8 +78,10 @@ pub(crate) fn compute_statistics(values: Values<'_>) -> Option<Statistics> {
 }
 
 fn min_max<T: Copy + PartialOrd>(values: &[T], first: T) -> (T, T) {
-    values.iter().fold((first, first), |(min, max), &value| {
-        (if value < min { value } else { min }, if value > max { value } else { max })
+    dispatch!(|| {
+        values.iter().fold((first, first), |(min, max), &value| {
+            (if value < min { value } else { min }, if value > max { value } else { max })
+        })
     })
 }
 
