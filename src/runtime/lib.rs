@@ -334,6 +334,9 @@ fn mix(state: u64) -> u64 {
 
 /// One value per core, readable by all cores. An update is visible at the latest when the next message from
 /// the updating core arrives.
+///
+/// A core that sees an update also sees the updating core's earlier ones, including those to other instances.
+/// The clock, the lease and the node's identity each consist of several values.
 #[derive(Clone)]
 pub struct SharedAtomics(Arc<[AtomicU64]>);
 
@@ -354,27 +357,27 @@ impl SharedAtomics {
 
     #[inline]
     pub fn add(&self, core: usize, amount: i64) {
-        self.0[core].fetch_add(amount as u64, Ordering::Relaxed);
+        self.0[core].fetch_add(amount as u64, Ordering::AcqRel);
     }
 
     #[inline]
     pub fn set(&self, core: usize, value: u64) {
-        self.0[core].store(value, Ordering::Relaxed);
+        self.0[core].store(value, Ordering::Release);
     }
 
     #[inline]
     pub fn get(&self, core: usize) -> u64 {
-        self.0[core].load(Ordering::Relaxed)
+        self.0[core].load(Ordering::Acquire)
     }
 
     #[inline]
     pub fn sum(&self) -> u64 {
-        self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).sum()
+        self.0.iter().map(|gauge| gauge.load(Ordering::Acquire)).sum()
     }
 
     #[inline]
     pub fn max(&self) -> u64 {
-        self.0.iter().map(|gauge| gauge.load(Ordering::Relaxed)).max().unwrap_or(0)
+        self.0.iter().map(|gauge| gauge.load(Ordering::Acquire)).max().unwrap_or(0)
     }
 }
 
