@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use crate::locked_memory;
+
 /// The resources available to the process.
 #[derive(Debug, Clone)]
 pub struct Host {
@@ -14,6 +16,8 @@ pub struct Host {
     pub memory_bytes: u64,
     /// The locked memory limit.
     pub memlock_bytes: u64,
+    /// The locked memory that a core needs on io_uring, which depends on the page size.
+    pub memlock_bytes_per_core: u64,
     /// The open file limit.
     pub open_files_max: u64,
 }
@@ -28,6 +32,7 @@ pub fn detect() -> Host {
         cpu_quota,
         memory_bytes: machine_memory().min(groups.memory().unwrap_or(u64::MAX)),
         memlock_bytes: raise_limit(libc::RLIMIT_MEMLOCK),
+        memlock_bytes_per_core: locked_memory::share_bytes_min(locked_memory::page_bytes()) as u64,
         open_files_max: raise_limit(libc::RLIMIT_NOFILE),
         cpus,
     }
@@ -87,9 +92,6 @@ pub(crate) fn pin_thread(cpu: usize) {
     }
 }
 
-/// Minimum locked memory per core, for its rings and read buffers.
-pub const MEMLOCK_BYTES_PER_CORE: u64 = 256 << 10;
-
 /// Minimum locked memory that the executor requires, regardless of the number of cores.
 pub(crate) const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 
@@ -137,7 +139,7 @@ pub fn check_io_uring(host: &Host, cores: usize) -> Result<(), String> {
         return Err("this kernel's io_uring is too old: Linux 5.11 or newer is required".to_owned());
     }
     ring.submit().map_err(|error| format!("failed to submit to io_uring: {error}"))?;
-    let needed = (MEMLOCK_BYTES_PER_CORE * cores as u64).max(MEMLOCK_BYTES_MIN);
+    let needed = (host.memlock_bytes_per_core * cores as u64).max(MEMLOCK_BYTES_MIN);
     if host.memlock_bytes < needed {
         return Err(format!(
             "the locked memory limit is {} bytes, but {cores} cores need {needed}: raise it with \

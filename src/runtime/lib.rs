@@ -22,6 +22,7 @@ pub mod glommio;
 mod heartbeat;
 mod helper;
 pub mod host;
+mod locked_memory;
 mod policy;
 pub mod retention_clock;
 mod short_query;

@@ -44,19 +44,11 @@ use self::ticker::{Ticker, TickerGuard, with_ticker};
 use self::watchdog::Watch;
 use crate::core_thread::CoreThread;
 use crate::heartbeat::{FAST_INTERVAL, Heartbeat};
-use crate::host::{MEMLOCK_BYTES_PER_CORE, pin_thread};
+use crate::host::pin_thread;
+use crate::locked_memory::{io_memory_bytes, page_bytes};
 use crate::policy::{SPIN_BEFORE_PARK, queue_settings};
 use crate::short_query::ShortQuery;
 use crate::{LocalFuture, Priority, Runtime, RuntimeBackend, clock, helper};
-
-/// Size of the registered read buffers for each of a core's three io_uring rings. The size is reduced to fit
-/// the locked memory limit. Reads that do not fit use ordinary memory.
-const IO_MEMORY_BYTES: usize = 4 << 20;
-const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
-
-/// Memory that the kernel locks for the three rings themselves. A core cannot start without it.
-const RINGS_BYTES: usize = 64 << 10;
-const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER_CORE as usize);
 
 /// Number of backup timers for the heartbeat. They also cover the time before the [`watchdog`] knows the
 /// core.
@@ -232,8 +224,7 @@ where
 {
     let known_cpu = cpu.filter(|&cpu| has_topology(cpu));
     let placement = known_cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let io_memory =
-        (memlock_bytes.saturating_sub(RINGS_BYTES) / 3).clamp(IO_MEMORY_BYTES_MIN, IO_MEMORY_BYTES);
+    let io_memory = io_memory_bytes(memlock_bytes, page_bytes());
     let (started_sender, started) = flume::bounded(1);
     let handle = LocalExecutorBuilder::new(placement)
         .name(&format!("core-{core}"))
@@ -288,6 +279,7 @@ mod tests {
 
     use super::*;
     use crate::SPIN_WAIT_MAX;
+    use crate::locked_memory::{IO_MEMORY_BYTES, IO_MEMORY_BYTES_MIN};
     use crate::policy::DEFAULT_SLICE;
     use crate::short_query::SHORT_QUERY_MAX;
 

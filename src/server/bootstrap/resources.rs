@@ -8,7 +8,7 @@ use std::{fs, io};
 use tidemark_config::Config;
 use tidemark_engine::disk::file_system::{create_root, sync_dir};
 use tidemark_meta::directory_kind::{is_backup, is_data_directory};
-use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
+use tidemark_runtime::host::Host;
 
 use super::io_backend::IoBackend;
 use super::wal_link::{claim_wal, link_wal, wal_ids};
@@ -47,7 +47,7 @@ impl Resources {
             0 => {
                 let cores = host.cpu_quota.min((host.memory_bytes / HOST_BYTES_PER_CORE) as usize).max(1);
                 let lockable = match io {
-                    IoBackend::IoUring => (host.memlock_bytes / MEMLOCK_BYTES_PER_CORE) as usize,
+                    IoBackend::IoUring => (host.memlock_bytes / host.memlock_bytes_per_core) as usize,
                     IoBackend::Epoll => usize::MAX,
                 };
                 if lockable < cores {
@@ -277,6 +277,7 @@ mod tests {
             cpu_quota: cpus,
             memory_bytes,
             memlock_bytes: 8 << 20,
+            memlock_bytes_per_core: 256 << 10,
             open_files_max: 0,
         }
     }
