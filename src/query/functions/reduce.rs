@@ -367,10 +367,16 @@ fn sorted_rows(values: &Column) -> Vec<usize> {
     sorted_indexes(values.len(), &|a, b| rows::compare(values, a, values, b).is_lt())
 }
 
+/// Replaces every NaN with one that sorts before all numbers, because the sign of a computed NaN depends on
+/// the processor.
+fn normalize_nan(value: f64) -> f64 {
+    if value.is_nan() { f64::NAN.copysign(-1.0) } else { value }
+}
+
 fn median(values: &Column) -> Option<f64> {
     match &values.data {
         ColumnData::Float(values) => {
-            let mut sorted = values.clone();
+            let mut sorted = values.iter().copied().map(normalize_nan).collect::<Vec<_>>();
             sorted.sort_by(f64::total_cmp);
             let middle = sorted.len() / 2;
             if sorted.len() % 2 == 1 {
@@ -467,7 +473,7 @@ fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
     for row in 0..values.len() {
         let key = match &values.data {
             ColumnData::Float(values) => {
-                Key::Bits(if values[row] == 0.0 { 0 } else { values[row].to_bits() })
+                Key::Bits(if values[row] == 0.0 { 0 } else { normalize_nan(values[row]).to_bits() })
             }
             ColumnData::Integer(values) => Key::Bits(values[row] as u64),
             ColumnData::Unsigned(values) => Key::Bits(values[row]),
