@@ -8,6 +8,7 @@ mod formats;
 mod idle;
 mod oracle;
 mod overwrites;
+mod portability;
 mod removal;
 mod repair;
 mod restore;

@@ -39,6 +39,10 @@ pub enum Statistics {
 const FLOAT_RAW: u8 = 255;
 const FLOAT_NONE: u8 = 254;
 
+/// The stored sum if partial sums overflow in both directions. The sign of a computed NaN depends on the
+/// processor, and this is the one that x86-64 produces.
+const NAN_SUM: f64 = f64::from_bits(0xfff8 << 48);
+
 /// Sums floats in the same order as a scan does, so that stored and computed sums are bit-identical.
 #[inline]
 pub(crate) fn sum_of_floats(values: &[f64]) -> f64 {
@@ -54,7 +58,9 @@ pub(crate) fn compute_statistics(values: Values<'_>) -> Option<Statistics> {
                 return None;
             }
             let (min, max) = min_max(values, first);
-            Some(Statistics::Float(Aggregates { min, max, sum: sum_of_floats(values), first, last }))
+            let sum = sum_of_floats(values);
+            let sum = if sum.is_nan() { NAN_SUM } else { sum };
+            Some(Statistics::Float(Aggregates { min, max, sum, first, last }))
         }
         Values::Integer(values) => {
             let (&first, &last) = (values.first()?, values.last()?);
@@ -251,6 +257,15 @@ mod tests {
             panic!("expected float statistics")
         };
         assert_eq!((aggregates.min, aggregates.max), (f64::NEG_INFINITY, f64::INFINITY));
+    }
+
+    #[test]
+    fn nan_sum_has_the_same_bits_on_all_processors() {
+        let values = [f64::MAX, f64::MIN].repeat(256);
+        let Some(Statistics::Float(aggregates)) = compute_statistics(Values::Float(&values)) else {
+            panic!("expected float statistics")
+        };
+        assert_eq!(aggregates.sum.to_bits(), 0xfff8_0000_0000_0000);
     }
 
     #[test]
