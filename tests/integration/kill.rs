@@ -2,7 +2,7 @@
 //! data may appear that was never written.
 //!
 //! `TIDEMARK_KILL_CYCLES` sets the number of kills (default 20). `TIDEMARK_KILL_SEED` reproduces a run's load
-//! and kill times, as far as scheduling allows.
+//! and kill times, as far as scheduling allows. `TIDEMARK_KILL_DELAY_MS` delays each kill, for slow machines.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ fn acknowledged_writes_survive_sigkill() {
             load = Load::new(random.next());
         }
         let client = node.client();
-        let delay = Duration::from_millis(random.below(500));
+        let delay = Duration::from_millis(env_number("TIDEMARK_KILL_DELAY_MS", 0) + random.below(500));
         load.run(&client, || {
             std::thread::sleep(delay);
             node.kill();
