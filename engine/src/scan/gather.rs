@@ -74,11 +74,13 @@ fn gather_strings(chunks: &[&Column], order: &[RowRef]) -> StringColumn {
         .collect();
     let string_at =
         |at: &RowRef| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
-    let bytes = order.iter().map(|at| string_at(at).len()).sum();
-    let mut gathered =
-        StringColumn { ends: Vec::with_capacity(order.len()), bytes: Vec::with_capacity(bytes) };
-    order.iter().for_each(|at| gathered.push(string_at(at)));
-    gathered
+    let values: Vec<&[u8]> = order.iter().map(string_at).collect();
+    let mut end = 0;
+    let ends = values.iter().map(|value| {
+        end += value.len();
+        end as u32
+    });
+    StringColumn { ends: ends.collect(), bytes: values.concat() }
 }
 
 #[cfg(test)]
