@@ -109,7 +109,8 @@ impl Datagrams {
     }
 }
 
-/// Makes the kernel attach its drop count to each datagram.
+/// Makes the kernel attach its drop count to each datagram. Emulators such as qemu-user lack the option, and
+/// the count then stays at zero.
 pub(crate) fn enable_drop_counting(socket: BorrowedFd<'_>) -> io::Result<()> {
     let on: libc::c_int = 1;
     // SAFETY: the option takes an int, and gets a pointer to one and its size.
@@ -122,7 +123,8 @@ pub(crate) fn enable_drop_counting(socket: BorrowedFd<'_>) -> io::Result<()> {
             size_of::<libc::c_int>() as libc::socklen_t,
         )
     };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let error = (result != 0).then(io::Error::last_os_error);
+    error.filter(|error| error.raw_os_error() != Some(libc::ENOPROTOOPT)).map_or(Ok(()), Err)
 }
 
 /// Returns the kernel's drop count (`SO_RXQ_OVFL`) if it is attached to this datagram.
