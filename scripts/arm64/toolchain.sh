@@ -5,6 +5,8 @@
 arm64_triple=aarch64-unknown-linux-gnu
 arm64_sysroot=/usr/aarch64-linux-gnu
 arm64_tools=${target:?}/tools/arm64
+# Debian's compiler is unpacked again when the project's compiler changes.
+debian_rust=$arm64_tools/rust-for-$(cargo --version | cut --delimiter ' ' --fields 2)
 
 # Private package lists, so that dpkg needs no foreign architecture.
 apt_options=(
@@ -46,7 +48,7 @@ write_wrapper() {
 
 # Debian's standard library works only with Debian's compiler, so this selects both.
 use_debian_rust() {
-    local dir=$arm64_tools/rust packages
+    local dir=$debian_rust packages
     if [ ! -d "$dir" ]; then
         update_package_lists
         mapfile -t packages < <(with_missing_dependencies rustc-web libstd-rust-web-dev)
@@ -62,7 +64,7 @@ use_arm64_toolchain() {
     need cc:gcc aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu >&2
     [ -e $arm64_sysroot/include/stdio.h ] || install_packages libc6-dev-arm64-cross >&2
     if [ ! -d "$("${RUSTC:-rustc}" --print target-libdir --target $arm64_triple)" ]; then
-        if [ -d "$arm64_tools/rust" ] || ! rustup target add $arm64_triple; then use_debian_rust; fi
+        if [ -d "$debian_rust" ] || ! rustup target add $arm64_triple; then use_debian_rust; fi
     fi
     export CARGO_BUILD_TARGET=$arm64_triple
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
