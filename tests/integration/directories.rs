@@ -174,7 +174,11 @@ fn acknowledge_loss(node: &Node, expected: &str) {
         (node.client().request("GET", "/metrics", &[], b"").body, format!(" {}", ids.len()));
     assert!(metrics.lines().any(|line| line.starts_with("tidemark_loss_reports{") && line.ends_with(&count)));
     for id in ids {
-        assert_eq!(node.client().request("POST", &format!("/query?q=DROP+LOSS+{id}"), &[], b"").status, 200);
+        // The statement fails while a wiped node is still copying its shards.
+        wait_until("the report is acknowledged", || {
+            let reply = node.client().request("POST", &format!("/query?q=DROP+LOSS+{id}"), &[], b"");
+            reply.status == 200 && !reply.body.contains("error")
+        });
     }
     assert!(rows(node, "SHOW LOSS", "cause").0.is_empty());
 }
