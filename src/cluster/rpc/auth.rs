@@ -52,7 +52,9 @@ impl NodeIdentity {
     }
 
     pub(crate) fn get(&self) -> (u64, NodeId) {
-        (self.cluster.max(), NodeId(self.node.max()))
+        // The reverse of the order in `set`, so that a known node always comes with its cluster.
+        let node = NodeId(self.node.max());
+        (self.cluster.max(), node)
     }
 }
 
