@@ -32,11 +32,12 @@ pub struct Avx2(());
 macro_rules! implement_avx2 {
     ($($feature:tt),*) => {
         impl Avx2 {
-            /// Tests and benchmarks set `TIDEMARK_NO_AVX2` to get `None` on any processor.
+            /// Tests and benchmarks set `TIDEMARK_NO_AVX2=1` to get `None`, unless the build requires AVX2.
             #[inline(always)]
             pub fn detect() -> Option<Self> {
                 static IS_AVAILABLE: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-                    std::env::var_os("TIDEMARK_NO_AVX2").is_none() $(&& is_x86_feature_detected!($feature))*
+                    std::env::var_os("TIDEMARK_NO_AVX2").is_none_or(|value| value != "1")
+                        $(&& is_x86_feature_detected!($feature))*
                 });
                 (cfg!(all($(target_feature = $feature),*)) || *IS_AVAILABLE).then_some(Self(()))
             }
