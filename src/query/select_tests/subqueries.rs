@@ -65,5 +65,5 @@ fn transformation_of_raw_values_reads_no_window_before_the_range() {
 fn median_does_not_depend_on_the_sign_of_nan() {
     let source = source("m v=-1 10\nm v=4 20\nm v=9 30", "");
     let median = |of: &str| values(&source, &format!("SELECT median(x) FROM (SELECT {of} AS x FROM m)"));
-    assert_eq!(median("sqrt(v)"), median("abs(sqrt(v))"));
+    assert_eq!([median("sqrt(v)"), median("abs(sqrt(v))")], ["[[0,2"; 2]);
 }
