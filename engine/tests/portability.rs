@@ -43,7 +43,8 @@ fn extreme_values_encode_identically_on_all_processors() {
     assert_eq!(xxh3_64(&file_bytes(&disk)), 11_954_098_662_581_828_228);
 }
 
-/// An upgrade of pco may change this checksum without changing the format.
+/// An upgrade of pco, or of the math library that guides its choices, may change this checksum without
+/// changing the format.
 #[test]
 fn cold_tier_encodes_identically_on_all_processors() {
     let disk = disk();
