@@ -8,6 +8,9 @@
 
 /// Proof that the processor supports an instruction set.
 pub trait InstructionSet: Copy {
+    /// Whether one instruction compares vectors of 64-bit integers.
+    const COMPARES_WIDE_INTEGERS: bool = true;
+
     /// Calls `work` from a function that is compiled for this instruction set.
     fn run<R>(self, work: impl FnOnce() -> R) -> R;
 }
@@ -17,6 +20,8 @@ pub trait InstructionSet: Copy {
 pub struct Baseline;
 
 impl InstructionSet for Baseline {
+    const COMPARES_WIDE_INTEGERS: bool = !cfg!(target_arch = "x86_64");
+
     #[inline]
     fn run<R>(self, work: impl FnOnce() -> R) -> R {
         work()

@@ -17,6 +17,7 @@
 use std::ops::Range;
 
 use super::column::Bitmap;
+use crate::cpu::InstructionSet;
 use crate::dispatch;
 
 /// Values per iteration of the vectorized kernels. Four AVX2 registers of 64-bit values are enough to hide
@@ -272,7 +273,7 @@ fn best_row<T: Scalar>(
         return best;
     }
     let slice = &values[rows.clone()];
-    let best = dispatch!(|| best_value(slice, &better))?;
+    let best = dispatch!(|cpu| best_value(cpu, slice, &better))?;
     if let Some(at) = dispatch!(|| position_of(slice, best)) {
         return Some(rows.start + at);
     }
@@ -288,9 +289,14 @@ fn best_row<T: Scalar>(
 
 /// Returns the best value according to `better`. If the first value is NaN, returns NaN.
 #[inline(always)]
-fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
+fn best_value<C: InstructionSet, T: Scalar>(
+    _cpu: C,
+    slice: &[T],
+    better: &impl Fn(T, T) -> bool,
+) -> Option<T> {
     let mut best = *slice.first()?;
-    if T::IS_TOTALLY_ORDERED {
+    // With SSE2, the plain loop emulates the comparison, and takes three times as long as explicit lanes.
+    if T::IS_TOTALLY_ORDERED && (C::COMPARES_WIDE_INTEGERS || slice.len() < LANES) {
         return Some(slice.iter().fold(best, |best, value| if better(*value, best) { *value } else { best }));
     }
     let (chunks, tail) = slice.as_chunks::<LANES>();
@@ -321,8 +327,8 @@ fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
 /// slice is empty or starts with NaN.
 #[inline]
 pub(crate) fn extreme_value<T: Scalar>(slice: &[T], is_max: bool) -> Option<T> {
-    let best = dispatch!(|| {
-        if is_max { best_value(slice, &|a, b| a > b) } else { best_value(slice, &|a, b| a < b) }
+    let best = dispatch!(|cpu| {
+        if is_max { best_value(cpu, slice, &|a, b| a > b) } else { best_value(cpu, slice, &|a, b| a < b) }
     });
     best.filter(|best| best.partial_cmp(best).is_some())
 }
