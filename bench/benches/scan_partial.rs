@@ -77,6 +77,7 @@ fn request(kind: PartialKind, window: Option<Window>, dimensions: &[&str]) -> Sc
         },
         budget_bytes: 256 << 20,
         series_max: 0,
+        derivations: Vec::new(),
     }
 }
 

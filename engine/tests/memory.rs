@@ -240,6 +240,7 @@ async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> 
         output: ScanOutput::Rows { limit: 0, lookahead: false },
         budget_bytes: store.pools().query.max(),
         series_max: 0,
+        derivations: Vec::new(),
     };
     let views = store.read_views(&shards()).await?;
     let mut scan = Scan::start(views, request, Some(store.pools().query.reserve(0)?)).await?;

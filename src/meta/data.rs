@@ -13,7 +13,7 @@ pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard
 use crate::topology::Topology;
 
 /// The highest feature level that this release supports. Release 7031218 has level 0.
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]

@@ -181,6 +181,12 @@ impl QueryContext {
         }
     }
 
+    /// Fails if the query could not use `bytes` more. Use it for memory that is freed before the next check.
+    pub(crate) fn check_memory(&self, bytes: u64) -> Result<()> {
+        let result = self.track_memory(bytes as i64);
+        self.track_memory(-(bytes as i64)).and(result)
+    }
+
     /// Resets the point and memory counters before the query is retried.
     pub(crate) fn reset_usage(&self) {
         self.inner.points.set(0);

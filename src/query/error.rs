@@ -91,7 +91,9 @@ impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::Budget { requested, max } => Self::MemoryLimitExceeded { requested, max },
-            EngineError::Limit { requested, max, .. } => Self::TooManySeries { requested, max },
+            EngineError::Limit { name, requested, max } if name == "max-select-series" => {
+                Self::TooManySeries { requested, max }
+            }
             EngineError::Cancelled => Self::Killed,
             other => Self::Engine(other),
         }

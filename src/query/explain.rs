@@ -50,7 +50,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
                     format!("    ├── execution_time: {}", duration(finished_ns - planned_ns)),
                     format!("    ├── planning_time: {}", duration(planned_ns - started_ns)),
                     format!("    ├── total_time: {}", duration(finished_ns - started_ns)),
-                    format!("    ├── pushed_down: {}", plan.partials.is_some()),
+                    format!("    ├── pushed_down: {}", plan.pushdown.is_some()),
                     format!("    ├── shards: {shards}"),
                     format!("    ├── series: {}", cost.series),
                     format!("    ├── blocks: {}", cost.blocks),

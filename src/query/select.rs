@@ -41,10 +41,10 @@ pub(crate) async fn prepare<D: DataSource>(
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
     let mut resolved = resolve(source, &limits, compiled).await?;
     context.query.yield_if_due().await?;
-    let plan = match plan(&resolved, &context.query).await {
+    let plan = match plan(&resolved, &context.query, source.supports_extended_scans()).await {
         Err(QueryError::UnsupportedType(_)) => {
             prune_sources(source, &mut resolved, &context.query).await?;
-            plan(&resolved, &context.query).await?
+            plan(&resolved, &context.query, source.supports_extended_scans()).await?
         }
         planned => planned?,
     };

@@ -9,6 +9,17 @@ use tidemark_influxql::time_zone::Zone;
 pub const MIN_TIME: i64 = i64::MIN + 2;
 pub const MAX_TIME: i64 = i64::MAX - 1;
 
+const DAY: i64 = 86_400_000_000_000;
+
+/// The longest time range that is searched for time zone transitions, with one lookup per day.
+const TRANSITION_SEARCH_MAX: i64 = 11 * 366 * DAY;
+
+/// Returns the timestamp of the results of the window that starts at `start`.
+#[inline]
+pub(crate) fn result_time(start: i64) -> i64 {
+    if start <= MIN_TIME { 0 } else { start }
+}
+
 /// `time(every, offset)` in nanoseconds. `every` is positive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
@@ -95,6 +106,40 @@ impl Windows {
         }
     }
 
+    /// Returns fixed-width windows that cross no boundary of these windows in the inclusive `range`. They are
+    /// narrower only if the time zone's offset changes. Returns `None` if there is no interval, or if the range
+    /// is too long to search for such changes.
+    pub(crate) fn fixed_subdivision(&self, range: (i64, i64)) -> Option<Window> {
+        let (Some(Interval { every, offset }), Some(_)) = (self.interval, self.zone) else {
+            return self.fixed_window();
+        };
+        let margin = every.checked_add(offset.checked_abs()?)?.checked_add(DAY)?;
+        let (start, end) = (range.0.checked_sub(margin)?, range.1.checked_add(margin)?);
+        if end.checked_sub(start)? > TRANSITION_SEARCH_MAX {
+            return None;
+        }
+        let first_offset = self.zone_offset(start);
+        let (mut width, mut utc_offset) = (every, first_offset);
+        for day in (start..end).step_by(DAY as usize).skip(1) {
+            if self.zone_offset(day) != utc_offset {
+                utc_offset = self.zone_offset(day);
+                let transition = self.transition_between(day - DAY, day).checked_add(first_offset)?;
+                width = gcd(gcd(width, utc_offset - first_offset), transition);
+            }
+        }
+        Some(Window { every: width, offset: (offset - first_offset).rem_euclid(width) })
+    }
+
+    /// Returns the first time after `before` at which the zone has the offset that it has at `after`.
+    fn transition_between(&self, mut before: i64, mut after: i64) -> i64 {
+        let new_offset = self.zone_offset(after);
+        while after - before > 1 {
+            let middle = before.midpoint(after);
+            *(if self.zone_offset(middle) == new_offset { &mut after } else { &mut before }) = middle;
+        }
+        after
+    }
+
     /// Calls `visit(start, end, rows)` for each run of rows in the same window. `times` may ascend or
     /// descend.
     pub(crate) fn runs(&self, times: &[i64], mut visit: impl FnMut(i64, i64, Range<usize>)) {
@@ -111,6 +156,14 @@ impl Windows {
             }
             visit(start, end, first..at);
         }
+    }
+}
+
+/// Returns the greatest common divisor. `a` must be positive.
+fn gcd(a: i64, b: i64) -> i64 {
+    match b.rem_euclid(a) {
+        0 => a,
+        rest => gcd(rest, a),
     }
 }
 

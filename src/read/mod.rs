@@ -60,6 +60,9 @@ use remote::{Peers, RemoteShards, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 
+/// The feature level that adds summaries, candidates and derivations to scans.
+const EXTENDED_SCANS_LEVEL: u32 = 3;
+
 /// The memory limit per core for building a [`TagCoreIndex`].
 const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
 
@@ -424,6 +427,10 @@ impl DataSource for FanOut {
 
     async fn validate_cached_schema(&self) -> bool {
         self.assumptions.validate().await
+    }
+
+    fn supports_extended_scans(&self) -> bool {
+        self.cores.view().current().feature_level >= EXTENDED_SCANS_LEVEL
     }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {

@@ -209,7 +209,7 @@ impl Column {
     }
 
     /// Removes all rows but keeps the capacity.
-    pub(crate) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         match &mut self.data {
             ColumnData::Float(values) => values.clear(),
             ColumnData::Integer(values) => values.clear(),

@@ -32,13 +32,15 @@ pub(crate) struct PartialAggregator<'a, D: Disk> {
     /// The `GROUP BY time` interval. If `None`, the whole time range is one window.
     pub window: Option<Window>,
     pub time: TimeRange,
+    /// Whether block statistics can replace the rows for any of the calls.
+    pub uses_stats: bool,
     pub budget: &'a Budget,
 }
 
 /// The partial aggregates of one tag set, and the bytes reserved for them.
 pub(crate) struct AggregationState {
     pub table: PartialTable,
-    reserved_bytes: u64,
+    pub reserved_bytes: u64,
 }
 
 /// An unread block that may contain a window's minimum or maximum.
@@ -72,7 +74,7 @@ const STATS_NS: u64 = 60;
 
 impl<D: Disk> PartialAggregator<'_, D> {
     pub(crate) fn new_state(&self) -> AggregationState {
-        let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types());
+        let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types);
         AggregationState { table, reserved_bytes: 0 }
     }
 
@@ -97,16 +99,6 @@ impl<D: Disk> PartialAggregator<'_, D> {
         self.budget.resize(&mut state.reserved_bytes, bytes)
     }
 
-    /// Returns the tag set's window starts and partial aggregates, and releases its memory reservation.
-    pub(crate) fn finish(
-        &self,
-        state: AggregationState,
-        descending: bool,
-    ) -> (Vec<i64>, Vec<super::request::PartialColumn>) {
-        self.budget.release(state.reserved_bytes);
-        state.table.finish(descending)
-    }
-
     /// Aggregates a whole series in ascending time order.
     async fn add_all_blocks(
         &self,
@@ -121,9 +113,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         while let Some(item) = cursor.next(self.sources, &matched_series.key, &self.projection.fields).await?
         {
             match item {
-                CursorItem::Rows(rows) => {
-                    self.add_rows(state, series, rows).await;
-                }
+                CursorItem::Rows(rows) => self.add_rows(state, series, rows, &mut []).await?,
                 CursorItem::Unread(unread) => {
                     self.add_block(state, series, &cursor, unread, &all_calls, &mut candidates, &mut [])
                         .await?;
@@ -176,10 +166,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
             }
             match cursor.next(self.sources, &matched_series.key, &self.projection.fields).await? {
                 None => break,
-                Some(CursorItem::Rows(rows)) => {
-                    let has_value = self.add_rows(state, series, rows).await;
-                    is_resolved.iter_mut().zip(has_value).for_each(|(flag, has_value)| *flag |= has_value);
-                }
+                Some(CursorItem::Rows(rows)) => self.add_rows(state, series, rows, &mut is_resolved).await?,
                 Some(CursorItem::Unread(unread)) => {
                     self.add_block(
                         state,
@@ -197,49 +184,26 @@ impl<D: Disk> PartialAggregator<'_, D> {
         Ok(())
     }
 
-    /// Aggregates decoded rows. Returns, for each call, whether the rows had a value.
+    /// Aggregates decoded rows. Sets `is_resolved` as [`add_block`](Self::add_block) does.
     async fn add_rows(
         &self,
         state: &mut AggregationState,
         series: &SeriesProjection,
         rows: Rows,
-    ) -> Vec<bool> {
+        is_resolved: &mut [bool],
+    ) -> Result<()> {
         // Every output column uses memory in every row, so process wide rows in smaller batches.
-        let rows_max = rows_max(self.projection.outputs.len());
-        if rows.len() <= rows_max {
-            return self.add_row_batch(state, series, rows).await;
+        for rows in rows.into_batches(rows_max(self.projection.width())) {
+            let columns = self.calls.len().max(self.projection.width()) as u64;
+            let cost_ns = 300 + (CALL_NS + VALUE_NS * rows.len() as u64) * columns;
+            let rows = self.projection.project_and_derive(series, rows)?;
+            state.table.add_rows(&rows.times, &rows.columns);
+            for (is_resolved, call) in is_resolved.iter_mut().zip(self.calls) {
+                *is_resolved |= rows.columns[call.column].has_values();
+            }
+            self.sources.yield_budget.consume(cost_ns).await;
         }
-        let mut has_value = vec![false; self.calls.len()];
-        for start in (0..rows.len()).step_by(rows_max) {
-            let part = rows.slice(start, rows.len().min(start + rows_max));
-            let part_has_value = self.add_row_batch(state, series, part).await;
-            has_value
-                .iter_mut()
-                .zip(part_has_value)
-                .for_each(|(has_value, part_has_value)| *has_value |= part_has_value);
-        }
-        has_value
-    }
-
-    async fn add_row_batch(
-        &self,
-        state: &mut AggregationState,
-        series: &SeriesProjection,
-        rows: Rows,
-    ) -> Vec<bool> {
-        let rows = self.projection.project(series, rows);
-        state.table.add_rows(&rows.times, &rows.columns);
-        self.sources
-            .yield_budget
-            .consume(300 + (CALL_NS + VALUE_NS * rows.len() as u64) * self.calls.len() as u64)
-            .await;
-        self.calls
-            .iter()
-            .map(|call| {
-                let column = &rows.columns[call.column];
-                kernel::first_present(column.present.as_ref(), 0..column.len()).is_some()
-            })
-            .collect()
+        Ok(())
     }
 
     /// Aggregates an unread block for the call indexes in `calls`. `candidates` holds, for each `min` or
@@ -257,21 +221,16 @@ impl<D: Disk> PartialAggregator<'_, D> {
         candidates: &mut [Option<Candidate>],
         is_resolved: &mut [bool],
     ) -> Result<()> {
-        if let Some(filter) = series.filter() {
-            let bounds = |at: usize| {
-                self.projection.filter_field(at).and_then(|name| self.sources.bounds(&unread.block, name))
-            };
-            if !filter.may_pass(&bounds) {
-                return Ok(());
-            }
+        if !self.projection.may_pass(series, self.sources, &unread.block) {
+            return Ok(());
         }
         let block = &unread.block;
         let start = common_window_start(self.window, self.time.start, block.time_min, block.time_max);
-        let Some(start) = start.filter(|_| series.filter().is_none() && unread.is_fully_in_range) else {
+        let is_unchanged = series.filter().is_none() && !self.projection.has_derivations();
+        let Some(start) = start.filter(|_| self.uses_stats && is_unchanged && unread.is_fully_in_range)
+        else {
             let rows = cursor.read(self.sources, &unread, &self.projection.fields).await?;
-            let has_value = self.add_rows(state, series, rows).await;
-            is_resolved.iter_mut().zip(has_value).for_each(|(resolved, has_value)| *resolved |= has_value);
-            return Ok(());
+            return self.add_rows(state, series, rows, is_resolved).await;
         };
         let slot = state.table.get_or_create_slot(start);
         let mut to_read = Vec::new();
@@ -447,6 +406,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let (earliest, latest) = (block.time_min, block.time_max);
         let has_no_nulls = count == block.rows;
         match kind {
+            PartialKind::Moments | PartialKind::Values => StatsOutcome::Read,
             PartialKind::Count => {
                 state.table.add_count(slot, call, count as u64);
                 StatsOutcome::Applied

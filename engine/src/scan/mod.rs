@@ -12,7 +12,8 @@
 //! 4. [`projection`] and [`filter`] apply the row filter and produce the requested columns and types.
 //! 5. For row output, [`rows`] merges the series of a tag set by time, or keeps only the first rows. For
 //!    aggregate output, [`PartialAggregator`] computes [`partial`] aggregates per [`window`], from block
-//!    statistics where possible.
+//!    statistics where possible. Some of them need a [`summary`]. For selectors, [`candidates`] keeps the rows
+//!    that can be selected. Both can work on columns that [`derive`] computes.
 //!
 //! A scan yields after a fraction of a millisecond of work. [`budget`] tracks its memory.
 //!
@@ -21,9 +22,12 @@
 pub(crate) mod aggregate;
 pub mod binary;
 pub(crate) mod budget;
+pub mod candidates;
 pub(crate) mod cursor;
+pub mod derive;
 pub mod filter;
 pub mod gather;
+pub mod order_key;
 pub(crate) mod ordered;
 pub mod partial;
 pub(crate) mod passes;
@@ -33,6 +37,7 @@ pub(crate) mod rows;
 pub(crate) mod schema_query;
 pub(crate) mod select;
 pub mod source;
+pub mod summary;
 pub(crate) mod tag_sets;
 pub mod top_series;
 pub(crate) mod window;
@@ -45,14 +50,16 @@ use crate::pool::Reservation;
 use crate::shard::ShardReadView;
 use aggregate::PartialAggregator;
 use budget::Budget;
+use candidates::CandidateTable;
 use ordered::OrderedReader;
 use projection::Projection;
-use request::{PartialColumn, ScanChunk, ScanGroup, ScanOutput, ScanRequest};
-use rows::{CHUNK_ROWS, ReadContext, SeriesMerger, TOP_ROWS_MAX, TopRows};
+use request::{ScanChunk, ScanGroup, ScanOutput, ScanRequest, Selection};
+use rows::{ReadContext, SeriesMerger, TOP_ROWS_MAX, TopRows};
 use source::{MatchedSeries, ShardSources, Sources};
 use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 
 pub use partial::merge_partials;
+pub use projection::OutputRows;
 pub use schema_query::query_schema;
 
 /// Approximate setup cost in nanoseconds per column or aggregate function. A request can have thousands of
@@ -66,7 +73,7 @@ pub struct Scan<D: Disk> {
     projection: Projection,
     budget: Budget,
     tag_sets: TagSets<D>,
-    /// Bytes reserved for the series of the current tag set.
+    /// Bytes reserved for the series and the `ready_chunks` of the current tag set.
     tag_set_bytes: u64,
     /// The reader for the tag set whose rows are being returned.
     reader: Option<OrderedReader>,
@@ -97,22 +104,7 @@ impl<D: Disk> Scan<D> {
         request: ScanRequest,
         reservation: Option<Reservation>,
     ) -> Result<Self> {
-        if let ScanOutput::Partials { calls, window } = &request.output {
-            let column_count = request.columns.len();
-            if let Some(call) = calls.iter().find(|call| call.column >= column_count) {
-                return Err(Error::Invalid(format!(
-                    "invalid scan request: an aggregate refers to column {}, but there are only \
-                     {column_count} columns",
-                    call.column
-                )));
-            }
-            if let Some(window) = window.filter(|window| window.every <= 0) {
-                return Err(Error::Invalid(format!(
-                    "invalid scan request: the window length must be positive, but is {} ns",
-                    window.every
-                )));
-            }
-        }
+        request.validate()?;
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
         sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
         Ok(Self {
@@ -153,6 +145,9 @@ impl<D: Disk> Scan<D> {
             let Some((group, tag_set_series)) = self.next_tag_set().await? else { return Ok(None) };
             match &self.request.output {
                 ScanOutput::Partials { .. } => self.aggregate(group, tag_set_series).await?,
+                ScanOutput::Candidates(selection) => {
+                    self.find_candidates(group, tag_set_series, selection.clone()).await?;
+                }
                 ScanOutput::Rows { limit, lookahead: false } if (1..=TOP_ROWS_MAX).contains(limit) => {
                     self.read_top_rows(group, tag_set_series, *limit).await?;
                 }
@@ -279,15 +274,25 @@ impl<D: Disk> Scan<D> {
         }
         let Some(state) = state else { return Ok(()) };
         self.sources.yield_budget.consume(COLUMN_NS * calls.len() as u64).await;
-        let (windows, partials) = self.aggregator(&calls, window).finish(state, descending);
-        for start in (0..windows.len()).step_by(CHUNK_ROWS) {
-            let end = (start + CHUNK_ROWS).min(windows.len());
-            self.ready_chunks.push_back(ScanChunk::Partials {
-                group: group.clone(),
-                windows: windows[start..end].to_vec(),
-                partials: partials.iter().map(|partial| slice_partial(partial, start, end)).collect(),
-            });
+        self.tag_set_bytes += state.reserved_bytes;
+        self.ready_chunks =
+            state.table.into_chunks(group, descending, &self.sources.yield_budget).await.into();
+        Ok(())
+    }
+
+    /// Adds the rows of a tag set that a selector may return to `ready_chunks`.
+    async fn find_candidates(
+        &mut self,
+        group: ScanGroup,
+        mut tag_set_series: TagSetSeries<D>,
+        selection: Selection,
+    ) -> Result<()> {
+        let (mut table, mut reserved_bytes) = (CandidateTable::new(selection, self.request.descending), 0);
+        while let Some(series) = self.next_series(&mut tag_set_series).await? {
+            candidates::read_series(&self.read_context(), &mut table, &mut reserved_bytes, series).await?;
         }
+        self.tag_set_bytes += reserved_bytes;
+        self.ready_chunks = table.finish(&group, &self.sources.yield_budget).await.into();
         Ok(())
     }
 
@@ -301,6 +306,7 @@ impl<D: Disk> Scan<D> {
             projection: &self.projection,
             calls,
             window,
+            uses_stats: !calls.iter().all(|call| call.kind.has_summary()),
             time: self.request.time,
             budget: &self.budget,
         }
@@ -316,11 +322,6 @@ impl<D: Disk> Scan<D> {
     pub fn peak_bytes(&self) -> u64 {
         self.budget.peak()
     }
-}
-
-fn slice_partial(partial: &PartialColumn, start: usize, end: usize) -> PartialColumn {
-    let times = partial.times.get(start..end).unwrap_or_default().to_vec();
-    PartialColumn { values: partial.values.slice(start, end), times, tied: partial.tied }
 }
 
 #[cfg(all(test, feature = "sim"))]

@@ -3,8 +3,11 @@
 
 use hashbrown::HashMap;
 
-use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, filter_column};
+use super::derive::{Derivations, SeriesDerivations};
+use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, selected_rows, take_rows};
 use super::request::{ScanColumn, ScanRequest};
+use super::source::{Block, Sources};
+use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
 
@@ -23,6 +26,11 @@ pub(crate) struct Projection {
     filter: Option<Program>,
     /// For each field of the filter, its index in `fields`.
     filter_fields: Vec<usize>,
+    /// The number of leading `fields` that are outputs. Only the filter reads the others.
+    output_fields: usize,
+    derivations: Derivations,
+    /// The column types after the derivations.
+    pub types: Vec<FieldType>,
 }
 
 /// One output column. `field_index` indexes [`Projection::fields`]; see [`convert_column`] for `cast`.
@@ -37,11 +45,12 @@ pub(crate) struct SeriesProjection {
     filter: Option<SeriesProgram>,
     /// For each output, the tag value if the output is a tag that the series has.
     tags: Vec<Option<Vec<u8>>>,
+    derivations: SeriesDerivations,
 }
 
 /// Projected rows, with one column per output.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct OutputRows {
+pub struct OutputRows {
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
 }
@@ -81,12 +90,51 @@ impl Projection {
             .map(|output| output.field_index().is_some_and(|at| !std::mem::replace(&mut is_used[at], true)))
             .collect();
         is_last_use.reverse();
-        Ok(Self { fields, positions, outputs, tags, is_last_use, filter, filter_fields })
+        let output_fields = is_used.iter().filter(|is_used| **is_used).count();
+        let (derivations, types) = (Derivations::compile(&request.derivations)?, request.column_types());
+        Ok(Self {
+            fields,
+            positions,
+            outputs,
+            tags,
+            is_last_use,
+            filter,
+            filter_fields,
+            output_fields,
+            derivations,
+            types,
+        })
     }
 
-    /// Returns the type of each output.
-    pub(crate) fn types(&self) -> Vec<FieldType> {
-        self.outputs.iter().map(Output::field_type).collect()
+    /// Returns the number of columns that are produced for each row, including derived ones.
+    pub(crate) fn width(&self) -> usize {
+        self.outputs.len() + self.derivations.width()
+    }
+
+    pub(crate) fn has_derivations(&self) -> bool {
+        !self.derivations.is_empty()
+    }
+
+    /// Returns the field and the requested type of a column, unless it is a tag or derived.
+    pub(crate) fn stored_field(&self, column: usize) -> Option<(&[u8], FieldType)> {
+        let output = self.outputs.get(column).filter(|_| !self.has_derivations())?;
+        Some((&self.fields[output.field_index()?], output.field_type()))
+    }
+
+    /// Returns false only if the block's statistics show that none of its rows passes the row filter.
+    pub(crate) fn may_pass<D: Disk>(
+        &self,
+        series: &SeriesProjection,
+        sources: &Sources<D>,
+        block: &Block,
+    ) -> bool {
+        let bounds = |at: usize| sources.bounds(block, &self.fields[*self.filter_fields.get(at)?]);
+        series.filter.as_ref().is_none_or(|filter| filter.may_pass(&bounds))
+    }
+
+    /// Applies [`project`](Self::project) and then the derivations.
+    pub(crate) fn project_and_derive(&self, series: &SeriesProjection, rows: Rows) -> Result<OutputRows> {
+        self.derivations.apply(&series.derivations, self.project(series, rows))
     }
 
     /// Specializes the projection for the series with this canonical key. Returns `None` if none of its rows
@@ -104,7 +152,7 @@ impl Projection {
         self.tags.for_each(key, |at, value| {
             tags[at].get_or_insert_with(|| value.to_vec());
         });
-        Some(SeriesProjection { filter, tags })
+        Some(SeriesProjection { filter, tags, derivations: self.derivations.for_series(key)? })
     }
 
     /// Filters rows and converts them to the output columns. Rows that have none of the requested fields are
@@ -114,7 +162,7 @@ impl Projection {
             return self.project_uniform_types(series, rows);
         }
         // The filter sees each value in its stored type, and each type has its own conversion.
-        let columns = self.types().into_iter().map(Column::empty).collect();
+        let columns = self.outputs.iter().map(|output| Column::empty(output.field_type())).collect();
         let mut output = OutputRows { times: Vec::new(), columns };
         for run in rows.runs_of_one_type() {
             let run = self.project_uniform_types(series, run);
@@ -143,9 +191,10 @@ impl Projection {
             let selected = filter.select(&times, &fields);
             let count = selected.count();
             if count < times.len() {
-                times = super::filter::selected_rows(&selected).iter().map(|row| times[*row]).collect();
-                for column in stored.iter_mut().flatten() {
-                    *column = filter_column(column, &selected);
+                let selected = selected_rows(&selected);
+                times = selected.iter().map(|row| times[*row]).collect();
+                for column in stored[..self.output_fields].iter_mut().flatten() {
+                    *column = take_rows(column, &selected);
                 }
             }
         }
@@ -211,12 +260,14 @@ impl Projection {
     }
 
     fn drop_rows_without_field(&self, rows: &mut OutputRows) {
+        let is_dense_field =
+            |(output, column): (&Output, &Column)| output.field_index().is_some() && column.present.is_none();
+        if self.outputs.iter().zip(&rows.columns).any(is_dense_field) {
+            return;
+        }
         let mut has_field = Bitmap::filled(rows.times.len(), false);
         for (output, column) in self.outputs.iter().zip(&rows.columns) {
-            if matches!(output, Output::Tag { .. }) {
-                continue;
-            }
-            let Some(present) = &column.present else { return };
+            let (Output::Field { .. }, Some(present)) = (output, &column.present) else { continue };
             for (word, present_word) in has_field.words.iter_mut().zip(&present.words) {
                 *word |= present_word;
             }
@@ -224,9 +275,10 @@ impl Projection {
         if has_field.count() == rows.times.len() {
             return;
         }
-        rows.times = super::filter::selected_rows(&has_field).iter().map(|row| rows.times[*row]).collect();
+        let selected = selected_rows(&has_field);
+        rows.times = selected.iter().map(|row| rows.times[*row]).collect();
         for column in &mut rows.columns {
-            *column = filter_column(column, &has_field);
+            *column = take_rows(column, &selected);
         }
     }
 }
@@ -234,13 +286,6 @@ impl Projection {
 impl SeriesProjection {
     pub(crate) fn filter(&self) -> Option<&SeriesProgram> {
         self.filter.as_ref()
-    }
-}
-
-impl Projection {
-    /// Returns the name of the filter's field at index `at`.
-    pub(crate) fn filter_field(&self, at: usize) -> Option<&[u8]> {
-        self.filter_fields.get(at).map(|index| self.fields[*index].as_slice())
     }
 }
 

@@ -3,14 +3,16 @@
 //! All types are plain owned values, because they are sent between cores and between nodes. There are two
 //! kinds of request:
 //!
-//! * A [`ScanRequest`] returns a stream of [`ScanChunk`]s: either rows in time order per tag set, or partial
-//!   aggregates per tag set and window.
+//! * A [`ScanRequest`] returns a stream of [`ScanChunk`]s: for each tag set, either its rows in time order, the
+//!   rows that a selector may return, or partial aggregates per window.
 //! * A [`SchemaQuery`] returns one [`SchemaQueryReply`], which lists measurements, fields, tags or series, or
 //!   holds the counts for `EXPLAIN`.
 //!
 //! A *tag set* is the group of series that have the same values for the `GROUP BY` tags. Names are unescaped
 //! bytes.
 
+use super::summary::WindowSummary;
+use crate::error::{Error, Result};
 use crate::model::{Column, FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -28,11 +30,63 @@ pub struct ScanRequest {
     /// The `GROUP BY` tags, in the order of [`ScanGroup::values`].
     pub dimensions: Vec<Vec<u8>>,
     pub descending: bool,
+    /// Replaces the columns by computed ones, step by step. Not allowed with [`ScanOutput::Rows`].
+    pub derivations: Vec<Derivation>,
     pub output: ScanOutput,
     /// The scan's memory limit on this core. Exceeding it fails with `Error::Budget`.
     pub budget_bytes: u64,
     /// The maximum number of series to scan, or 0 for no limit. Exceeding it fails with `Error::Limit`.
     pub series_max: u64,
+}
+
+impl ScanRequest {
+    /// Returns the types of the columns after the derivations.
+    pub fn column_types(&self) -> Vec<FieldType> {
+        match self.derivations.last() {
+            Some(last) => last.outputs.iter().map(|(_, field_type)| *field_type).collect(),
+            None => self.columns.iter().map(ScanColumn::field_type).collect(),
+        }
+    }
+
+    /// Returns `Error::Invalid` if the output does not fit the columns.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let invalid = |reason: String| Err(Error::Invalid(format!("invalid scan request: {reason}")));
+        let (window, last_column) = match &self.output {
+            ScanOutput::Rows { .. } if self.derivations.is_empty() => return Ok(()),
+            ScanOutput::Rows { .. } => return invalid("rows cannot have derived columns".into()),
+            ScanOutput::Partials { window, calls } => (window, calls.iter().map(|call| call.column).max()),
+            ScanOutput::Candidates(Selection { window, column, count, best_per_tags, .. }) => {
+                if !(1..=Selection::COUNT_MAX).contains(count) {
+                    return invalid(format!("cannot select {count} rows"));
+                }
+                (window, best_per_tags.iter().chain([column]).max().map(|column| *column as usize))
+            }
+        };
+        let count = self.derivations.last().map_or(self.columns.len(), |last| last.outputs.len());
+        if let Some(column) = last_column.filter(|column| *column >= count) {
+            return invalid(format!(
+                "an aggregate refers to column {column}, but there are only {count} columns"
+            ));
+        }
+        match window.filter(|window| window.every <= 0) {
+            Some(window) => {
+                invalid(format!("the window length must be positive, but is {} ns", window.every))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Computes each row anew, as a subquery without function calls does for its outer query. The expressions
+/// refer to columns with [`Expr::column`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Derivation {
+    /// The subquery's select list, over the columns of the previous step.
+    pub expressions: Vec<Expr>,
+    /// The outer query's condition, over the results of `expressions`.
+    pub filter: Option<Expr>,
+    /// For each new column, an index into `expressions` and the type to cast it to.
+    pub outputs: Vec<(u32, FieldType)>,
 }
 
 /// One output column of a scan.
@@ -43,6 +97,15 @@ pub enum ScanColumn {
     Field { name: Vec<u8>, as_type: FieldType, cast: bool },
     /// A tag, as a string column. Absent if the series does not have the tag.
     Tag { name: Vec<u8> },
+}
+
+impl ScanColumn {
+    pub fn field_type(&self) -> FieldType {
+        match self {
+            Self::Field { as_type, .. } => *as_type,
+            Self::Tag { .. } => FieldType::String,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -60,18 +123,54 @@ pub enum ScanOutput {
     /// Partial aggregates per `GROUP BY time` window. If `window` is `None`, the whole time range is one
     /// window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
+    /// The rows that a selector may return, by time and series key. A descending scan reverses both. Fails with
+    /// `Error::Limit` if a window has too many; see [`super::candidates`].
+    Candidates(Selection),
+}
+
+/// The rows that a selector picks from each window.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Selection {
+    /// If `None`, the whole time range is one window.
+    pub window: Option<Window>,
+    /// The index of the selector's column. Rows in which it is null are ignored.
+    pub column: u32,
+    pub ranking: Ranking,
+    /// The number of rows per window, from 1 to [`Self::COUNT_MAX`]. [`Ranking::Distinct`] ignores it.
+    pub count: u32,
+    /// Indexes of tag columns. If there are any, only the best row of each combination of their values counts.
+    pub best_per_tags: Vec<u32>,
+    /// The seed of [`Ranking::Random`].
+    pub seed: u64,
+}
+
+impl Selection {
+    pub const COUNT_MAX: u32 = 4096;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ranking {
+    /// By value, then by ascending time.
+    Largest,
+    Smallest,
+    /// By time, then by descending value.
+    Earliest,
+    Latest,
+    /// By a hash of the seed, the series key and the time, so that all cores agree on one uniform sample.
+    Random,
+    /// The first row of each value, in scan order.
+    Distinct,
 }
 
 /// One aggregate function applied to one field column, such as `sum(value)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PartialCall {
-    /// An index into [`ScanRequest::columns`].
+    /// An index into [`ScanRequest::column_types`].
     pub column: usize,
     pub kind: PartialKind,
 }
 
-/// Aggregates that each core can compute over its own data for the coordinator to merge. The coordinator
-/// computes all other aggregates from raw rows.
+/// Aggregates that each core can compute over its own data for the coordinator to merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PartialKind {
     Count,
@@ -83,6 +182,17 @@ pub enum PartialKind {
     /// The earliest value, with its timestamp. Among values with equal timestamps, the largest wins.
     First,
     Last,
+    /// A count, accompanied by [`Moments`](super::summary::Moments).
+    Moments,
+    /// A count, accompanied by [`ValueCounts`](super::summary::ValueCounts).
+    Values,
+}
+
+impl PartialKind {
+    /// Returns whether the aggregate also produces [`ScanChunk::Summaries`].
+    pub fn has_summary(self) -> bool {
+        matches!(self, Self::Moments | Self::Values)
+    }
 }
 
 /// Identifies one tag set in a scan's result.
@@ -118,9 +228,24 @@ pub enum ScanChunk {
         /// One column per requested [`PartialCall`].
         partials: Vec<PartialColumn>,
     },
+    /// Accompanies the tag set's `Partials`. The summaries are in no particular order.
+    Summaries { group: ScanGroup, summaries: Vec<WindowSummary> },
 }
 
 impl ScanChunk {
+    #[inline]
+    pub fn group(&self) -> &ScanGroup {
+        let (Self::Rows { group, .. } | Self::Partials { group, .. } | Self::Summaries { group, .. }) = self;
+        group
+    }
+
+    pub fn is_empty(&self) -> bool {
+        match self {
+            Self::Rows { times, .. } | Self::Partials { windows: times, .. } => times.is_empty(),
+            Self::Summaries { summaries, .. } => summaries.is_empty(),
+        }
+    }
+
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> u64 {
         let string_bytes = |strings: &[Vec<u8>]| strings.iter().map(|text| text.len() + 24).sum::<usize>();
@@ -137,6 +262,9 @@ impl ScanChunk {
                 let column = |partial: &PartialColumn| partial.values.bytes() + 8 * partial.times.len();
                 string_bytes(&group.values) + 8 * windows.len() + partials.iter().map(column).sum::<usize>()
             }
+            Self::Summaries { group, summaries } => {
+                string_bytes(&group.values) + summaries.iter().map(WindowSummary::bytes).sum::<usize>()
+            }
         };
         bytes as u64
     }
@@ -146,7 +274,7 @@ impl ScanChunk {
 /// `values`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PartialColumn {
-    /// Integers for `Count`; otherwise the type of the input column.
+    /// Integers for counts; otherwise the type of the input column.
     pub values: Column,
     /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`. Empty otherwise.
     pub times: Vec<i64>,
@@ -212,6 +340,18 @@ pub enum Expr {
         name: String,
         arguments: Vec<Expr>,
     },
+}
+
+impl Expr {
+    /// Returns a reference to a column by its index, or with `None`, to one that is always null.
+    pub fn column(index: Option<usize>) -> Self {
+        Self::Field(index.map_or_else(Vec::new, |index| index.to_string().into_bytes()))
+    }
+
+    /// Returns the index in the field name of an [`Expr::column`].
+    pub fn column_index(name: &[u8]) -> Option<usize> {
+        std::str::from_utf8(name).ok()?.parse().ok()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

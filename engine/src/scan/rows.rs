@@ -142,14 +142,8 @@ impl SeriesReader {
                 }
                 CursorItem::Rows(rows) => (rows, None, false),
                 CursorItem::Unread(unread) => {
-                    if let Some(filter) = self.projection.filter() {
-                        let bounds = |at: usize| {
-                            let field = context.projection.filter_field(at)?;
-                            context.sources.bounds(&unread.block, field)
-                        };
-                        if !filter.may_pass(&bounds) {
-                            continue;
-                        }
+                    if !context.projection.may_pass(&self.projection, context.sources, &unread.block) {
+                        continue;
                     }
                     if rows_max == 1
                         && let Some(row) = self.first_row_without_read(context, &unread)

@@ -30,6 +30,7 @@ pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, lim
         output: ScanOutput::Rows { limit, lookahead: false },
         budget_bytes: 1 << 20,
         series_max: 0,
+        derivations: Vec::new(),
     };
     let mut scan = Scan::start(store.read_views(&shards()).await?, request, None).await?;
     let mut model = Model::new();

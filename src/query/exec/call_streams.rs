@@ -1,11 +1,14 @@
-//! Reads the sources of a SELECT once per [`ReadMode`] that its calls need, and merges those streams.
+//! Reads the sources of a SELECT once per [`ReadMode`] that its calls need, and merges those streams. If the
+//! calls are pushed down, the streams are opened only if that fails, and they skip the finished series.
 //!
 //! A call is a function call in the select list, such as `mean(v)`. A source is a measurement or subquery in
 //! the FROM clause.
 
 use std::cmp::Ordering;
+use std::ops::Bound;
 use std::rc::Rc;
 
+use super::pushed::{Pushed, PushedSource};
 use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use super::selector_columns;
 use super::sources::{InputBatch, SourceMerger};
@@ -22,7 +25,12 @@ pub(crate) struct CallStreams<'a, D: DataSource> {
     context: QueryContext,
     /// Seeds the random choices of `sample()`.
     seed: u64,
-    /// Empty until the first call to `next`.
+    pushed: Option<PushedSource<'a, D>>,
+    /// The indexes of all calls.
+    all_calls: Rc<[usize]>,
+    /// The series at which `streams` take over from `pushed`.
+    first_series: Bound<Rc<SeriesId>>,
+    /// Empty until they are needed.
     streams: Vec<CallStream<'a, D>>,
 }
 
@@ -38,7 +46,25 @@ struct CallStream<'a, D: DataSource> {
 
 impl<'a, D: DataSource> CallStreams<'a, D> {
     pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: &QueryContext, seed: u64) -> Self {
-        Self { plan, storage, context: context.clone(), seed, streams: Vec::new() }
+        let pushed =
+            plan.pushdown.as_ref().map(|pushdown| PushedSource::new(plan, pushdown, storage, context, seed));
+        let (all_calls, first_series) = ((0..plan.calls.len()).collect(), Bound::Unbounded);
+        Self {
+            plan,
+            storage,
+            context: context.clone(),
+            seed,
+            pushed,
+            all_calls,
+            first_series,
+            streams: Vec::new(),
+        }
+    }
+
+    /// Returns rows instead of partial aggregates, starting again at `series`.
+    pub(crate) fn read_rows_from(&mut self, series: Rc<SeriesId>) {
+        self.skip_source();
+        (self.pushed, self.first_series) = (None, Bound::Included(series));
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
@@ -51,11 +77,13 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
 
     /// Skips the remaining rows of each stream's current source.
     pub(crate) fn skip_source(&mut self) {
+        self.pushed.iter_mut().for_each(PushedSource::skip_source);
         self.streams.iter_mut().for_each(|stream| stream.sources.skip_source());
     }
 
     /// Closes all sources, yielding between them. No rows follow.
     pub(crate) async fn close(&mut self) {
+        self.pushed.iter_mut().for_each(PushedSource::close);
         for stream in &mut self.streams {
             stream.sources.close().await;
         }
@@ -64,9 +92,41 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Returns the next batch and the indexes of the calls that consume it. Each series is complete before
     /// the next begins.
     pub(crate) async fn next(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
+        if let Some(pushed) = &mut self.pushed {
+            match pushed.next().await? {
+                Pushed::Batch(batch) => {
+                    self.first_series = Bound::Excluded(batch.series().clone());
+                    return Ok(Some((self.all_calls.clone(), batch)));
+                }
+                Pushed::End => return Ok(None),
+                Pushed::NeedsRows => pushed.skip_source(),
+            }
+            self.pushed = None;
+        }
         if self.streams.is_empty() {
             self.open().await?;
         }
+        while let Some((calls, batch)) = self.next_rows().await? {
+            if !self.is_finished(batch.series()) {
+                return Ok(Some((calls, batch)));
+            }
+            self.context.yield_if_due().await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the series precedes `first_series`.
+    fn is_finished(&self, series: &SeriesId) -> bool {
+        let order =
+            |first: &SeriesId| if self.plan.ascending { series.cmp(first) } else { first.cmp(series) };
+        match &self.first_series {
+            Bound::Unbounded => false,
+            Bound::Included(first) => order(first).is_lt(),
+            Bound::Excluded(first) => order(first).is_le(),
+        }
+    }
+
+    async fn next_rows(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
         if let [stream] = self.streams.as_mut_slice() {
             let batch = stream.sources.next().await?;
             return Ok(batch.map(|batch| (stream.calls.clone(), batch)));
@@ -100,8 +160,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
                 None => modes.push((mode, vec![at])),
             }
         }
-        let is_shared =
-            self.plan.partials.is_some() || modes.iter().all(|(mode, _)| *mode == ReadMode::AllInputs);
+        let is_shared = modes.iter().all(|(mode, _)| *mode == ReadMode::AllInputs);
         if is_shared || !self.needs_influxdb_tie_breaking().await? {
             let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::AllInputs);
             modes = vec![(mode, (0..self.plan.calls.len()).collect())];

@@ -1,23 +1,20 @@
-//! Merges the output of the cores: rows by group, time and series, and partial aggregates by group and
-//! window.
+//! Merges the output of the cores: rows by group, time and series, and other results by group.
 //!
-//! Each core returns its chunks in order, so only one chunk per core is buffered.
+//! Each core returns its chunks in order, so only one chunk of rows per core is buffered.
 //!
-//! A group is one GROUP BY tag set. A partial aggregate is one core's result for a window, such as its sum
-//! and count for a mean. Ties are rows with equal timestamps. To let the merge order ties as InfluxDB does, a
-//! core can send each series' next row ahead of time order (a lookahead row); see [`super::tie_order`].
+//! A group is one GROUP BY tag set. Ties are rows with equal timestamps. To let the merge order ties as
+//! InfluxDB does, a core can send each series' next row ahead of time order (a lookahead row); see
+//! [`super::tie_order`].
 
-use std::cmp::Ordering;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::gather::{RowRef, gather};
-use tidemark_engine::scan::partial::merge_partials;
-use tidemark_engine::scan::request::{PartialColumn, PartialKind, ScanChunk, ScanGroup};
-use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_engine::scan::request::{ScanChunk, ScanGroup};
 
 use super::series_limit::TagSets;
 use super::tie_order::{MergeStep, TieMerger, TieOrder};
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::rows;
 use crate::source::ChunkStream;
@@ -26,11 +23,6 @@ use crate::source::ChunkStream;
 pub(crate) struct MergedScan<S> {
     cursors: Vec<StreamCursor<S>>,
     descending: bool,
-    /// The aggregate in each column of partial aggregates, which determines how the column is merged.
-    partial_kinds: Vec<PartialKind>,
-    /// The window start for a query without GROUP BY time(). Each stream covers part of the time range and
-    /// reports its own start, which this value overrides.
-    single_window_start: Option<i64>,
     /// Set if the cores send lookahead rows and ties must follow InfluxDB's order.
     tie_order: Option<TieOrder>,
     /// The tag set that is being merged in tie order.
@@ -51,9 +43,10 @@ struct StreamCursor<S> {
 
 /// A chunk of merged output.
 #[derive(Debug)]
-pub(crate) enum MergedChunk {
-    Rows { group: ScanGroup, times: Vec<i64>, columns: Vec<Column> },
-    Partials { group: ScanGroup, windows: Vec<i64>, partials: Vec<PartialColumn> },
+pub(crate) struct MergedChunk {
+    pub group: ScanGroup,
+    pub times: Vec<i64>,
+    pub columns: Vec<Column>,
 }
 
 impl<S: ChunkStream> StreamCursor<S> {
@@ -64,11 +57,8 @@ impl<S: ChunkStream> StreamCursor<S> {
             match self.stream.next().await? {
                 None => self.ended = true,
                 Some(chunk) => {
-                    let (group, empty) = match &chunk {
-                        ScanChunk::Rows { group, times, .. } => (group, times.is_empty()),
-                        ScanChunk::Partials { group, windows, .. } => (group, windows.is_empty()),
-                    };
-                    if !empty
+                    let group = chunk.group();
+                    if !chunk.is_empty()
                         && self.allowed_tag_sets.as_ref().is_none_or(|allowed| contains_group(allowed, group))
                     {
                         self.chunk = Some(if reverses_ties { reverse_ties(chunk) } else { chunk });
@@ -82,9 +72,7 @@ impl<S: ChunkStream> StreamCursor<S> {
 
     #[inline]
     fn group(&self) -> Option<&ScanGroup> {
-        self.chunk.as_ref().map(|chunk| match chunk {
-            ScanChunk::Rows { group, .. } | ScanChunk::Partials { group, .. } => group,
-        })
+        self.chunk.as_ref().map(ScanChunk::group)
     }
 
     /// Returns the timestamps of the current chunk, or an empty slice if it holds no rows.
@@ -106,31 +94,19 @@ impl<S: ChunkStream> StreamCursor<S> {
 }
 
 impl<S: ChunkStream> MergedScan<S> {
-    /// Creates a merge of `streams`. `partial_kinds` lists the request's partial aggregates.
-    pub(crate) fn new(streams: Vec<S>, descending: bool, partial_kinds: Vec<PartialKind>) -> Self {
-        let cursor =
-            |stream| StreamCursor { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
-        Self {
-            cursors: streams.into_iter().map(cursor).collect(),
-            descending,
-            partial_kinds,
-            single_window_start: None,
-            tie_order: None,
-            tie_merger: None,
-        }
+    pub(crate) fn new(streams: Vec<S>, descending: bool) -> Self {
+        Self::for_sub_ranges(streams.into_iter().map(|stream| (stream, None)), descending)
     }
 
     /// Creates a merge of streams that each cover part of the time range and may be restricted to some tag
-    /// sets. `single_window_start` is the start of the range if the query has no GROUP BY time().
+    /// sets.
     pub(crate) fn for_sub_ranges(
-        streams: Vec<(S, Option<Rc<TagSets>>)>,
+        streams: impl IntoIterator<Item = (S, Option<Rc<TagSets>>)>,
         descending: bool,
-        partial_kinds: Vec<PartialKind>,
-        single_window_start: Option<i64>,
     ) -> Self {
-        let cursor = |(stream, allowed)| StreamCursor {
+        let cursor = |(stream, allowed_tag_sets)| StreamCursor {
             stream,
-            allowed_tag_sets: allowed,
+            allowed_tag_sets,
             chunk: None,
             at: 0,
             ended: false,
@@ -138,17 +114,14 @@ impl<S: ChunkStream> MergedScan<S> {
         Self {
             cursors: streams.into_iter().map(cursor).collect(),
             descending,
-            partial_kinds,
-            single_window_start,
             tie_order: None,
             tie_merger: None,
         }
     }
 
-    /// Orders ties as InfluxDB does. The streams must send lookahead rows.
-    pub(crate) fn with_tie_order(mut self, order: TieOrder) -> Self {
-        self.tie_order = Some(order);
-        self
+    /// Orders ties as InfluxDB does if `order` is set. The streams must then send lookahead rows.
+    pub(crate) fn with_tie_order(self, order: Option<TieOrder>) -> Self {
+        Self { tie_order: order, ..self }
     }
 
     /// Returns the summed peak memory of the streams that have finished.
@@ -165,20 +138,7 @@ impl<S: ChunkStream> MergedScan<S> {
         }
         // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
-        for cursor in &mut self.cursors {
-            cursor.load_chunk(reverses_ties).await?;
-        }
-        let mut next_group: Option<&ScanGroup> = None;
-        for cursor in &self.cursors {
-            if let Some(group) = cursor.group()
-                && next_group.is_none_or(|next_group| {
-                    group.cmp(next_group) == if self.descending { Ordering::Greater } else { Ordering::Less }
-                })
-            {
-                next_group = Some(group);
-            }
-        }
-        let Some(group) = next_group.cloned() else { return Ok(None) };
+        let Some(group) = self.first_group(reverses_ties).await? else { return Ok(None) };
         if let Some(order) = &self.tie_order {
             self.tie_merger = Some((group, TieMerger::new(order.clone(), self.cursors.len())));
             return self.next_rows_in_tie_order().await;
@@ -189,12 +149,16 @@ impl<S: ChunkStream> MergedScan<S> {
                 group_cursors.push(at);
             }
         }
-        match self.cursors[group_cursors[0]].chunk {
-            Some(ScanChunk::Partials { .. }) => {
-                self.merge_group_partials(group, &group_cursors).await.map(Some)
-            }
-            _ => Ok(Some(self.merge_group_rows(group, &group_cursors))),
+        Ok(Some(self.merge_group_rows(group, &group_cursors)))
+    }
+
+    /// Loads a chunk of every stream, and returns the group that comes first.
+    async fn first_group(&mut self, reverses_ties: bool) -> Result<Option<ScanGroup>> {
+        for cursor in &mut self.cursors {
+            cursor.load_chunk(reverses_ties).await?;
         }
+        let groups = self.cursors.iter().filter_map(StreamCursor::group);
+        Ok(if self.descending { groups.max() } else { groups.min() }.cloned())
     }
 
     /// Returns the next rows of the current tag set, or `None` at its end.
@@ -212,7 +176,7 @@ impl<S: ChunkStream> MergedScan<S> {
             }
         }
         match tie_merger.take_rows() {
-            Some((times, columns)) => Ok(Some(MergedChunk::Rows { group: group.clone(), times, columns })),
+            Some((times, columns)) => Ok(Some(MergedChunk { group: group.clone(), times, columns })),
             None => {
                 let Some((group, tie_merger)) = self.tie_merger.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
@@ -227,37 +191,25 @@ impl<S: ChunkStream> MergedScan<S> {
         }
     }
 
-    /// Reads and merges all partial aggregates of a group from every core.
-    async fn merge_group_partials(
+    /// Returns all chunks of the next group, without merging them. Do not mix with [`next`](Self::next).
+    pub(crate) async fn next_group(
         &mut self,
-        group: ScanGroup,
-        group_cursors: &[usize],
-    ) -> Result<MergedChunk> {
-        let mut core_results: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
-        for &index in group_cursors {
-            let cursor = &mut self.cursors[index];
-            while cursor.group() == Some(&group) {
-                if let Some(ScanChunk::Partials { mut windows, partials, .. }) = cursor.chunk.take() {
-                    if let Some(start) = self.single_window_start {
-                        windows.fill(start);
-                    }
-                    core_results.push((windows, partials));
+        context: &QueryContext,
+    ) -> Result<Option<(ScanGroup, Vec<ScanChunk>)>> {
+        let Some(group) = self.first_group(false).await? else { return Ok(None) };
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        for cursor in &mut self.cursors {
+            while let Some(chunk) = cursor.chunk.take_if(|chunk| *chunk.group() == group) {
+                // Unlike partial aggregates, the other chunks grow with the data, and are copied once.
+                if !matches!(chunk, ScanChunk::Partials { .. }) {
+                    bytes += 2 * chunk.bytes();
+                    context.check_memory(bytes)?;
                 }
-                cursor.load_chunk(self.descending).await?;
+                chunks.push(chunk);
+                cursor.load_chunk(false).await?;
             }
         }
-        if core_results.len() == 1
-            && let Some((windows, partials)) = core_results.pop()
-        {
-            return Ok(MergedChunk::Partials { group, windows, partials });
-        }
-        let core_results: Vec<(&[i64], &[PartialColumn])> = core_results
-            .iter()
-            .map(|(windows, partials)| (windows.as_slice(), partials.as_slice()))
-            .collect();
-        let (windows, partials) =
-            merge_partials(&self.partial_kinds, self.descending, &core_results, &YieldBudget::new()).await;
-        Ok(MergedChunk::Partials { group, windows, partials })
+        Ok(Some((group, chunks)))
     }
 
     /// Merges the rows of a group until one core's chunk is exhausted. `group_cursors` holds the indexes of
@@ -271,9 +223,9 @@ impl<S: ChunkStream> MergedScan<S> {
                     columns = columns.iter().map(|column| rows::slice(column, at..times.len())).collect();
                     times.drain(..at);
                 }
-                return MergedChunk::Rows { group, times, columns };
+                return MergedChunk { group, times, columns };
             }
-            return MergedChunk::Rows { group, times: Vec::new(), columns: Vec::new() };
+            return MergedChunk { group, times: Vec::new(), columns: Vec::new() };
         }
         let descending = self.descending;
         // Compute the row order first, then copy each column in one pass.
@@ -322,7 +274,7 @@ impl<S: ChunkStream> MergedScan<S> {
                 cursor.chunk = None;
             }
         }
-        MergedChunk::Rows { group, times, columns }
+        MergedChunk { group, times, columns }
     }
 }
 

@@ -10,19 +10,20 @@
 //!
 //! - [`call_streams`] opens one input stream for each way in which the calls need their rows read; see
 //!   `read_mode`.
+//! - `pushed` replaces those streams if the cores compute the functions.
 //! - [`sources`] reads the sources of each stream. A source that is a subquery is another [`SelectStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
-//!   [`go_heap`]. [`first_last`] chooses among such rows for `first` and `last`.
+//!   [`go_heap`].
 //! - [`calls`] evaluates function calls, and `project` computes the output columns.
 //! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
 
 pub(crate) mod call_streams;
 pub(crate) mod calls;
-pub(crate) mod first_last;
 pub(crate) mod go_heap;
 pub(crate) mod merge;
 mod project;
+mod pushed;
 mod read_mode;
 pub(crate) mod regroup;
 mod scan;

@@ -6,14 +6,13 @@
 //! that order get one stream per field. All other calls share a stream, as do all calls if ties are
 //! impossible.
 //!
-//! Partial aggregation also uses a single stream; [`super::first_last`] resolves its `first` and `last` ties.
+//! None of this applies while the functions are [pushed down](super::pushed).
 //!
 //! Without GROUP BY time(), `first` and `last` consider one row per series, from the first (or last) shard
 //! group that has any. InfluxDB puts these rows in a heap and compares only the top two. If their timestamps
 //! are equal, the larger value wins.
 //!
-//! A call is a function call in the select list. In partial aggregation, each core aggregates its own rows
-//! and the query merges the results.
+//! A call is a function call in the select list.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -33,7 +32,7 @@ use crate::source::DataSource;
 /// How a stream reads its rows. Inputs are the fields and tags that the plan reads, identified by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
-    /// Reads all inputs together, or partial aggregates, in one stream that any number of calls can share.
+    /// Reads all inputs together, in one stream that any number of calls can share.
     /// Ties follow InfluxDB's order only in queries without calls.
     AllInputs,
     /// Reads the rows that have a value for this input, in InfluxDB's order.

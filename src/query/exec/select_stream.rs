@@ -135,16 +135,17 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
         let plan = self.plan;
         match batch {
-            InputBatch::Partials { windows, partials, .. } => {
-                self.context.count_points(windows.len() as u64)?;
-                if let Some(calls) = &plan.partials {
-                    for &at in call_indexes {
-                        state.calls[at].push_partials(calls, &windows, &partials);
-                        self.context
-                            .consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows.len() as u64)
-                            .await?;
+            InputBatch::Partials { series, partials } => {
+                let windows = partials.windows.len() as u64;
+                for (call, termination) in state.calls.iter_mut().zip(&self.terminations) {
+                    if !termination.is_ended && !call.push_partials(plan, &partials, &self.context).await? {
+                        self.current_series = None;
+                        self.streams.read_rows_from(series);
+                        return Ok(());
                     }
+                    self.context.consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows).await?;
                 }
+                self.context.count_points(windows)?;
             }
             InputBatch::Truncated { windows, .. } => {
                 let limits = self.context.limits();

@@ -12,7 +12,8 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanRequest};
 
-use super::merge::{MergedChunk, MergedScan};
+use super::merge::MergedScan;
+use super::pushed::MergedPartials;
 use super::read_mode::ReadMode;
 use super::series_limit::{TagSetSelection, TagSets};
 use crate::context::QueryContext;
@@ -70,18 +71,22 @@ pub(crate) async fn split_request<D: DataSource>(
     (column, kind): (usize, PartialKind),
 ) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
     let Some(position) = scan.positions[column] else { return Ok(Vec::new()) };
+    let calls = [PartialCall { column: 0, kind }];
     let timestamps_request = ScanRequest {
         columns: vec![request.columns[position].clone()],
-        output: ScanOutput::Partials { window: None, calls: vec![PartialCall { column: 0, kind }] },
+        output: ScanOutput::Partials { window: None, calls: calls.to_vec() },
         ..request.clone()
     };
     let streams = storage.scan(&scan.measurement.policy, &timestamps_request).await?;
-    let mut points = MergedScan::new(streams, request.descending, vec![kind]);
+    let mut points = MergedScan::new(streams, request.descending);
     let mut by_time: BTreeMap<i64, TagSets> = BTreeMap::new();
     let (mut first, mut last, mut count) = (i64::MAX, i64::MIN, 0);
-    while let Some(chunk) = points.next().await? {
-        let MergedChunk::Partials { group, partials, .. } = chunk else { continue };
-        let Some(&time) = partials.first().and_then(|partial| partial.times.first()) else { continue };
+    while let Some((group, chunks)) = points.next_group(context).await? {
+        let partials = MergedPartials::merge(plan, &calls, chunks, context).await?;
+        let Some(time) = partials.and_then(|partials| partials.columns.first()?.times.first().copied())
+        else {
+            continue;
+        };
         (first, last, count) = (first.min(time), last.max(time), count + 1);
         if count <= TAG_SETS_MAX {
             by_time.entry(time).or_default().insert(group.values);

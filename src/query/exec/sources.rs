@@ -15,11 +15,10 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::filter::selected_rows;
-use tidemark_engine::scan::request::{PartialColumn, ScanGroup};
-use tidemark_influxql::ast::Fill;
+use tidemark_engine::scan::request::ScanGroup;
 
-use super::first_last::FirstLastResolver;
 use super::merge::{MergedChunk, MergedScan};
+use super::pushed::MergedPartials;
 use super::read_mode::ReadMode;
 use super::scan::open_scan;
 use super::series_limit::TopInputLimit;
@@ -27,15 +26,14 @@ use super::{SelectStream, go_heap};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::types::Type;
-use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource, SubquerySource};
+use crate::plan::{MeasurementScan, Plan, PlannedSource, SubquerySource};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
-use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
 const MERGE_ROW_NS: u64 = 100;
 /// Estimated cost of converting one column of a scanned batch, in nanoseconds.
-const INPUT_NS: u64 = 200;
+pub(super) const INPUT_NS: u64 = 200;
 /// Estimated cost of closing an unfinished source, in nanoseconds.
 const CLOSE_NS: u64 = 6_000;
 
@@ -69,19 +67,8 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 PlannedSource::Measurement(scan) => {
                     interleaved |= !names.insert(&scan.measurement.schema.measurement);
                     let top_input_limit = TopInputLimit::for_plan(plan, scan, storage);
-                    let leading_windows =
-                        LeadingWindows::for_plan(plan).filter(|_| mode == ReadMode::AllInputs);
                     let Some(scan) = mode.narrowed(plan, scan) else { continue };
-                    let first_last = FirstLastResolver::default();
-                    SourceState::Scan {
-                        scan,
-                        mode,
-                        merged: None,
-                        reversed_chunks: None,
-                        first_last,
-                        top_input_limit,
-                        leading_windows,
-                    }
+                    SourceState::Scan { scan, mode, merged: None, reversed_chunks: None, top_input_limit }
                 }
                 PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
@@ -255,11 +242,8 @@ enum SourceState<'a, D: DataSource> {
         /// Buffered rows for `first` or `last`, if the scan ran in the opposite direction to the query's
         /// ORDER BY.
         reversed_chunks: Option<std::vec::IntoIter<MergedChunk>>,
-        first_last: FirstLastResolver,
         /// Limits the rows that `top` and `bottom` read if the query has a LIMIT or OFFSET.
         top_input_limit: Option<TopInputLimit>,
-        /// The first windows of the time range. They are scanned first because they may satisfy the LIMIT.
-        leading_windows: Option<LeadingWindows>,
     },
     Subquery {
         subquery: &'a SubquerySource,
@@ -276,8 +260,7 @@ pub(crate) enum InputBatch {
     Rows(RowBatch),
     Partials {
         series: Rc<SeriesId>,
-        windows: Vec<i64>,
-        partials: Vec<PartialColumn>,
+        partials: MergedPartials,
     },
     /// The subquery stopped this series early, because filling all its windows would exceed the query's
     /// limits. The query fails if it needs more rows. `windows` is the number of windows that fill() would
@@ -299,12 +282,8 @@ impl InputBatch {
 
     #[inline]
     fn time(&self, row: usize) -> i64 {
-        let times = match self {
-            Self::Rows(batch) => &batch.times,
-            Self::Partials { windows, .. } => windows,
-            Self::Truncated { .. } => return 0,
-        };
-        times.get(row).copied().unwrap_or(0)
+        let Self::Rows(batch) = self else { return 0 };
+        batch.times.get(row).copied().unwrap_or(0)
     }
 
     #[inline]
@@ -315,7 +294,7 @@ impl InputBatch {
 }
 
 impl<D: DataSource> SourceStream<'_, D> {
-    /// Returns the number of rows in `head`, or 0 for partial aggregates, which are never split.
+    /// Returns the number of rows in `head`.
     fn head_len(&self) -> usize {
         match &self.head {
             Some(InputBatch::Rows(batch)) => batch.times.len(),
@@ -334,19 +313,9 @@ impl<D: DataSource> SourceStream<'_, D> {
     async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
-                SourceState::Scan {
-                    scan,
-                    mode,
-                    merged,
-                    reversed_chunks,
-                    first_last,
-                    top_input_limit,
-                    leading_windows,
-                } => {
+                SourceState::Scan { scan, mode, merged, reversed_chunks, top_input_limit } => {
                     if merged.is_none() {
-                        let range =
-                            leading_windows.as_ref().map_or(plan.read_range, |leading| leading.read_range);
-                        *merged = Some(open_scan(scan, plan, storage, context, range, *mode).await?);
+                        *merged = Some(open_scan(scan, plan, storage, context, *mode).await?);
                     }
                     let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
@@ -357,21 +326,10 @@ impl<D: DataSource> SourceStream<'_, D> {
                         fetched.reverse();
                         *reversed_chunks = Some(fetched.into_iter());
                     }
-                    let mut fetched = match reversed_chunks {
+                    let fetched = match reversed_chunks {
                         Some(reversed_chunks) => reversed_chunks.next(),
                         None => merged_scan.next().await?,
                     };
-                    if let Some(fetched) = &mut fetched {
-                        first_last.resolve(scan, plan, storage, context, fetched).await?;
-                    }
-                    if let Some(attempted) = leading_windows.take()
-                        && !attempted.is_enough(fetched.as_ref())
-                    {
-                        // The leading windows were not enough. Scan the whole range.
-                        context.record_scan_peak(merged_scan.peak_bytes());
-                        *merged = None;
-                        continue;
-                    }
                     match fetched {
                         None => {
                             context.record_scan_peak(merged_scan.peak_bytes());
@@ -381,13 +339,11 @@ impl<D: DataSource> SourceStream<'_, D> {
                         }
                         Some(fetched) => {
                             context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
-                            let mut fetched = scan_chunk_to_input(scan, plan, fetched);
-                            if let (Some(top_input_limit), InputBatch::Rows(batch)) =
-                                (top_input_limit, &mut fetched)
-                            {
-                                top_input_limit.apply(batch);
+                            let mut batch = scan_chunk_to_input(scan, plan, fetched);
+                            if let Some(top_input_limit) = top_input_limit {
+                                top_input_limit.apply(&mut batch);
                             }
-                            Some(fetched)
+                            Some(InputBatch::Rows(batch))
                         }
                     }
                 }
@@ -419,88 +375,25 @@ impl<D: DataSource> SourceStream<'_, D> {
     }
 }
 
-/// The first GROUP BY time() windows of the range, which may be enough to satisfy a `LIMIT`. Used only for
-/// queries with partial aggregation and no GROUP BY tags, whose windows do not depend on later data.
-struct LeadingWindows {
-    /// Inclusive bounds.
-    read_range: (i64, i64),
-    /// The minimum number of non-empty windows that each aggregate needs in `read_range`. It is LIMIT +
-    /// OFFSET with `fill(none)`. Otherwise it is 1, because the fill supplies the other rows.
-    windows_min: usize,
-}
-
-impl LeadingWindows {
-    /// Returns `None` if the whole range must be scanned.
-    fn for_plan(plan: &Plan) -> Option<Self> {
-        let (start, end) = plan.read_range;
-        let every = plan.windows.fixed_window()?.every;
-        let covers_read_range = plan.windows.start == start && plan.windows.end == end;
-        // A nested call such as `derivative(mean(v))` needs more windows than it returns rows.
-        let has_no_nesting = plan
-            .calls
-            .iter()
-            .all(|call| matches!(call.node, CallNode::Reduce { input: CallInput::Column(_), .. }));
-        if plan.partials.is_none()
-            || plan.limit == 0
-            || !plan.dimensions.is_empty()
-            || !covers_read_range
-            || !has_no_nesting
-        {
-            return None;
-        }
-        let windows = plan.limit.checked_add(plan.offset)?;
-        let length = i64::try_from(windows).ok()?.checked_mul(every)?;
-        let read_range = if plan.ascending {
-            let next = plan.windows.start_of(start).checked_add(length)?;
-            (start > MIN_TIME && next <= end).then_some((start, next - 1))
-        } else {
-            let last = plan.windows.start_of(end).checked_add(every)?.checked_sub(length)?;
-            (end < MAX_TIME && start < last).then_some((last, end))
-        };
-        let windows_min = match plan.fill {
-            // Interpolating the last windows may need a value beyond the leading windows.
-            Fill::Linear => return None,
-            Fill::None => usize::try_from(windows).ok()?,
-            _ => 1,
-        };
-        Some(Self { read_range: read_range?, windows_min })
-    }
-
-    /// Returns whether `chunk`, the result of scanning `read_range`, satisfies the LIMIT.
-    fn is_enough(&self, chunk: Option<&MergedChunk>) -> bool {
-        let Some(MergedChunk::Partials { windows, partials, .. }) = chunk else { return false };
-        partials.iter().all(|partial| {
-            let values = partial.values.present.as_ref().map_or(windows.len(), |present| present.count());
-            values >= self.windows_min
-        })
-    }
-}
-
-fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
+pub(super) fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
     Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
 }
 
 /// Rearranges the columns of a scan into the plan's inputs. An input that the measurement lacks is null.
-fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> InputBatch {
-    match merged {
-        MergedChunk::Partials { group, windows, partials } => {
-            InputBatch::Partials { series: series_id(scan, group), windows, partials }
-        }
-        MergedChunk::Rows { group, times, columns } => {
-            let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
-            let columns = scan
-                .positions
-                .iter()
-                .zip(&plan.inputs)
-                .map(|(position, input)| {
-                    position
-                        .and_then(|at| columns.get_mut(at).and_then(Option::take))
-                        .unwrap_or_else(|| rows::absent(input.kind.field_type(), times.len()))
-                })
-                .collect();
-            InputBatch::Rows(RowBatch { series: series_id(scan, group), times, columns })
-        }
-    }
+fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> RowBatch {
+    let MergedChunk { group, times, columns } = merged;
+    let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
+    let columns = scan
+        .positions
+        .iter()
+        .zip(&plan.inputs)
+        .map(|(position, input)| {
+            position
+                .and_then(|at| columns.get_mut(at).and_then(Option::take))
+                .unwrap_or_else(|| rows::absent(input.kind.field_type(), times.len()))
+        })
+        .collect();
+    RowBatch { series: series_id(scan, group), times, columns }
 }
 
 /// Converts a subquery's rows to the outer query's input columns. Returns `None` if no row matches the outer

@@ -1,6 +1,8 @@
 //! InfluxQL functions, evaluated over one series at a time.
 //!
 //! * [`reduce`]: aggregates and selectors, evaluated per window;
+//! * [`statistics`] and [`distribution`]: the functions that need all values of a window, from rows and from the
+//!   cores' summaries;
 //! * [`transform`]: stateful point-by-point transformations;
 //! * [`technical`]: moving averages and oscillators for technical analysis;
 //! * `holt_winters`: forecasting;
@@ -10,10 +12,12 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+pub(crate) mod distribution;
 pub(crate) mod fill;
 pub(crate) mod holt_winters;
 pub(crate) mod order;
 pub(crate) mod reduce;
+pub(crate) mod statistics;
 pub(crate) mod technical;
 pub(crate) mod transform;
 

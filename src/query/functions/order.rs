@@ -8,6 +8,8 @@
 //! selected, through its timestamp or auxiliary fields. Changing any threshold, comparison or swap here can
 //! therefore change query results.
 
+use std::ops::Range;
+
 /// Maximum length for insertion sort.
 const INSERTION_MAX: usize = 12;
 /// Minimum range length for choosing the pivot as a median of medians, and for shifting rows in a partial
@@ -18,18 +20,16 @@ const SWAPS_MAX: usize = 12;
 /// Maximum number of adjacent out-of-order pairs that a partial insertion sort fixes.
 const PARTIAL_INSERTION_STEPS_MAX: usize = 5;
 
-/// Returns the indexes `0..length`, sorted by `less`.
-pub(crate) fn sorted_indexes(length: usize, less: &dyn Fn(usize, usize) -> bool) -> Vec<usize> {
-    let mut rows = Sorter { rows: (0..length).collect(), less };
-    if length > 1 {
-        rows.sort(0, length, usize::BITS - length.leading_zeros());
-    }
-    rows.rows
+/// Sorts pairs of value and row by value, but only as far as needed to put the right pairs at `positions`. For
+/// one position, that takes linear time.
+pub(crate) fn sort_range<T: PartialOrd>(rows: &mut [(T, usize)], positions: Range<usize>) {
+    let length = rows.len();
+    Sorter { rows, positions }.sort(0, length, usize::BITS - length.leading_zeros());
 }
 
-struct Sorter<'a> {
-    rows: Vec<usize>,
-    less: &'a dyn Fn(usize, usize) -> bool,
+struct Sorter<'a, T> {
+    rows: &'a mut [(T, usize)],
+    positions: Range<usize>,
 }
 
 #[derive(PartialEq)]
@@ -39,9 +39,9 @@ enum SortedHint {
     Decreasing,
 }
 
-impl Sorter<'_> {
+impl<T: PartialOrd> Sorter<'_, T> {
     fn less(&self, a: usize, b: usize) -> bool {
-        (self.less)(self.rows[a], self.rows[b])
+        self.rows[a].0 < self.rows[b].0
     }
 
     fn swap(&mut self, a: usize, b: usize) {
@@ -52,7 +52,7 @@ impl Sorter<'_> {
     fn sort(&mut self, mut start: usize, mut end: usize, mut bad_pivots_left: u32) {
         let mut was_balanced = true;
         let mut was_partitioned = true;
-        loop {
+        while start < self.positions.end && self.positions.start < end {
             let length = end - start;
             if length <= INSERTION_MAX {
                 return self.insertion_sort(start, end);
@@ -269,8 +269,17 @@ impl Sorter<'_> {
 mod tests {
     use super::*;
 
+    fn sorted_indexes(values: &[i64], positions: Range<usize>) -> Vec<usize> {
+        let mut rows: Vec<(i64, usize)> = values.iter().copied().zip(0..).collect();
+        sort_range(&mut rows, positions.clone());
+        rows[positions].iter().map(|(_, row)| *row).collect()
+    }
+
     fn check(values: &[i64]) {
-        let order = sorted_indexes(values.len(), &|a, b| values[a] < values[b]);
+        let order = sorted_indexes(values, 0..values.len());
+        for position in (0..values.len()).step_by(7) {
+            assert_eq!(sorted_indexes(values, position..position + 1), [order[position]]);
+        }
         let mut sorted = values.to_vec();
         sorted.sort_unstable();
         assert_eq!(order.iter().map(|row| values[*row]).collect::<Vec<_>>(), sorted);
@@ -296,13 +305,13 @@ mod tests {
     #[test]
     fn sort_is_stable_only_for_short_inputs() {
         let few = [2, 1, 2, 1, 1];
-        assert_eq!(sorted_indexes(5, &|a, b| few[a] < few[b]), [1, 3, 4, 0, 2]);
+        assert_eq!(sorted_indexes(&few, 0..5), [1, 3, 4, 0, 2]);
         let many: Vec<i64> = (0..20).map(|at| (at * 7 + 3) % 4).collect();
         let stable = {
             let mut rows: Vec<usize> = (0..20).collect();
             rows.sort_by_key(|row| many[*row]);
             rows
         };
-        assert_ne!(sorted_indexes(20, &|a, b| many[a] < many[b]), stable);
+        assert_ne!(sorted_indexes(&many, 0..20), stable);
     }
 }

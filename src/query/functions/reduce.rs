@@ -1,18 +1,19 @@
 //! Aggregates and selectors, which reduce the points of a window to one or more results.
 //!
-//! `count`, `sum`, `mean` and `spread` accumulate incrementally. `min`, `max`, `first` and `last`
-//! periodically discard all but the best row. The other functions buffer a window's points until it ends.
+//! `count`, `sum`, `mean` and `spread` accumulate incrementally. `min`, `max`, `first`, `last`, `top` and
+//! `bottom` periodically discard all but the best rows. The other functions buffer a whole window.
 
 use std::cmp::Ordering;
-use std::collections::HashSet;
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::Points;
-use super::order::sorted_indexes;
+use super::statistics::{
+    best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
+};
 use crate::rows;
-use crate::window::Windows;
+use crate::window::{Windows, result_time};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Reduce {
@@ -53,13 +54,9 @@ impl Reduce {
             _ => number,
         }
     }
-
-    fn selects_one_row(&self) -> bool {
-        matches!(self, Self::Min | Self::Max | Self::First | Self::Last)
-    }
 }
 
-/// The number of rows that `min`, `max`, `first` and `last` buffer before discarding all but the best one.
+/// The number of rows that a selector buffers before discarding all but the best.
 const SELECTOR_ROWS: usize = 4096;
 
 /// Evaluates one aggregate or selector over one series.
@@ -155,30 +152,45 @@ impl Reducer {
             Reduce::Sum | Reduce::Mean => self.accumulator.add(values, rows),
             Reduce::Spread => self.accumulator.update_min_max(values, rows),
             _ => {
-                for row in rows {
-                    if !values.is_present(row) {
-                        continue;
-                    }
-                    self.times.push(times[row]);
-                    rows::append(&mut self.values, values, row..row + 1);
-                    for (to, from) in self.aux.iter_mut().zip(aux) {
-                        rows::append(to, from, row..row + 1);
-                    }
+                if values.present.is_none() {
+                    self.buffer(times, values, aux, rows);
+                } else {
+                    rows.filter(|row| values.is_present(*row))
+                        .for_each(|row| self.buffer(times, values, aux, row..row + 1));
+                    self.values.present = None;
                 }
-                if self.function.selects_one_row() && self.times.len() > SELECTOR_ROWS {
-                    let best = self.best();
-                    self.times = vec![self.times[best]];
-                    self.values = rows::slice(&self.values, best..best + 1);
-                    self.aux = self.aux.iter().map(|column| rows::slice(column, best..best + 1)).collect();
+                if self.times.len() > SELECTOR_ROWS {
+                    self.discard_unselected();
                 }
             }
         }
     }
 
+    fn buffer(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
+        self.times.extend_from_slice(&times[rows.clone()]);
+        rows::append(&mut self.values, values, rows.clone());
+        for (to, from) in self.aux.iter_mut().zip(aux) {
+            rows::append(to, from, rows.clone());
+        }
+    }
+
+    /// Discards the buffered rows that a selector can no longer return.
+    fn discard_unselected(&mut self) {
+        let kept = match self.function {
+            Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => vec![self.best()],
+            Reduce::Top(n) if self.times.len() > 2 * n => best_rows(&self.times, &self.values, n, true),
+            Reduce::Bottom(n) if self.times.len() > 2 * n => best_rows(&self.times, &self.values, n, false),
+            _ => return,
+        };
+        self.times = kept.iter().map(|row| self.times[*row]).collect();
+        self.values = rows::take(&self.values, &kept);
+        self.aux = self.aux.iter().map(|column| rows::take(column, &kept)).collect();
+    }
+
     /// Closes the current window and appends its results to `out`.
     fn close_window(&mut self) {
         let Some((start, _)) = self.window.take() else { return };
-        let start = if start <= crate::window::MIN_TIME { 0 } else { start };
+        let start = result_time(start);
         let accumulator = std::mem::take(&mut self.accumulator);
         let input = self.values.field_type();
         match self.function {
@@ -204,25 +216,23 @@ impl Reducer {
         if self.times.is_empty() {
             return;
         }
-        let result_time = |row: usize| if self.uses_window_time { start } else { self.times[row] };
+        let time_of = |row: usize| if self.uses_window_time { start } else { self.times[row] };
         match &self.function {
             Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
                 let best = self.best();
-                let time = result_time(best);
+                let time = time_of(best);
                 self.out.push_row(time, &self.values, &self.aux, best);
             }
-            Reduce::Median => self.out.push(start, median(&self.values).map(Value::Float)),
+            Reduce::Median => self.out.push(start, median(&self.values)),
             Reduce::Mode => {
                 let row = mode(&self.times, &self.values);
                 self.out.push_row(start, &self.values, &self.aux, row);
             }
-            Reduce::Stddev => self.out.push(start, stddev(&self.values).map(Value::Float)),
+            Reduce::Stddev => self.out.push(start, Some(Value::Float(stddev(&self.values)))),
             Reduce::Percentile(percentile) => {
-                let length = self.times.len();
-                let position = (length as f64 * percentile / 100.0 + 0.5).floor() - 1.0;
-                if position >= 0.0 && position < length as f64 {
-                    let row = sorted_rows(&self.values)[position as usize];
-                    let time = result_time(row);
+                if let Some(position) = percentile_position(self.times.len() as u64, *percentile) {
+                    let row = sorted_rows(&self.values, position as usize..position as usize + 1)[0];
+                    let time = time_of(row);
                     self.out.push_row(time, &self.values, &self.aux, row);
                 } else {
                     self.holes.push(self.out.times.len());
@@ -230,7 +240,7 @@ impl Reducer {
             }
             Reduce::Distinct => {
                 for row in distinct(&self.times, &self.values) {
-                    let time = result_time(row);
+                    let time = time_of(row);
                     self.out.push_row(time, &self.values, &self.aux, row);
                 }
             }
@@ -250,10 +260,8 @@ impl Reducer {
             Reduce::Count | Reduce::Sum | Reduce::Mean | Reduce::Spread => {}
         }
         self.times.clear();
-        self.values = Column::empty(input);
-        for column in &mut self.aux {
-            *column = Column::empty(column.field_type());
-        }
+        self.values.clear();
+        self.aux.iter_mut().for_each(Column::clear);
     }
 
     /// Returns the buffered row that the selector picks.
@@ -360,161 +368,4 @@ fn compare_numbers(a: &Value, b: &Value) -> Ordering {
         (Value::Unsigned(a), Value::Unsigned(b)) => a.cmp(b),
         _ => Ordering::Equal,
     }
-}
-
-/// Returns the row indexes sorted by value.
-fn sorted_rows(values: &Column) -> Vec<usize> {
-    sorted_indexes(values.len(), &|a, b| rows::compare(values, a, values, b).is_lt())
-}
-
-/// Replaces every NaN with one that sorts before all numbers, because the sign of a computed NaN depends on
-/// the processor.
-fn normalize_nan(value: f64) -> f64 {
-    if value.is_nan() { f64::NAN.copysign(-1.0) } else { value }
-}
-
-fn median(values: &Column) -> Option<f64> {
-    match &values.data {
-        ColumnData::Float(values) => {
-            let mut sorted = values.iter().copied().map(normalize_nan).collect::<Vec<_>>();
-            sorted.sort_by(f64::total_cmp);
-            let middle = sorted.len() / 2;
-            if sorted.len() % 2 == 1 {
-                return Some(sorted[middle]);
-            }
-            let (low, high) = (sorted[middle - 1], sorted[middle]);
-            Some(low + (high - low) / 2.0)
-        }
-        ColumnData::Integer(values) => {
-            let mut sorted = values.clone();
-            sorted.sort_unstable();
-            let middle = sorted.len() / 2;
-            if sorted.len() % 2 == 1 {
-                return Some(sorted[middle] as f64);
-            }
-            let (low, high) = (sorted[middle - 1], sorted[middle]);
-            Some(low as f64 + high.wrapping_sub(low) as f64 / 2.0)
-        }
-        ColumnData::Unsigned(values) => {
-            let mut sorted = values.clone();
-            sorted.sort_unstable();
-            let middle = sorted.len() / 2;
-            if sorted.len() % 2 == 1 {
-                return Some(sorted[middle] as f64);
-            }
-            let (low, high) = (sorted[middle - 1], sorted[middle]);
-            Some(low as f64 + (high - low) as f64 / 2.0)
-        }
-        _ => None,
-    }
-}
-
-/// Returns the row of the most frequent value.
-///
-/// As in InfluxDB, ties go to the value whose first point is earliest, except that a value that occurs only
-/// once never replaces a smaller one. For booleans, `true` wins a tie.
-fn mode(times: &[i64], values: &Column) -> usize {
-    if let ColumnData::Boolean(values) = &values.data {
-        let trues = values.iter().filter(|value| **value).count();
-        let majority = trues >= values.len() - trues;
-        return values.iter().position(|value| *value == majority).unwrap_or(0);
-    }
-    let order = sorted_rows(values);
-    let mut best = order[0];
-    let mut best_frequency = 0;
-    let mut best_time = times[order[0]];
-    let mut frequency = 0;
-    let mut first = order[0];
-    for &row in &order {
-        if rows::compare(values, first, values, row).is_ne() {
-            frequency = 1;
-            first = row;
-            continue;
-        }
-        frequency += 1;
-        if best_frequency > frequency || (best_frequency == frequency && times[first] > best_time) {
-            continue;
-        }
-        best_frequency = frequency;
-        best = row;
-        best_time = times[row];
-    }
-    best
-}
-
-fn stddev(values: &Column) -> Option<f64> {
-    let floats: Vec<f64> = (0..values.len()).filter_map(|row| super::float_at(values, row)).collect();
-    // The standard deviation of one point is NaN, which propagates through calculations and is encoded as
-    // null.
-    if floats.len() < 2 {
-        return Some(f64::NAN);
-    }
-    let mut mean = 0.0;
-    let mut count = 0.0;
-    for value in floats.iter().filter(|value| !value.is_nan()) {
-        count += 1.0;
-        mean += (value - mean) / count;
-    }
-    let variance: f64 =
-        floats.iter().filter(|value| !value.is_nan()).map(|value| (value - mean).powi(2)).sum();
-    Some((variance / (count - 1.0)).sqrt())
-}
-
-/// Returns the first row of each distinct value, sorted by ascending time and then value, regardless of the
-/// query's order.
-fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
-    #[derive(PartialEq, Eq, Hash)]
-    enum Key {
-        Bits(u64),
-        Text(Vec<u8>),
-    }
-    let mut seen = HashSet::new();
-    let mut first_rows = Vec::new();
-    for row in 0..values.len() {
-        let key = match &values.data {
-            ColumnData::Float(values) => {
-                Key::Bits(if values[row] == 0.0 { 0 } else { normalize_nan(values[row]).to_bits() })
-            }
-            ColumnData::Integer(values) => Key::Bits(values[row] as u64),
-            ColumnData::Unsigned(values) => Key::Bits(values[row]),
-            ColumnData::Boolean(values) => Key::Bits(u64::from(values[row])),
-            ColumnData::String(values) => Key::Text(values.get(row).to_vec()),
-        };
-        if seen.insert(key) {
-            first_rows.push(row);
-        }
-    }
-    first_rows.sort_by(|a, b| times[*a].cmp(&times[*b]).then_with(|| rows::compare(values, *a, values, *b)));
-    first_rows
-}
-
-/// Picks `size` of `length` rows by reservoir sampling and returns them in order.
-fn sample(length: usize, size: usize, rng_state: &mut u64) -> Vec<usize> {
-    let mut reservoir: Vec<usize> = (0..length.min(size)).collect();
-    for row in size..length {
-        // xorshift64* is uniform enough for sampling and is reproducible from its seed.
-        *rng_state ^= *rng_state >> 12;
-        *rng_state ^= *rng_state << 25;
-        *rng_state ^= *rng_state >> 27;
-        let draw = (rng_state.wrapping_mul(0x2545_f491_4f6c_dd1d) % (row as u64 + 1)) as usize;
-        if draw < size {
-            reservoir[draw] = row;
-        }
-    }
-    reservoir.sort_unstable();
-    reservoir
-}
-
-/// Returns the `n` rows with the largest values if `top` is set, or else the smallest. Earlier rows win ties.
-/// The result is in ascending time order, regardless of the query's order.
-fn best_rows(times: &[i64], values: &Column, n: usize, top: bool) -> Vec<usize> {
-    let mut order: Vec<usize> = (0..times.len()).collect();
-    order.sort_by(|a, b| {
-        let by_value = rows::compare(values, *a, values, *b);
-        let by_value = if top { by_value.reverse() } else { by_value };
-        by_value.then_with(|| times[*a].cmp(&times[*b]))
-    });
-    order.truncate(n);
-    order.sort_by_key(|row| times[*row]);
-    order
 }

@@ -10,6 +10,7 @@ use crate::error::{QueryError, Result};
 /// An expression over the columns of a [`crate::rows::RowBatch`], compiled once.
 #[derive(Debug, Clone)]
 pub(crate) struct ColumnExpr {
+    expr: ScanExpr,
     program: SeriesProgram,
     /// The batch column index for each of the program's fields.
     columns: Vec<usize>,
@@ -24,22 +25,31 @@ impl ColumnExpr {
         division: IntegerDivision,
         column_of: &dyn Fn(&Expr) -> Option<Option<usize>>,
     ) -> Result<Self> {
-        let expr = scan_expr(expr, &|leaf| {
-            column_of(leaf).map(|at| match at {
-                Some(at) => ScanExpr::Field(at.to_string().into_bytes()),
-                // No column has this name, so the value is null in every row.
-                None => ScanExpr::Field(b"-".to_vec()),
-            })
-        })?;
+        let expr = scan_expr(expr, &|leaf| column_of(leaf).map(ScanExpr::column))?;
         let program = Program::compile(&expr, division)?;
-        let columns = program
-            .fields()
-            .iter()
-            .map(|name| {
-                std::str::from_utf8(name).ok().and_then(|name| name.parse().ok()).unwrap_or(usize::MAX)
-            })
-            .collect();
-        Ok(Self { program: program.for_series(&|_| None), columns })
+        let columns =
+            program.fields().iter().map(|name| ScanExpr::column_index(name).unwrap_or(usize::MAX)).collect();
+        Ok(Self { expr, program: program.for_series(&|_| None), columns })
+    }
+
+    /// Returns the expression with each column replaced by what `replacement` returns for its index.
+    pub(crate) fn with_columns(&self, replacement: &mut dyn FnMut(usize) -> ScanExpr) -> ScanExpr {
+        let mut expr = self.expr.clone();
+        let mut nodes = vec![&mut expr];
+        while let Some(node) = nodes.pop() {
+            match node {
+                ScanExpr::Field(name) => {
+                    if let Some(index) = ScanExpr::column_index(name) {
+                        *node = replacement(index);
+                    }
+                }
+                ScanExpr::Binary { left, right, .. } => nodes.extend([&mut **left, &mut **right]),
+                ScanExpr::Matches { left, .. } => nodes.push(left),
+                ScanExpr::Call { arguments, .. } => nodes.extend(arguments),
+                ScanExpr::Tag(_) | ScanExpr::Time | ScanExpr::Literal(_) => {}
+            }
+        }
+        expr
     }
 
     /// Evaluates the expression for each row.

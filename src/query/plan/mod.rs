@@ -1,12 +1,13 @@
 //! Turns a SELECT into a plan: the columns to read, the aggregates to push down to the cores, the function
 //! calls to run, and the output columns.
 //!
-//! Planning has four stages:
+//! Planning has five stages:
 //! - [`compile`] runs the semantic checks and finds the time range ([`condition`]) and the windows.
 //! - [`rewrite`] resolves sources, wildcards and [`types`].
-//! - [`plan`] builds the scans ([`inputs`], [`where_clause`], [`partials`]), the [`calls`] and the output
-//!   columns ([`columns`], [`eval`]).
-//! - [`pushdown`] passes a LIMIT down to subqueries.
+//! - [`plan`] builds the scans ([`inputs`], [`where_clause`]), the [`calls`] and the output columns
+//!   ([`columns`], [`eval`]).
+//! - [`subquery_limit`] passes a LIMIT down to subqueries.
+//! - [`pushdown`] decides which work the cores do.
 
 pub(crate) mod calls;
 pub(crate) mod columns;
@@ -20,6 +21,7 @@ mod planner;
 pub(crate) mod prune;
 pub(crate) mod pushdown;
 pub(crate) mod rewrite;
+pub(crate) mod subquery_limit;
 pub(crate) mod time_literal;
 mod tree;
 pub(crate) mod types;

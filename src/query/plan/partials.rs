@@ -1,16 +1,13 @@
-//! Aggregate pushdown: decides which function calls the CPU cores that own the shards can compute during the
-//! scan, and splits those calls into partial aggregates.
+//! Splits function calls into partial aggregates, which the cores compute during the scan.
 //!
 //! A partial aggregate is one core's result for a window, such as its sum and count for a mean.
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use tidemark_engine::scan::request::{PartialCall, PartialKind};
 
-use super::inputs::Input;
-use super::tree::{CallInput, CallNode, CallPlan, PlannedSource};
+use super::tree::{CallInput, CallNode, Plan};
 use super::types::Type;
 use crate::functions::reduce::Reduce;
-use crate::window::Windows;
 
 /// The distinct partial aggregates that the cores compute.
 #[derive(Debug, Default)]
@@ -20,31 +17,15 @@ pub(crate) struct PartialAggregates {
 }
 
 impl PartialAggregates {
-    /// Returns the partial aggregates for `calls`, or `None` if any call cannot be pushed down.
-    pub(crate) fn for_calls(
-        calls: &[CallPlan],
-        aux: &[usize],
-        inputs: &[Input],
-        sources: &[PlannedSource],
-        read_range: (i64, i64),
-        windows: Windows,
-    ) -> Option<Self> {
-        if calls.is_empty() || !aux.is_empty() || windows.zone.is_some() {
+    /// Returns the partial aggregates for the plan's calls, or `None` if any call cannot be split.
+    pub(crate) fn for_plan(plan: &Plan) -> Option<Self> {
+        if !plan.aux.is_empty() {
             return None;
         }
-        let mut names: HashSet<&[u8]> = HashSet::new();
-        for source in sources {
-            let PlannedSource::Measurement(scan) = source else { return None };
-            // Every measurement must supply every column, and no measurement name may appear twice.
-            if scan.positions.iter().any(Option::is_none)
-                || !names.insert(&scan.measurement.schema.measurement)
-            {
-                return None;
-            }
-        }
         let mut partials = Self::default();
-        for call in calls {
-            add_partials(&call.node, inputs, read_range, &mut partials)?;
+        for call in &plan.calls {
+            let (column, kinds) = split(&call.node, plan)?;
+            kinds.iter().for_each(|&kind| partials.add(PartialCall { column, kind }));
         }
         Some(partials)
     }
@@ -62,44 +43,39 @@ impl PartialAggregates {
     }
 }
 
-/// Returns the partial aggregates that make up a function, or `None` if the cores cannot compute it with
-/// InfluxQL's semantics for this type.
-fn partial_kinds(function: &Reduce, kind: Type) -> Option<&'static [PartialKind]> {
-    let is_number = kind.is_number();
-    Some(match function {
-        Reduce::Count => &[PartialKind::Count],
-        Reduce::Sum if is_number => &[PartialKind::Sum],
-        Reduce::Mean if is_number => &[PartialKind::Sum, PartialKind::Count],
-        Reduce::Spread if is_number => &[PartialKind::Min, PartialKind::Max],
-        Reduce::Min if is_number => &[PartialKind::Min],
-        Reduce::Max if is_number => &[PartialKind::Max],
-        Reduce::First if is_number => &[PartialKind::First],
-        Reduce::Last if is_number => &[PartialKind::Last],
-        _ => return None,
-    })
-}
-
-/// Adds the partial aggregates that `node` needs to `partials`. Returns `None` if it cannot be pushed down.
-fn add_partials(
-    node: &CallNode,
-    inputs: &[Input],
-    read_range: (i64, i64),
-    partials: &mut PartialAggregates,
-) -> Option<()> {
-    match node {
-        CallNode::Reduce { function, input: CallInput::Column(column), windows, .. } => {
-            if (windows.start, windows.end) != read_range || inputs[*column].kind == Type::Tag {
-                return None;
-            }
-            for kind in partial_kinds(function, inputs[*column].kind)? {
-                partials.add(PartialCall { column: *column, kind: *kind });
-            }
-            Some(())
-        }
-        CallNode::Transform { input: CallInput::Call(inner), .. }
-        | CallNode::HoltWinters { input: CallInput::Call(inner), .. } => {
-            add_partials(&inner.node, inputs, read_range, partials)
-        }
-        _ => None,
+/// Returns the input of the innermost aggregate and the partial aggregates that make it up, or `None` if the
+/// cores cannot compute it with InfluxQL's semantics.
+fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])> {
+    let CallNode::Reduce { function, input, windows, uses_window_time, .. } = node else {
+        let CallInput::Call(inner) = node.input() else { return None };
+        return split(&inner.node, plan);
+    };
+    let column = match input {
+        CallInput::Column(column) => *column,
+        CallInput::Call(_) => node.count_distinct_column()?,
+    };
+    let kind = plan.inputs[column].kind;
+    if (windows.start, windows.end) != plan.read_range || kind == Type::Tag {
+        return None;
     }
+    // Partial aggregates do not count selected strings against the memory budget, so allow one per tag set.
+    let is_one_string = kind == Type::String && windows.interval.is_none();
+    let kinds: &[PartialKind] = match function {
+        Reduce::Count if matches!(input, CallInput::Column(_)) => &[PartialKind::Count],
+        // Among booleans with equal timestamps, `first` prefers the smaller value.
+        Reduce::First if kind.is_number() || is_one_string => &[PartialKind::First],
+        Reduce::Last if kind != Type::String || is_one_string => &[PartialKind::Last],
+        _ if !kind.is_number() => return None,
+        Reduce::Sum => &[PartialKind::Sum],
+        Reduce::Mean => &[PartialKind::Sum, PartialKind::Count],
+        Reduce::Spread => &[PartialKind::Min, PartialKind::Max],
+        Reduce::Min => &[PartialKind::Min],
+        Reduce::Max => &[PartialKind::Max],
+        Reduce::Stddev => &[PartialKind::Moments],
+        Reduce::Count | Reduce::Median | Reduce::Mode => &[PartialKind::Values],
+        // Otherwise the result's timestamp shows which of several equal values was selected.
+        Reduce::Percentile(_) if *uses_window_time => &[PartialKind::Values],
+        _ => return None,
+    };
+    Some((column, kinds))
 }

@@ -15,13 +15,13 @@ use super::calls::widen_read_range;
 use super::columns::{column_names, expr_text, field_name, output_fields};
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
-use super::partials::PartialAggregates;
 use super::placeholders::with_placeholders;
-use super::pushdown::push_down_limit;
+use super::pushdown::push_down_functions;
 use super::rewrite::{
     ResolvedMeasurement, ResolvedSelect, ResolvedSource, collect_calls, collect_refs, type_in_schema,
     type_in_sources,
 };
+use super::subquery_limit::push_down_limit;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
 use super::types::{Type, is_selector};
 use super::where_clause::{split_condition, with_field_types};
@@ -31,7 +31,11 @@ use crate::functions::fill::fill_value;
 use crate::window::Windows;
 
 /// Builds the plan for a top-level SELECT.
-pub(crate) async fn plan(resolved: &ResolvedSelect, context: &QueryContext) -> Result<Plan> {
+pub(crate) async fn plan(
+    resolved: &ResolvedSelect,
+    context: &QueryContext,
+    has_extended_scans: bool,
+) -> Result<Plan> {
     let mut dimensions = resolved.dimensions.clone();
     dimensions.sort();
     dimensions.dedup();
@@ -39,6 +43,8 @@ pub(crate) async fn plan(resolved: &ResolvedSelect, context: &QueryContext) -> R
     let mut plan =
         Planner { resolved, outermost_dimension_count: count, context }.plan(dimensions, count, &[]).await?;
     push_down_limit(&mut plan, context.limits().windows_max());
+    context.yield_if_due().await?;
+    push_down_functions(&mut plan, has_extended_scans);
     Ok(plan)
 }
 
@@ -214,7 +220,7 @@ impl Planner<'_> {
         }
         self.consume_cpu_budget(inputs.list.len() + calls.len()).await?;
         Ok(Plan {
-            partials: PartialAggregates::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
+            pushdown: None,
             inputs: inputs.list,
             dimensions,
             outer_dimension_count,

@@ -1,145 +1,175 @@
-//! Pushes a query's LIMIT down to its subqueries, so that they do not fill windows that are never read.
+//! Decides how the cores that own the shards reduce the rows of a SELECT before they send them.
 //!
-//! The pushed-down limit never changes a result. There are two cases:
-//!
-//! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
-//! - A query with a condition or a function call needs an unknown number of rows. If the subquery's `fill()`
-//!   would exceed the limit on windows, the subquery produces only the first rows of each series (a
-//!   [`SubqueryRowLimit`]). The query then fails only if it needs more rows.
-//!
-//! A subquery is regrouped if it groups by more tags than its outer query. Several of its series (inner
-//! series) are then merged into one series of the outer query.
+//! Aggregates become [partial aggregates](super::partials). A single selector that cannot be split that way
+//! receives only its *candidates*, the rows that it may return. Both also work through subqueries without
+//! function calls, which the cores evaluate in the same pass.
 
+use hashbrown::HashSet;
+use tidemark_engine::model::{FieldType, Window};
+use tidemark_engine::scan::request::{Derivation, Expr, Ranking, Selection};
 use tidemark_influxql::ast::Fill;
 
-use super::tree::{CallInput, CallNode, Plan, PlannedSource, SubqueryRowLimit};
+use super::partials::PartialAggregates;
+use super::tree::{CallInput, CallNode, MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
+use super::types::Type;
 use crate::functions::reduce::Reduce;
-use crate::window::{MAX_TIME, MIN_TIME};
 
-/// The number of rows that a prefix has in addition to OFFSET + LIMIT. This covers a day of one-second
-/// windows and takes milliseconds to produce.
-const SPARE_ROWS: u64 = 128 << 10;
-/// Replaces `SPARE_ROWS` for a regrouped subquery. It is smaller because such a subquery buffers the prefixes
-/// of all its inner series at once.
-const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
-/// A prefix has at most `windows_max / PREFIX_DIVISOR` rows. This leaves memory for the copies that the outer
-/// query makes of them.
-const PREFIX_DIVISOR: u64 = 8;
+/// The work that a plan leaves to the cores.
+#[derive(Debug)]
+pub(crate) struct Pushdown {
+    pub reduction: Reduction,
+    /// The windows of the cores. With a time zone, several of them may make up one window of the query.
+    pub window: Option<Window>,
+    /// The subqueries between the measurement and the plan, innermost first.
+    pub derivations: Vec<Derivation>,
+    /// Whether the reduction may turn out too large or inconclusive, in which case the query reads rows.
+    pub may_fall_back: bool,
+}
 
-/// Limits the subqueries of `plan` at every depth. `windows_max` is the maximum number of windows in a fill.
-pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
-    let (rows_needed, is_raw, has_one_source) =
-        (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
+#[derive(Debug)]
+pub(crate) enum Reduction {
+    Partials(PartialAggregates),
+    Candidates(Selection),
+}
+
+/// Sets the pushdown of the plan and its subqueries. Unless `is_extended`, uses only the kinds of scans that
+/// every release understands.
+pub(super) fn push_down_functions(plan: &mut Plan, is_extended: bool) {
     for source in &mut plan.sources {
-        let PlannedSource::Subquery(subquery) = source else { continue };
-        let inner = &mut subquery.plan;
-        if rows_needed < u64::MAX {
-            if is_raw && subquery.filter.is_none() {
-                try_limit_rows(inner, rows_needed);
-            } else if has_one_source
-                && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
-            {
-                let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
-                let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
-                subquery.prefix = try_limit_rows(inner, rows).then_some(SubqueryRowLimit { rows, windows });
-            }
-        }
-        push_down_limit(inner, windows_max);
-    }
-}
-
-/// Lets a subquery stop after `rows` rows of each series of the outer query, unless that would change those
-/// rows. Returns whether the subquery was limited.
-fn try_limit_rows(plan: &mut Plan, rows: u64) -> bool {
-    let can_limit_series = can_limit_each_series(plan);
-    if plan.is_regrouped() && !plan.calls.is_empty() {
-        // The merged rows can always be cut off, even if the inner series must be computed in full.
-        plan.merged_rows_max = rows;
-        if can_limit_series {
-            plan.inner_series_rows_max = rows;
-        }
-        return true;
-    }
-    if can_limit_series && (plan.limit == 0 || rows < plan.limit) {
-        plan.limit = rows;
-    }
-    can_limit_series
-}
-
-/// Returns whether the first n rows that a subquery returns stay the same if each of its own series stops
-/// after n rows.
-fn can_limit_each_series(plan: &Plan) -> bool {
-    if plan.is_regrouped() {
-        // With function calls, OFFSET and LIMIT apply after the merge, so they may drop any number of rows.
-        let drops_merged_rows = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
-        // The merge sorts by time, which could move a late row of an unordered input to the front.
-        if drops_merged_rows || !subqueries(plan).all(is_ordered_by_time) {
-            return false;
+        if let PlannedSource::Subquery(subquery) = source {
+            push_down_functions(&mut subquery.plan, is_extended);
         }
     }
-    plan.calls.iter().all(|call| match &call.node {
-        // As in InfluxDB, a LIMIT restricts the rows that these functions read from a measurement.
-        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => {
-            subqueries(plan).count() == plan.sources.len()
-        }
-        // In InfluxDB, windows with too few points for a percentile move its results in the next series to
-        // later rows than those of the other calls. All windows must be read to reproduce that; see
-        // `EarlyTermination`.
-        CallNode::Reduce { function: Reduce::Percentile(_), .. } => {
-            plan.calls.len() == 1 || plan.has_one_series()
-        }
-        // A forecast's timestamps ascend even in a descending query, so the merge may reorder them.
-        CallNode::HoltWinters { .. } => !plan.is_regrouped(),
-        CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
-    })
+    // Reading rows stops at the LIMIT in this case, whereas the cores would reduce all windows.
+    let stops_early =
+        plan.rows_needed() < u64::MAX && plan.has_one_series() && plan.windows.interval.is_some();
+    plan.pushdown = choose(plan).filter(|pushdown| !pushdown.may_fall_back || (is_extended && !stops_early));
 }
 
-fn subqueries(plan: &Plan) -> impl Iterator<Item = &Plan> {
-    plan.sources.iter().filter_map(|source| match source {
-        PlannedSource::Subquery(subquery) => Some(&subquery.plan),
-        PlannedSource::Measurement(_) => None,
-    })
-}
-
-/// Returns whether a subquery is certain to return the rows of each series in time order.
-fn is_ordered_by_time(plan: &Plan) -> bool {
-    // A regrouped subquery restarts its fill at the first window whenever the inner series changes. Without
-    // windows, it orders aggregates by tags.
-    let is_reordered = plan.is_regrouped() && (plan.fill != Fill::None || plan.windows.interval.is_none());
-    let are_calls_ordered = plan.calls.iter().all(|call| match &call.node {
-        CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
-        // These return several points per window.
-        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_) | Reduce::Sample(_), .. } => false,
-        CallNode::HoltWinters { .. } => false,
-        CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
-    });
-    !is_reordered && are_calls_ordered && subqueries(plan).all(is_ordered_by_time)
-}
-
-/// Returns the number of windows in each series, if the plan is certain to produce every window of its range.
-fn filled_windows(plan: &Plan) -> Option<u64> {
-    if plan.limit > 0 {
+fn choose(plan: &Plan) -> Option<Pushdown> {
+    if plan.calls.is_empty() {
         return None;
     }
-    if plan.calls.is_empty() {
-        let [PlannedSource::Subquery(subquery)] = plan.sources.as_slice() else { return None };
-        return filled_windows(&subquery.plan);
-    }
-    let windows = &plan.windows;
-    let every = windows.interval?.every.unsigned_abs();
-    let is_bounded = MIN_TIME < windows.start && windows.start <= windows.end && windows.end < MAX_TIME;
-    let is_filled = is_bounded && plan.calls.iter().all(|call| fills_range(&call.node, false));
-    windows.end.abs_diff(windows.start).checked_div(every).filter(|_| is_filled)?.checked_add(1)
+    let derivations = derivations(plan)?;
+    let window = match plan.windows.interval {
+        None => None,
+        Some(_) => Some(plan.windows.fixed_subdivision(plan.read_range)?),
+    };
+    let reduction = match PartialAggregates::for_plan(plan) {
+        Some(partials) => Reduction::Partials(partials),
+        None => Reduction::Candidates(selection(plan, window)?),
+    };
+    let has_fixed_size = matches!(&reduction, Reduction::Partials(partials) if partials.calls.iter().all(|call| !call.kind.has_summary()));
+    let may_fall_back = !has_fixed_size || !derivations.is_empty() || plan.windows.zone.is_some();
+    Some(Pushdown { reduction, window, derivations, may_fall_back })
 }
 
-/// Returns whether a call produces a row for every window of its range. `is_argument` is true if the call is
-/// the argument of a transformation such as `derivative`, which skips the windows that are null.
-fn fills_range(node: &CallNode, is_argument: bool) -> bool {
-    match node {
-        CallNode::Reduce { fill: Some(fill), .. } => {
-            !is_argument || matches!(fill, Fill::Integer(_) | Fill::Number(_))
+/// Returns the rows that the plan's only call selects, if the cores can find them.
+fn selection(plan: &Plan, window: Option<Window>) -> Option<Selection> {
+    let [call] = plan.calls.as_slice() else { return None };
+    let CallNode::Reduce { function, input, group_by, .. } = &call.node else { return None };
+    let (function, column) = match input {
+        CallInput::Column(column) => (function, *column),
+        CallInput::Call(_) => (&Reduce::Distinct, call.node.count_distinct_column()?),
+    };
+    let kind = plan.inputs[column].kind;
+    let are_tags =
+        group_by.iter().all(|input| plan.inputs[*input].kind == Type::Tag && !plan.reads_subquery());
+    if kind == Type::Tag || !are_tags {
+        return None;
+    }
+    // As in InfluxDB, a LIMIT restricts the input of `top` and `bottom` if they have no tag arguments.
+    let reads_all_rows = !group_by.is_empty() || (plan.limit, plan.offset) == (0, 0);
+    let (ranking, count) = match *function {
+        Reduce::Top(count) if reads_all_rows => (Ranking::Largest, count),
+        Reduce::Bottom(count) if reads_all_rows => (Ranking::Smallest, count),
+        Reduce::Max => (Ranking::Largest, 1),
+        Reduce::Min => (Ranking::Smallest, 1),
+        // Without windows, these read only one end of each series.
+        Reduce::First if window.is_some() && kind != Type::Boolean => (Ranking::Earliest, 1),
+        Reduce::Last if window.is_some() => (Ranking::Latest, 1),
+        // Samples of the parts of a window would not add up to a uniform sample.
+        Reduce::Sample(count) if plan.windows.zone.is_none() => (Ranking::Random, count),
+        Reduce::Distinct => (Ranking::Distinct, 1),
+        _ => return None,
+    };
+    let count = u32::try_from(count).ok().filter(|count| *count <= Selection::COUNT_MAX)?;
+    let best_per_tags = group_by.iter().map(|input| *input as u32).collect();
+    Some(Selection { window, column: column as u32, ranking, count, best_per_tags, seed: 0 })
+}
+
+/// Returns the steps that turn scanned columns into the plan's inputs, or `None` if the cores cannot do so.
+fn derivations(plan: &Plan) -> Option<Vec<Derivation>> {
+    if let [PlannedSource::Subquery(subquery)] = plan.sources.as_slice() {
+        let step = derivation(plan, subquery)?;
+        let mut steps = derivations(&subquery.plan)?;
+        steps.push(step);
+        return Some(steps);
+    }
+    // The scanned columns must be the inputs, and no two sources may return the same series.
+    let mut names: HashSet<&[u8]> = HashSet::new();
+    let is_suitable = plan.sources.iter().all(|source| match source {
+        PlannedSource::Measurement(scan) => {
+            scan.positions.iter().all(Option::is_some) && names.insert(&scan.measurement.schema.measurement)
         }
-        CallNode::Transform { input: CallInput::Call(inner), .. } => fills_range(&inner.node, true),
-        _ => false,
+        PlannedSource::Subquery(_) => false,
+    });
+    is_suitable.then(Vec::new)
+}
+
+/// Translates a subquery whose every row depends on one input row only.
+fn derivation(outer: &Plan, subquery: &SubquerySource) -> Option<Derivation> {
+    let inner = &subquery.plan;
+    let is_row_wise = inner.calls.is_empty()
+        && !inner.is_regrouped()
+        && !inner.has_empty_result
+        && (inner.limit, inner.offset, inner.slimit, inner.soffset) == (0, 0, 0, 0)
+        && matches!(inner.fill, Fill::Null | Fill::None);
+    let is_in_range = outer.read_range.0 <= inner.read_range.0 && inner.read_range.1 <= outer.read_range.1;
+    if !is_row_wise || !is_in_range || inner.ascending != outer.ascending || !inner.reads_one_measurement() {
+        return None;
+    }
+    let input = |aux: usize| Expr::column(inner.aux.get(aux).copied());
+    let tag = |name: &String| Expr::Tag(name.clone().into_bytes());
+    let expression = |output: &Output| match output {
+        Output::Aux(aux) => Some(input(*aux)),
+        Output::Computed(expr) => Some(expr.with_columns(&mut |aux| input(aux))),
+        Output::Dimension(at) => Some(tag(&inner.dimensions[*at])),
+        Output::Tag(aux) => (!inner.reads_subquery()).then(|| tag(&inner.inputs[inner.aux[*aux]].name)),
+        Output::Absent | Output::Call(_) => Some(Expr::column(None)),
+    };
+    let available: Vec<Expr> = inner.outputs.iter().map(expression).collect::<Option<_>>()?;
+    // Compute only the columns that are used.
+    let (mut expressions, mut positions) = (Vec::new(), vec![None; available.len()]);
+    let mut position = |output: usize| {
+        *positions[output].get_or_insert_with(|| {
+            expressions.push(available[output].clone());
+            expressions.len() - 1
+        })
+    };
+    // A condition on a tag is evaluated once per series.
+    let mut filter_column = |output: usize| match &available[output] {
+        tag @ Expr::Tag(_) => tag.clone(),
+        _ => Expr::column(Some(position(output))),
+    };
+    let filter = subquery.filter.as_ref().map(|filter| filter.with_columns(&mut filter_column));
+    let outputs = subquery.positions.iter().zip(&outer.inputs);
+    let outputs: Vec<(u32, FieldType)> = outputs
+        .map(|(at, input)| Some((position((*at)?) as u32, input.kind.field_type()?)))
+        .collect::<Option<_>>()?;
+    Some(Derivation { expressions, filter, outputs })
+}
+
+impl Plan {
+    /// For a plan with a pushdown, returns the query that reads the measurements, and their scans.
+    pub(crate) fn pushed_scans(&self) -> (&Plan, Vec<&MeasurementScan>) {
+        let mut scans = Vec::with_capacity(self.sources.len());
+        for source in &self.sources {
+            match source {
+                PlannedSource::Measurement(scan) => scans.push(&**scan),
+                PlannedSource::Subquery(subquery) => return subquery.plan.pushed_scans(),
+            }
+        }
+        (self, scans)
     }
 }

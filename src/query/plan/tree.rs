@@ -10,7 +10,7 @@ use tidemark_influxql::ast::Fill;
 
 use super::eval::ColumnExpr;
 use super::inputs::Input;
-use super::partials::PartialAggregates;
+use super::pushdown::Pushdown;
 use super::rewrite::ResolvedMeasurement;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
@@ -57,8 +57,8 @@ pub(crate) struct Plan {
     /// The inclusive time range to read. It can exceed the query's range, because calls such as `derivative`
     /// need the preceding window.
     pub read_range: (i64, i64),
-    /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
-    pub partials: Option<PartialAggregates>,
+    /// The work that the cores do. Set only if every call can be pushed down.
+    pub pushdown: Option<Pushdown>,
     /// Whether no selected field has a known type, in which case the result is empty.
     pub has_empty_result: bool,
 }
@@ -180,6 +180,25 @@ pub(crate) enum CallNode {
         params: HoltWinters,
         input: CallInput,
     },
+}
+
+impl CallNode {
+    pub(crate) fn input(&self) -> &CallInput {
+        let (Self::Reduce { input, .. } | Self::Transform { input, .. } | Self::HoltWinters { input, .. }) =
+            self;
+        input
+    }
+
+    /// Returns the input column if the call is `count(distinct(column))`.
+    pub(crate) fn count_distinct_column(&self) -> Option<usize> {
+        let Self::Reduce { function: Reduce::Count, input: CallInput::Call(inner), .. } = self else {
+            return None;
+        };
+        match inner.node {
+            Self::Reduce { function: Reduce::Distinct, input: CallInput::Column(column), .. } => Some(column),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -5,14 +5,19 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use futures_lite::future::block_on;
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::{Column, FieldType, TagFilter, TimeRange, Value, series_key};
+use tidemark_engine::scan::OutputRows;
+use tidemark_engine::scan::candidates::CandidateTable;
+use tidemark_engine::scan::derive::Derivations;
 use tidemark_engine::scan::filter::{IntegerDivision, Program, SeriesMatch};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup, ScanOutput, ScanRequest, SchemaQuery,
     SchemaQueryKind, SchemaQueryReply,
 };
+use tidemark_engine::task::YieldBudget;
 
 use super::{ChunkStream, DataSource, PolicyName};
 use crate::error::{QueryError, Result};
@@ -29,6 +34,8 @@ pub(crate) struct MemorySource {
     pub base_cost: ScanCost,
     /// The number of chunks that scans may still return before they block forever. `None` means unlimited.
     pub chunks_left: Rc<Cell<Option<usize>>>,
+    /// Makes the source act like a cluster with nodes of an older release.
+    pub lacks_extended_scans: bool,
 }
 
 /// The number of streams per scan.
@@ -132,6 +139,10 @@ impl ChunkStream for MemoryStream {
 
 impl DataSource for MemorySource {
     type Stream = MemoryStream;
+
+    fn supports_extended_scans(&self) -> bool {
+        !self.lacks_extended_scans
+    }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
         let Some((default, policies)) = self.databases.get(database) else {
@@ -311,15 +322,24 @@ impl MemorySource {
             rows.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
             match &request.output {
                 ScanOutput::Partials { window, calls } => {
-                    let types: Vec<FieldType> = request.columns.iter().map(column_type).collect();
-                    let mut table = PartialTable::new(*window, request.time.start, calls, &types);
-                    rows.sort_by(|a, b| (&a.1, a.0).cmp(&(&b.1, b.0)));
-                    for series in rows.chunk_by(|a, b| a.1 == b.1) {
-                        let times: Vec<i64> = series.iter().map(|row| row.0).collect();
-                        table.add_rows(&times, &columns_of(request, series));
+                    let mut table =
+                        PartialTable::new(*window, request.time.start, calls, &request.column_types());
+                    for (_, rows) in derived_series(request, rows)? {
+                        table.add_rows(&rows.times, &rows.columns);
                     }
-                    let (windows, partials) = table.finish(request.descending);
-                    chunks.push_back(ScanChunk::Partials { group, windows, partials });
+                    chunks.extend(block_on(table.into_chunks(
+                        group,
+                        request.descending,
+                        &YieldBudget::new(),
+                    )));
+                }
+                ScanOutput::Candidates(selection) => {
+                    let mut table = CandidateTable::new(selection.clone(), request.descending);
+                    for (key, rows) in derived_series(request, rows)? {
+                        table.begin_series();
+                        table.add_rows(&key, &rows.times, &rows.columns)?;
+                    }
+                    chunks.extend(block_on(table.finish(&group, &YieldBudget::new())));
                 }
                 ScanOutput::Rows { lookahead, .. } => {
                     if request.descending {
@@ -353,7 +373,7 @@ impl MemorySource {
         }
         if request.descending {
             let mut by_group: Vec<ScanChunk> = chunks.into();
-            by_group.sort_by(|a, b| group_of(b).cmp(group_of(a)));
+            by_group.sort_by(|a, b| b.group().cmp(a.group()));
             chunks = by_group.into();
         }
         Ok(chunks)
@@ -374,22 +394,26 @@ fn sort_for_lookahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
     *rows = reordered;
 }
 
-fn group_of(chunk: &ScanChunk) -> &ScanGroup {
-    match chunk {
-        ScanChunk::Rows { group, .. } | ScanChunk::Partials { group, .. } => group,
+/// Splits the rows of a tag set by series, and applies the request's derivations.
+fn derived_series(
+    request: &ScanRequest,
+    mut rows: Vec<(i64, Vec<u8>, Vec<Option<Value>>)>,
+) -> Result<Vec<(Vec<u8>, OutputRows)>> {
+    let (derivations, mut derived) = (Derivations::compile(&request.derivations)?, Vec::new());
+    rows.sort_by(|a, b| (&a.1, a.0).cmp(&(&b.1, b.0)));
+    for rows in rows.chunk_by(|a, b| a.1 == b.1) {
+        let key = rows[0].1.clone();
+        let Some(series) = derivations.for_series(&key) else { continue };
+        let rows =
+            OutputRows { times: rows.iter().map(|row| row.0).collect(), columns: columns_of(request, rows) };
+        derived.push((key, derivations.apply(&series, rows)?));
     }
-}
-
-fn column_type(column: &ScanColumn) -> FieldType {
-    match column {
-        ScanColumn::Tag { .. } => FieldType::String,
-        ScanColumn::Field { as_type, .. } => *as_type,
-    }
+    Ok(derived)
 }
 
 fn columns_of(request: &ScanRequest, rows: &[(i64, Vec<u8>, Vec<Option<Value>>)]) -> Vec<Column> {
     let mut columns: Vec<Column> =
-        request.columns.iter().map(|column| Column::empty(column_type(column))).collect();
+        request.columns.iter().map(|column| Column::empty(column.field_type())).collect();
     for (_, _, values) in rows {
         for (column, value) in columns.iter_mut().zip(values) {
             column.push(value.as_ref());

@@ -35,6 +35,11 @@ pub trait DataSource {
         true
     }
 
+    /// Returns whether all nodes understand scans with summaries, candidates and derivations.
+    fn supports_extended_scans(&self) -> bool {
+        true
+    }
+
     /// Resolves a retention policy. An empty name means the database's default. Fails with "database not
     /// found: x", "default retention policy not set for: x" or "retention policy not found: x".
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName>;

@@ -145,6 +145,7 @@ pub fn scan_seeds() -> Vec<Vec<u8>> {
         },
         budget_bytes: 1 << 20,
         series_max: 0,
+        derivations: Vec::new(),
     };
     let mut strings = Column::empty(FieldType::String);
     [Some(b"ab".to_vec()), None].into_iter().for_each(|text| strings.push(text.map(Value::String).as_ref()));

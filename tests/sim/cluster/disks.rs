@@ -92,6 +92,7 @@ impl Contents {
             output: ScanOutput::Rows { limit: 0, lookahead: false },
             budget_bytes: 1 << 20,
             series_max: 0,
+            derivations: Vec::new(),
         };
         let mut scan = Scan::start(store.read_views(&[shard]).await?, request, None).await?;
         while let Some(chunk) = scan.next().await? {

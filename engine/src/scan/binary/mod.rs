@@ -4,6 +4,8 @@
 //! Columns are written in their in-memory layout; everything else uses the standard binary codec. Decoding
 //! validates that every column of a chunk (one batch of scan results) has one value per row.
 
+mod pushdown;
+
 use super::request::*;
 use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 use crate::model::column_binary::{put_numbers, take_numbers};
@@ -16,24 +18,20 @@ const EXPR_DEPTH_MAX: u32 = 256;
 
 binary_struct!(Window { every, offset });
 binary_struct!(ShardRef { shard, group });
-binary_struct!(ScanRequest {
-    shards,
-    measurement,
-    time,
-    series,
-    rows,
-    columns,
-    dimensions,
-    descending,
-    output,
-    budget_bytes,
-    series_max
-});
 binary_struct!(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
 binary_struct!(ScanGroup { values });
 binary_struct!(MeasurementSchema { measurement, fields, tag_keys });
 binary_struct!(ScanCost { shards, series, cached_values, files, blocks, block_bytes });
-binary_enum!(PartialKind { 0 => Count, 1 => Sum, 2 => Min, 3 => Max, 4 => First, 5 => Last });
+binary_enum!(PartialKind {
+    0 => Count,
+    1 => Sum,
+    2 => Min,
+    3 => Max,
+    4 => First,
+    5 => Last,
+    6 => Moments,
+    7 => Values,
+});
 binary_enum!(BinaryOp {
     0 => Or,
     1 => And,
@@ -52,6 +50,53 @@ binary_enum!(BinaryOp {
     14 => BitOr,
     15 => BitXor,
 });
+
+/// Precedes the derivations, if there are any. It is no valid first byte of the output, which follows, so a
+/// request without derivations is readable by nodes that do not know them.
+const DERIVATIONS_MARKER: u8 = 255;
+
+impl BinaryCodec for ScanRequest {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.shards.put(out);
+        self.measurement.put(out);
+        self.time.put(out);
+        self.series.put(out);
+        self.rows.put(out);
+        self.columns.put(out);
+        self.dimensions.put(out);
+        self.descending.put(out);
+        if !self.derivations.is_empty() {
+            out.push(DERIVATIONS_MARKER);
+            self.derivations.put(out);
+        }
+        self.output.put(out);
+        self.budget_bytes.put(out);
+        self.series_max.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Self {
+            shards: BinaryCodec::take(bytes)?,
+            measurement: BinaryCodec::take(bytes)?,
+            time: BinaryCodec::take(bytes)?,
+            series: BinaryCodec::take(bytes)?,
+            rows: BinaryCodec::take(bytes)?,
+            columns: BinaryCodec::take(bytes)?,
+            dimensions: BinaryCodec::take(bytes)?,
+            descending: BinaryCodec::take(bytes)?,
+            derivations: match bytes.strip_prefix(&[DERIVATIONS_MARKER]) {
+                Some(rest) => {
+                    *bytes = rest;
+                    BinaryCodec::take(bytes)?
+                }
+                None => Vec::new(),
+            },
+            output: BinaryCodec::take(bytes)?,
+            budget_bytes: BinaryCodec::take(bytes)?,
+            series_max: BinaryCodec::take(bytes)?,
+        })
+    }
+}
 
 impl BinaryCodec for ScanColumn {
     fn put(&self, out: &mut Vec<u8>) {
@@ -108,6 +153,10 @@ impl BinaryCodec for ScanOutput {
                 window.put(out);
                 calls.put(out);
             }
+            Self::Candidates(selection) => {
+                out.push(2);
+                selection.put(out);
+            }
         }
     }
 
@@ -115,6 +164,7 @@ impl BinaryCodec for ScanOutput {
         Ok(match take_byte(bytes)? {
             0 => Self::Rows { limit: BinaryCodec::take(bytes)?, lookahead: BinaryCodec::take(bytes)? },
             1 => Self::Partials { window: BinaryCodec::take(bytes)?, calls: BinaryCodec::take(bytes)? },
+            2 => Self::Candidates(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown scan output kind")),
         })
     }
@@ -281,6 +331,7 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
 /// - `Rows`: 0, group, row count, times, columns, series keys, and each row's index into the keys (omitted if
 ///   there is exactly one key).
 /// - `Partials`: 1, group, window count, window starts, columns.
+/// - `Summaries`: 2, group, summaries.
 impl BinaryCodec for ScanChunk {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
@@ -300,12 +351,20 @@ impl BinaryCodec for ScanChunk {
                 put_times(out, windows);
                 partials.put(out);
             }
+            Self::Summaries { group, summaries } => {
+                out.push(2);
+                group.put(out);
+                summaries.put(out);
+            }
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let kind = take_byte(bytes)?;
-        let (group, times) = (ScanGroup::take(bytes)?, take_times(bytes)?);
+        let (kind, group) = (take_byte(bytes)?, ScanGroup::take(bytes)?);
+        if kind == 2 {
+            return Ok(Self::Summaries { group, summaries: BinaryCodec::take(bytes)? });
+        }
+        let times = take_times(bytes)?;
         let rows = times.len();
         match kind {
             0 => {
@@ -362,42 +421,37 @@ impl ScanChunk {
     /// Returns whether this chunk has the column types and the number of `GROUP BY` tags that `request`
     /// specifies. Merging relies on all chunks having the same column types.
     pub fn matches_request(&self, request: &ScanRequest) -> bool {
-        let group = match self {
-            Self::Rows { group, .. } | Self::Partials { group, .. } => group,
-        };
+        let types = request.column_types();
         let columns_match = match (self, &request.output) {
-            (Self::Rows { columns, .. }, ScanOutput::Rows { .. }) => {
-                columns.iter().map(Column::field_type).eq(request.columns.iter().map(ScanColumn::field_type))
+            (Self::Rows { columns, .. }, ScanOutput::Rows { .. } | ScanOutput::Candidates(_)) => {
+                columns.iter().map(Column::field_type).eq(types)
             }
             (Self::Partials { partials, .. }, ScanOutput::Partials { calls, .. }) => {
                 partials.len() == calls.len()
-                    && partials.iter().zip(calls).all(|(partial, call)| partial.matches_call(call, request))
+                    && partials.iter().zip(calls).all(|(partial, call)| partial.matches_call(call, &types))
+            }
+            (Self::Summaries { summaries, .. }, ScanOutput::Partials { calls, .. }) => {
+                let kind = |call: u32| calls.get(call as usize).map(|call| call.kind);
+                summaries.iter().all(|entry| kind(entry.call) == Some(entry.summary.kind()))
             }
             _ => false,
         };
-        columns_match && group.values.len() == request.dimensions.len()
+        columns_match && self.group().values.len() == request.dimensions.len()
     }
 }
 
 impl PartialColumn {
-    fn matches_call(&self, call: &PartialCall, request: &ScanRequest) -> bool {
-        let column_type = request.columns.get(call.column).map(ScanColumn::field_type);
+    fn matches_call(&self, call: &PartialCall, types: &[FieldType]) -> bool {
+        let column_type = types.get(call.column).copied();
         let (expected_type, has_times) = match call.kind {
-            PartialKind::Count => (Some(FieldType::Integer), false),
+            PartialKind::Count | PartialKind::Moments | PartialKind::Values => {
+                (Some(FieldType::Integer), false)
+            }
             PartialKind::Sum => (column_type, false),
             _ => (column_type, true),
         };
         Some(self.values.field_type()) == expected_type
             && (!has_times || self.times.len() == self.values.len())
-    }
-}
-
-impl ScanColumn {
-    fn field_type(&self) -> FieldType {
-        match self {
-            Self::Field { as_type, .. } => *as_type,
-            Self::Tag { .. } => FieldType::String,
-        }
     }
 }
 

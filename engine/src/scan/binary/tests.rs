@@ -155,6 +155,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
                 output: rest.1,
                 budget_bytes: rest.2.0,
                 series_max: rest.2.1,
+                derivations: Vec::new(),
             }
         })
 }
@@ -304,6 +305,7 @@ fn chunk_with_wrong_columns_does_not_match_request() {
         output: ScanOutput::Rows { limit: 0, lookahead: false },
         budget_bytes: 0,
         series_max: 0,
+        derivations: Vec::new(),
     };
     let rows = |columns: Vec<Column>| ScanChunk::Rows {
         group: ScanGroup { values: Vec::new() },

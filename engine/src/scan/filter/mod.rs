@@ -166,12 +166,6 @@ impl SeriesProgram {
     }
 }
 
-/// Returns the selected rows of a column.
-pub(crate) fn filter_column(column: &Column, selected: &Bitmap) -> Column {
-    let rows: Vec<usize> = selected_rows(selected);
-    take_rows(column, &rows)
-}
-
 /// Returns the indexes of the set bits in ascending order.
 pub fn selected_rows(selected: &Bitmap) -> Vec<usize> {
     let mut rows = Vec::with_capacity(selected.count());

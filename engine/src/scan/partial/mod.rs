@@ -19,7 +19,9 @@ use std::ops::Range;
 use hashbrown::HashMap;
 
 use self::state::State;
-use super::request::{PartialCall, PartialColumn, PartialKind};
+use super::request::{PartialCall, PartialColumn, PartialKind, ScanChunk, ScanGroup};
+use super::rows::CHUNK_ROWS;
+use super::summary::{SummaryBuilder, WindowSummary};
 use super::window::runs;
 use crate::model::{Column, FieldType, Value, Window, kernel};
 use crate::task::YieldBudget;
@@ -29,6 +31,11 @@ const MERGE_STEP_WINDOWS: usize = 512;
 /// Approximate cost in nanoseconds of merging one window start or one value.
 const MERGE_NS: u64 = 30;
 
+/// The size from which a chunk of summaries is complete.
+const SUMMARY_CHUNK_BYTES: usize = 256 << 10;
+/// Approximate cost in nanoseconds of finishing the summaries of a window.
+const SUMMARY_NS: u64 = 1_000;
+
 /// The partial aggregates of one tag set.
 pub struct PartialTable {
     window: Option<Window>,
@@ -37,6 +44,8 @@ pub struct PartialTable {
     calls: Vec<PartialCall>,
     /// One state per entry of `calls`.
     states: Vec<State>,
+    /// One builder for each call that has a summary, in the order of `calls`.
+    summaries: Vec<SummaryBuilder>,
     /// The start time of each slot's window, in order of arrival.
     window_starts: Vec<i64>,
     /// Maps a window's start time to its slot.
@@ -54,6 +63,11 @@ impl PartialTable {
             range_start,
             calls: calls.to_vec(),
             states,
+            summaries: calls
+                .iter()
+                .zip(0..)
+                .filter_map(|(call, at)| SummaryBuilder::new(at, call.kind))
+                .collect(),
             window_starts: Vec::new(),
             slots: HashMap::new(),
             last_slot: 0,
@@ -64,6 +78,7 @@ impl PartialTable {
     pub(crate) fn bytes(&self) -> usize {
         // Each window has a start time, a map entry, and a value and timestamp per call.
         self.window_starts.len() * (8 + 20 + 17 * self.calls.len())
+            + self.summaries.iter().map(|summary| summary.bytes).sum::<usize>()
     }
 
     /// Aggregates rows of one series, which must be in ascending time order.
@@ -83,12 +98,21 @@ impl PartialTable {
             for (state, call) in self.states.iter_mut().zip(&self.calls) {
                 state.add_runs(&slots[..count], times, &columns[call.column], &rows);
             }
+            for summary in &mut self.summaries {
+                let column = &columns[self.calls[summary.call].column];
+                for (slot, rows) in slots[..count].iter().zip(&rows) {
+                    summary.add_rows(*slot, times, column, rows.clone());
+                }
+            }
         }
     }
 
     /// Aggregates rows for a single call. All rows must be within the window of `slot`.
     pub(crate) fn add_call_rows(&mut self, slot: usize, call: usize, times: &[i64], column: &Column) {
         self.states[call].add_rows(slot, times, column, 0..times.len());
+        if let Ok(at) = self.summaries.binary_search_by_key(&call, |summary| summary.call) {
+            self.summaries[at].add_rows(slot, times, column, 0..times.len());
+        }
     }
 
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
@@ -105,6 +129,7 @@ impl PartialTable {
         if slot == new_slot {
             self.window_starts.push(start);
             self.states.iter_mut().for_each(State::add_slot);
+            self.summaries.iter_mut().for_each(SummaryBuilder::add_slot);
         }
         self.last_slot = slot;
         slot
@@ -204,8 +229,51 @@ impl PartialTable {
         }
     }
 
+    /// Returns the chunks of the tag set: its summaries, and then its windows in scan order.
+    pub async fn into_chunks(
+        mut self,
+        group: ScanGroup,
+        descending: bool,
+        yield_budget: &YieldBudget,
+    ) -> Vec<ScanChunk> {
+        let (mut chunks, mut summaries, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for builder in &mut self.summaries {
+            let call = builder.call as u32;
+            for (slot, &window) in self.window_starts.iter().enumerate() {
+                builder.finish_slot(slot, |summary| {
+                    let summary = WindowSummary { call, window, summary };
+                    bytes += summary.bytes();
+                    summaries.push(summary);
+                    if bytes >= SUMMARY_CHUNK_BYTES {
+                        let summaries = std::mem::take(&mut summaries);
+                        chunks.push(ScanChunk::Summaries { group: group.clone(), summaries });
+                        bytes = 0;
+                    }
+                });
+                yield_budget.consume(SUMMARY_NS).await;
+            }
+        }
+        if !summaries.is_empty() {
+            chunks.push(ScanChunk::Summaries { group: group.clone(), summaries });
+        }
+        let (windows, partials) = self.finish(descending);
+        match windows.len() {
+            0 => chunks.clear(),
+            1..=CHUNK_ROWS => chunks.push(ScanChunk::Partials { group, windows, partials }),
+            length => chunks.extend((0..length).step_by(CHUNK_ROWS).map(|start| {
+                let end = length.min(start + CHUNK_ROWS);
+                ScanChunk::Partials {
+                    group: group.clone(),
+                    windows: windows[start..end].to_vec(),
+                    partials: partials.iter().map(|partial| slice_partial(partial, start, end)).collect(),
+                }
+            })),
+        }
+        chunks
+    }
+
     /// Returns the window starts and one column per call. Windows without any value are omitted.
-    pub fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
+    fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
         let mut order: Vec<usize> = (0..self.window_starts.len())
             .filter(|slot| self.states.iter().any(|state| state.is_present(*slot)))
             .collect();
@@ -219,10 +287,15 @@ impl PartialTable {
     }
 }
 
+fn slice_partial(partial: &PartialColumn, start: usize, end: usize) -> PartialColumn {
+    let times = partial.times.get(start..end).unwrap_or_default().to_vec();
+    PartialColumn { values: partial.values.slice(start, end), times, tied: partial.tied }
+}
+
 /// Merges the partial aggregates that several cores computed for one tag set, yielding periodically.
 ///
 /// `parts` holds the windows and columns of any number of [`super::request::ScanChunk::Partials`] from any
-/// core. Each must have one column per entry of `kinds`.
+/// core. Each must have one column per entry of `kinds`. Rows with the same window start are merged.
 pub async fn merge_partials(
     kinds: &[PartialKind],
     descending: bool,
@@ -230,14 +303,12 @@ pub async fn merge_partials(
     yield_budget: &YieldBudget,
 ) -> (Vec<i64>, Vec<PartialColumn>) {
     let Some((_, template)) = parts.first() else { return (Vec::new(), Vec::new()) };
-    if let [(windows, partials)] = parts {
-        return (windows.to_vec(), partials.to_vec());
-    }
     let types: Vec<FieldType> = template.iter().map(|partial| partial.values.field_type()).collect();
     let calls: Vec<PartialCall> =
         kinds.iter().enumerate().map(|(column, kind)| PartialCall { column, kind: *kind }).collect();
     // The window length is irrelevant here because the window starts are already known.
     let mut table = PartialTable::new(None, 0, &calls, &types);
+    table.summaries.clear();
     table.reserve(parts.iter().map(|(windows, _)| windows.len()).max().unwrap_or(0));
     for (windows, partials) in parts {
         for from in (0..windows.len()).step_by(MERGE_STEP_WINDOWS) {

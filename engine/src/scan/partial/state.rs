@@ -44,7 +44,7 @@ pub(super) struct SelectorState<T> {
 impl State {
     pub(super) fn new(kind: PartialKind, field_type: FieldType) -> Self {
         match (kind, field_type) {
-            (PartialKind::Count, _) => Self::Count(Vec::new()),
+            (PartialKind::Count | PartialKind::Moments | PartialKind::Values, _) => Self::Count(Vec::new()),
             (PartialKind::Sum, FieldType::Float) => Self::SumFloat(Totals::new()),
             (PartialKind::Sum, FieldType::Integer) => Self::SumInteger(Totals::new()),
             (PartialKind::Sum, FieldType::Unsigned) => Self::SumUnsigned(Totals::new()),
@@ -351,7 +351,7 @@ impl<T: PartialOrd> SelectorState<T> {
             }
             PartialKind::First => earliest < current_time || (earliest == current_time && value > current),
             PartialKind::Last => latest > current_time || (latest == current_time && value > current),
-            PartialKind::Count | PartialKind::Sum => false,
+            _ => false,
         }
     }
 }
@@ -386,7 +386,7 @@ impl<T: kernel::Scalar> SelectorState<T> {
             PartialKind::Max => kernel::argmax(values, present, rows),
             PartialKind::First => kernel::first_present(present, rows),
             PartialKind::Last => kernel::last_present(present, rows),
-            PartialKind::Count | PartialKind::Sum => None,
+            _ => None,
         };
         if let Some(row) = row {
             self.offer(slot, times[row], values[row]);
@@ -429,7 +429,7 @@ impl SelectorState<Vec<u8>> {
                     best = Some(row);
                 }
             }),
-            PartialKind::Count | PartialKind::Sum => {}
+            _ => {}
         }
         if let Some(row) = best {
             self.offer_string(slot, times[row], values.get(row));

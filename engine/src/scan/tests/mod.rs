@@ -249,6 +249,7 @@ fn request(output: ScanOutput) -> ScanRequest {
         output,
         budget_bytes: 1 << 20,
         series_max: 0,
+        derivations: Vec::new(),
     }
 }
 

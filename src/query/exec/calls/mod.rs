@@ -7,6 +7,7 @@
 mod early_termination;
 mod join;
 mod partials;
+mod summaries;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,19 +15,18 @@ use std::ops::Range;
 use std::pin::Pin;
 
 use tidemark_engine::model::{Column, FieldType, Value};
-use tidemark_engine::scan::request::PartialColumn;
 
 pub(crate) use self::early_termination::EarlyTermination;
 pub(crate) use self::join::join;
 use self::partials::from_partials;
 use crate::context::QueryContext;
 use crate::error::Result;
+use crate::exec::pushed::MergedPartials;
 use crate::functions::fill::WindowFiller;
 use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at};
-use crate::plan::partials::PartialAggregates;
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
 use crate::window::Windows;
@@ -61,8 +61,8 @@ enum Stage<'a> {
     },
     /// An inner call, and the outer function that consumes its results.
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
-    /// Results that the cores computed as partial aggregates.
-    Precomputed(Points),
+    /// Results that the cores computed as partial aggregates, and their [holes](Reducer::holes).
+    Precomputed(Points, Vec<usize>),
 }
 
 impl<'a> CallState<'a> {
@@ -176,40 +176,28 @@ impl<'a> CallState<'a> {
             Stage::Transform { transformer, .. } => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
             Stage::HoltWinters { .. } => 0,
-            Stage::Precomputed(points) => points.bytes(),
+            Stage::Precomputed(points, _) => points.bytes(),
         }
     }
 
-    /// Consumes the cores' partial aggregates for the series instead of rows.
-    pub(crate) fn push_partials(
+    /// Consumes the cores' partial aggregates for the series instead of rows. Returns false if they do not
+    /// determine the result.
+    pub(crate) async fn push_partials(
         &mut self,
-        requested: &PartialAggregates,
-        windows: &[i64],
-        partials: &[PartialColumn],
-    ) {
-        match &mut self.stage {
-            Stage::Nested(inner, _) => inner.push_partials(requested, windows, partials),
-            stage => {
-                if let CallNode::Reduce {
-                    function,
-                    input: CallInput::Column(column),
-                    windows: range,
-                    uses_window_time,
-                    ..
-                } = &self.call.node
-                {
-                    *stage = Stage::Precomputed(from_partials(
-                        function,
-                        self.call.output,
-                        *column,
-                        *uses_window_time || range.interval.is_some(),
-                        requested,
-                        windows,
-                        partials,
-                    ));
-                }
-            }
+        plan: &Plan,
+        partials: &MergedPartials,
+        context: &QueryContext,
+    ) -> Result<bool> {
+        let mut state = self;
+        while !matches!(state.call.node, CallNode::Reduce { .. }) {
+            let Stage::Nested(inner, _) = &mut state.stage else { return Ok(false) };
+            state = inner;
         }
+        let Some((points, holes)) = from_partials(state.call, plan, partials, context).await? else {
+            return Ok(false);
+        };
+        state.stage = Stage::Precomputed(points, holes);
+        Ok(true)
     }
 
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
@@ -415,7 +403,7 @@ async fn finish_stage(
     context: &QueryContext,
 ) -> Result<(Points, Vec<usize>)> {
     let points = match stage {
-        Stage::Precomputed(points) => points,
+        Stage::Precomputed(points, holes) => return Ok((points, holes)),
         Stage::Reduce { reducers, aux_types, .. } => {
             let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &call.node else {
                 return Ok((Points::empty(call.output, &[]), Vec::new()));

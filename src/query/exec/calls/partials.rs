@@ -4,17 +4,57 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
+use super::summaries::{from_moments, from_values};
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::exec::pushed::MergedPartials;
 use crate::functions::reduce::{Reduce, spread};
 use crate::functions::{Points, float_at};
 use crate::plan::partials::PartialAggregates;
+use crate::plan::pushdown::{Pushdown, Reduction};
+use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
-use crate::window::MIN_TIME;
+use crate::window::result_time;
+
+/// Returns the results of an aggregate and its [holes](crate::functions::reduce::Reducer::holes), or `None` if
+/// the partial aggregates do not determine them.
+pub(super) async fn from_partials(
+    call: &CallPlan,
+    plan: &Plan,
+    partials: &MergedPartials,
+    context: &QueryContext,
+) -> Result<Option<(Points, Vec<usize>)>> {
+    let Some(Pushdown { reduction: Reduction::Partials(requested), .. }) = &plan.pushdown else {
+        return Ok(None);
+    };
+    let CallNode::Reduce { function, input, uses_window_time, .. } = &call.node else { return Ok(None) };
+    let (column, needs_values) = match (input, call.node.count_distinct_column()) {
+        (CallInput::Column(column), _) => {
+            (*column, matches!(function, Reduce::Median | Reduce::Percentile(_) | Reduce::Mode))
+        }
+        (_, Some(column)) => (column, true),
+        (_, None) => return Ok(None),
+    };
+    let MergedPartials { windows, columns, moments, values } = partials;
+    if needs_values {
+        let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
+        let input = plan.inputs[column].kind.field_type().unwrap_or(FieldType::Float);
+        return from_values(function, input, windows, values.map_or(&[], Vec::as_slice), context).await;
+    }
+    let points = if *function == Reduce::Stddev {
+        let moments = requested.position(column, PartialKind::Moments).and_then(|at| moments.get(at));
+        from_moments(windows, moments.map_or(&[], Vec::as_slice), plan.ascending, context).await?
+    } else {
+        from_columns(function, call.output, column, *uses_window_time, requested, windows, columns)
+    };
+    Ok(Some((points, Vec::new())))
+}
 
 /// Computes the results of `function` on the input `column` from the cores' partial aggregates. `output` is
 /// the result type. `requested` describes the columns of `partials`, and `windows` holds the start time of
 /// each row of `partials`. If `uses_window_time` is false, a selector's result keeps the timestamp of the
 /// selected point.
-pub(super) fn from_partials(
+fn from_columns(
     function: &Reduce,
     output: FieldType,
     column: usize,
@@ -24,7 +64,6 @@ pub(super) fn from_partials(
     partials: &[PartialColumn],
 ) -> Points {
     let find = |kind: PartialKind| requested.position(column, kind).and_then(|index| partials.get(index));
-    let window_time = |start: i64| if start <= MIN_TIME { 0 } else { start };
     let mut out = Points::empty(output, &[]);
     match function {
         Reduce::Mean => {
@@ -37,7 +76,7 @@ pub(super) fn from_partials(
                 if let (Some(sum), Some(count)) = (float_at(&sums.values, row), float_at(&counts.values, row))
                     && count > 0.0
                 {
-                    out.times.push(window_time(*start));
+                    out.times.push(result_time(*start));
                     means.push(sum / count);
                 }
             }
@@ -49,7 +88,7 @@ pub(super) fn from_partials(
             };
             for (row, start) in windows.iter().enumerate() {
                 if let (Some(min), Some(max)) = (minimums.values.get(row), maximums.values.get(row)) {
-                    out.push(window_time(*start), spread(&min, &max));
+                    out.push(result_time(*start), spread(&min, &max));
                 }
             }
         }
@@ -74,10 +113,10 @@ pub(super) fn from_partials(
                 .iter()
                 .map(|row| match partial.times.get(*row) {
                     Some(time) if !uses_window_time => *time,
-                    _ => window_time(windows[*row]),
+                    _ => result_time(windows[*row]),
                 })
                 .collect();
-            rows::append(&mut out.values, &rows::take(&partial.values, &rows), 0..rows.len());
+            out.values = rows::take(&partial.values, &rows);
         }
     }
     out

@@ -2,18 +2,18 @@
 //! tie). Applies to queries without `GROUP BY time` whose aggregation is pushed down to the cores.
 //!
 //! The cores choose the largest value among all tied rows. InfluxDB builds a heap of each series' first row
-//! and compares only the top two (see [`super::read_mode`]). If the cores report a tie, a second scan reads
+//! and compares only the top two (see [`crate::exec::read_mode`]). If the cores report a tie, a second scan reads
 //! each series' first row to reproduce that choice.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;
-use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanGroup};
+use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanGroup};
 
-use super::merge::MergedChunk;
-use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
-use super::scan::open_scan;
 use crate::context::QueryContext;
 use crate::error::Result;
+use crate::exec::merge::MergedChunk;
+use crate::exec::read_mode::{ReadMode, SeriesOverlap, series_overlap};
+use crate::exec::scan::open_scan;
 use crate::plan::{MeasurementScan, Plan};
 use crate::rows;
 use crate::source::DataSource;
@@ -28,20 +28,17 @@ pub(crate) struct FirstLastResolver {
 }
 
 impl FirstLastResolver {
-    /// Replaces tied results in `merged` with the rows that InfluxDB would select.
+    /// Replaces tied results of a tag set with the rows that InfluxDB would select.
     pub(crate) async fn resolve<D: DataSource>(
         &mut self,
         scan: &MeasurementScan,
         plan: &Plan,
         storage: &D,
         context: &QueryContext,
-        merged: &mut MergedChunk,
+        group: &ScanGroup,
+        partials: impl Iterator<Item = (&PartialCall, &mut PartialColumn)>,
     ) -> Result<()> {
-        let MergedChunk::Partials { group, partials, .. } = merged else { return Ok(()) };
-        let Some(requested) = plan.partials.as_ref().filter(|_| plan.windows.interval.is_none()) else {
-            return Ok(());
-        };
-        for (call, partial) in requested.calls.iter().zip(partials) {
+        for (call, partial) in partials {
             if !partial.tied || !matches!(call.kind, PartialKind::First | PartialKind::Last) {
                 continue;
             }
@@ -76,9 +73,8 @@ async fn read_first_last<D: DataSource>(
     let mut results = HashMap::new();
     let mode = ReadMode::FirstLast { column: call.column, descending: call.kind == PartialKind::Last };
     let Some(scan) = mode.narrowed(plan, scan) else { return Ok(results) };
-    let mut first_rows = open_scan(&scan, plan, storage, context, plan.read_range, mode).await?;
-    while let Some(chunk) = first_rows.next().await? {
-        let MergedChunk::Rows { group, times, columns } = chunk else { continue };
+    let mut first_rows = open_scan(&scan, plan, storage, context, mode).await?;
+    while let Some(MergedChunk { group, times, columns }) = first_rows.next().await? {
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };
         let second_row_wins = times.get(1) == Some(first) && rows::compare(column, 1, column, 0).is_gt();
         let at = usize::from(second_row_wins);

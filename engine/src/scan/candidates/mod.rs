@@ -1,0 +1,276 @@
+//! Reduces the rows of a tag set to its *candidates*: the rows that a selector such as `top` may return.
+//!
+//! The selector gives the same result on the candidates as on all rows. Rows that tie with the last selected
+//! row are candidates too, so that the query layer alone decides among them. Each core fills a
+//! [`CandidateTable`] from its series, and the coordinator fills another from the cores' candidates.
+
+mod read;
+mod window;
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::Range;
+use std::rc::Rc;
+
+use hashbrown::HashMap;
+
+pub(crate) use self::read::read_series;
+use self::window::{Batch, Candidate, Rank, WindowCandidates};
+use super::filter::take_rows;
+use super::gather::gather;
+use super::order_key;
+use super::projection::OutputRows;
+use super::request::{Ranking, ScanChunk, ScanGroup, Selection};
+use super::rows::chunk_rows;
+use super::window::{runs, window_bounds};
+use crate::error::Result;
+use crate::model::{Column, kernel, series_key};
+use crate::task::YieldBudget;
+
+/// Approximate cost in nanoseconds of storing, sorting or copying a candidate.
+pub const CANDIDATE_NS: u64 = 150;
+/// The memory of a window besides its candidates.
+const WINDOW_BYTES: u64 = 320;
+
+/// The candidates of one tag set.
+pub struct CandidateTable {
+    selection: Selection,
+    descending: bool,
+    /// By start time, or at 0 if there are no windows.
+    windows: BTreeMap<i64, WindowCandidates>,
+    batch_bytes: Rc<Cell<u64>>,
+    /// The number of the series that is being added.
+    series: u64,
+}
+
+/// A row that is about to become a candidate.
+struct Pick {
+    window: i64,
+    row: usize,
+    rank: Rank,
+    /// For [`Ranking::Distinct`], the index of the value's candidate.
+    index: Option<usize>,
+}
+
+impl CandidateTable {
+    pub fn new(selection: Selection, descending: bool) -> Self {
+        Self { selection, descending, windows: BTreeMap::new(), batch_bytes: Rc::default(), series: 0 }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        // A distinct string is also a key of a map.
+        let copies = if self.selection.ranking == Ranking::Distinct { 2 } else { 1 };
+        copies * self.batch_bytes.get() + WINDOW_BYTES * self.windows.len() as u64
+    }
+
+    /// Must be called before the first [`add_rows`](Self::add_rows) of each series.
+    pub fn begin_series(&mut self) {
+        self.series += 1;
+    }
+
+    /// Adds rows of the current series, which must be in ascending time order. Returns how many became
+    /// candidates. Fails with `Error::Limit` if a window has too many.
+    pub fn add_rows(&mut self, series_key: &[u8], times: &[i64], columns: &[Column]) -> Result<usize> {
+        let column = &columns[self.selection.column as usize];
+        let keys = order_key::for_comparison(column);
+        let ranker = self.ranker(series_key);
+        let is_best_only = !self.selection.best_per_tags.is_empty();
+        let count = if is_best_only { 1 } else { self.selection.count as usize };
+        let (mut picks, mut best) = (Vec::new(), BinaryHeap::new());
+        for run in runs(self.selection.window, 0, times) {
+            let window = self.windows.entry(run.start).or_default();
+            if ranker.ranking == Ranking::Distinct {
+                let claim = |row: usize| {
+                    let rank = ranker.rank(times[row], keys[row]);
+                    let index = Some(window.claim_value(column, row, keys[row], rank.0)?);
+                    Some(Pick { window: run.start, row, rank, index })
+                };
+                let rows = run.rows.filter(|row| column.is_present(*row));
+                match self.descending {
+                    true => picks.extend(rows.rev().filter_map(claim)),
+                    false => picks.extend(rows.filter_map(claim)),
+                }
+                continue;
+            }
+            ranker.find_best(times, &keys, column, run.rows, count, window.cutoff(self.series), &mut best);
+            if let Some((rank, _)) = best.peek().filter(|_| is_best_only) {
+                window.series_best = Some((self.series, *rank));
+            }
+            picks.extend(best.drain().map(|(rank, row)| Pick { window: run.start, row, rank, index: None }));
+        }
+        if !picks.is_empty() {
+            self.store(series_key, times, columns, &picks)?;
+        }
+        Ok(picks.len())
+    }
+
+    fn store(&mut self, series_key: &[u8], times: &[i64], columns: &[Column], picks: &[Pick]) -> Result<()> {
+        let rows: Vec<usize> = picks.iter().map(|pick| pick.row).collect();
+        let rows = OutputRows {
+            times: rows.iter().map(|row| times[*row]).collect(),
+            columns: columns.iter().map(|column| take_rows(column, &rows)).collect(),
+        };
+        let batch = Batch::new(rows, vec![0; picks.len()], vec![series_key.to_vec()], &self.batch_bytes);
+        for (pick, row) in picks.iter().zip(0..) {
+            let window = self.windows.entry(pick.window).or_default();
+            let candidate = Candidate { rank: pick.rank, batch: batch.clone(), row };
+            match pick.index {
+                Some(index) => window.put(index, candidate)?,
+                None => window.push(candidate, &self.selection)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a chunk of another table's result. Returns its number of rows.
+    pub fn add_chunk(&mut self, chunk: ScanChunk) -> Result<usize> {
+        let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return Ok(0) };
+        let rankers: Vec<Ranker> = series_keys.iter().map(|key| self.ranker(key)).collect();
+        let batch = Batch::new(OutputRows { times, columns }, series, series_keys, &self.batch_bytes);
+        let column = &batch.rows.columns[self.selection.column as usize];
+        for (row, key) in order_key::for_comparison(column).into_iter().enumerate() {
+            let time = batch.rows.times[row];
+            let rank = rankers[batch.series[row] as usize].rank(time, key);
+            let start = self.selection.window.map_or(0, |window| window_bounds(window, time).0);
+            let window = self.windows.entry(start).or_default();
+            let candidate = Candidate { rank, batch: batch.clone(), row: row as u32 };
+            if self.selection.ranking != Ranking::Distinct {
+                window.push(candidate, &self.selection)?;
+            } else if let Some(index) = window.claim_value(column, row, key, rank.0) {
+                window.put(index, candidate)?;
+            }
+        }
+        Ok(batch.rows.len())
+    }
+
+    /// Returns the candidates by time and series key, or in the reverse order if descending.
+    pub async fn finish(mut self, group: &ScanGroup, yield_budget: &YieldBudget) -> Vec<ScanChunk> {
+        let (mut chunks, mut pending) = (Vec::new(), Vec::new());
+        while let Some((_, mut window)) =
+            if self.descending { self.windows.pop_last() } else { self.windows.pop_first() }
+        {
+            window.prune(&self.selection);
+            window.candidates.sort_unstable_by(|a, b| {
+                let order = a.time().cmp(&b.time()).then_with(|| a.series_key().cmp(b.series_key()));
+                if self.descending { order.reverse() } else { order }
+            });
+            yield_budget.consume(CANDIDATE_NS * (1 + window.candidates.len() as u64)).await;
+            for candidate in window.candidates {
+                let rows_max = chunk_rows(candidate.batch.rows.columns.len());
+                pending.push(candidate);
+                if pending.len() >= rows_max {
+                    chunks.push(to_chunk(group, &std::mem::take(&mut pending)));
+                    yield_budget.consume(CANDIDATE_NS * rows_max as u64).await;
+                }
+            }
+        }
+        if !pending.is_empty() {
+            chunks.push(to_chunk(group, &pending));
+        }
+        chunks
+    }
+
+    fn ranker(&self, key: &[u8]) -> Ranker {
+        let ranking = self.selection.ranking;
+        let seed =
+            if ranking == Ranking::Random { mix(self.selection.seed) ^ series_key::hash(key) } else { 0 };
+        Ranker { ranking, descending: self.descending, seed }
+    }
+}
+
+/// Ranks the rows of one series.
+#[derive(Clone, Copy)]
+struct Ranker {
+    ranking: Ranking,
+    descending: bool,
+    seed: u64,
+}
+
+impl Ranker {
+    #[inline(always)]
+    fn rank(self, time: i64, key: u64) -> Rank {
+        let time = order_key::from_integer(time);
+        match self.ranking {
+            Ranking::Largest => (!key, time),
+            Ranking::Smallest => (key, time),
+            Ranking::Earliest => (time, !key),
+            Ranking::Latest => (!time, !key),
+            Ranking::Random => (mix(time ^ self.seed), 0),
+            Ranking::Distinct => (if self.descending { !time } else { time }, 0),
+        }
+    }
+
+    /// Fills `best` with the `count` best of `rows` whose rank is at most `cutoff`.
+    fn find_best(
+        self,
+        times: &[i64],
+        keys: &[u64],
+        column: &Column,
+        rows: Range<usize>,
+        count: usize,
+        mut cutoff: Rank,
+        best: &mut BinaryHeap<(Rank, usize)>,
+    ) {
+        let present = column.present.as_ref();
+        let only = |row: Option<usize>| row.map_or(0..0, |row| row..row + 1);
+        let rows = match (self.ranking, count) {
+            (Ranking::Largest, 1) => only(kernel::argmax(keys, present, rows)),
+            (Ranking::Smallest, 1) => only(kernel::argmin(keys, present, rows)),
+            (Ranking::Earliest, 1) => only(kernel::first_present(present, rows)),
+            (Ranking::Latest, 1) => only(kernel::last_present(present, rows)),
+            _ => rows,
+        };
+        let mut next = rows.start;
+        loop {
+            let (times_left, keys_left) = (&times[next..rows.end], &keys[next..rows.end]);
+            // Nearly all rows are skipped, so the common rankings have their own loops.
+            let skipped = match self.ranking {
+                Ranking::Largest => keys_left.iter().position(|key| !key <= cutoff.0),
+                Ranking::Smallest => keys_left.iter().position(|key| *key <= cutoff.0),
+                _ => times_left.iter().position(|time| self.rank(*time, 0).0 <= cutoff.0),
+            };
+            let Some(row) = skipped.map(|skipped| next + skipped) else { return };
+            next = row + 1;
+            let rank = self.rank(times[row], keys[row]);
+            if rank > cutoff || !column.is_present(row) {
+                continue;
+            }
+            if best.len() < count {
+                best.push((rank, row));
+            } else if let Some(mut worst) = best.peek_mut() {
+                *worst = (rank, row);
+            }
+            if let Some((worst, _)) = best.peek().filter(|_| best.len() == count) {
+                cutoff = *worst;
+            }
+        }
+    }
+}
+
+/// The output function of SplitMix64, a bijection whose results look independent.
+#[inline(always)]
+fn mix(mut value: u64) -> u64 {
+    value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+fn to_chunk(group: &ScanGroup, candidates: &[Candidate]) -> ScanChunk {
+    let (mut batches, mut batch_indexes) = (Vec::new(), HashMap::new());
+    let (mut series_keys, mut key_indexes) = (Vec::new(), HashMap::new());
+    let (mut order, mut series) =
+        (Vec::with_capacity(candidates.len()), Vec::with_capacity(candidates.len()));
+    for candidate in candidates {
+        let batch = *batch_indexes.entry(Rc::as_ptr(&candidate.batch)).or_insert_with(|| {
+            batches.push(candidate.batch.rows.columns.as_slice());
+            batches.len() as u32 - 1
+        });
+        order.push((batch, candidate.row));
+        series.push(*key_indexes.entry(candidate.series_key()).or_insert_with(|| {
+            series_keys.push(candidate.series_key().to_vec());
+            series_keys.len() as u32 - 1
+        }));
+    }
+    let times = candidates.iter().map(Candidate::time).collect();
+    ScanChunk::Rows { group: group.clone(), times, columns: gather(&batches, &order), series, series_keys }
+}

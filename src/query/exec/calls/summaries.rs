@@ -1,0 +1,81 @@
+//! Computes `stddev`, `median`, `percentile`, `mode` and `count(distinct())` from the cores' summaries.
+
+use tidemark_engine::model::{FieldType, Value};
+use tidemark_engine::scan::order_key;
+use tidemark_engine::scan::summary::{Moments, ValueCounts};
+
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::functions::Points;
+use crate::functions::distribution::{self, Frequencies};
+use crate::functions::reduce::Reduce;
+use crate::functions::statistics::{median_of, median_positions, percentile_position};
+use crate::window::result_time;
+
+/// Estimated fixed cost of a window, in nanoseconds.
+const WINDOW_NS: u64 = 200;
+
+pub(super) async fn from_moments(
+    windows: &[i64],
+    moments: &[Moments],
+    ascending: bool,
+    context: &QueryContext,
+) -> Result<Points> {
+    let mut points = Points::empty(FieldType::Float, &[]);
+    for (start, moments) in windows.iter().zip(moments) {
+        if let Some(deviation) = moments.standard_deviation(!ascending) {
+            points.push(result_time(*start), Some(Value::Float(deviation)));
+        }
+        context.consume_cpu_budget(WINDOW_NS).await?;
+    }
+    Ok(points)
+}
+
+/// Returns the results and the [holes](crate::functions::reduce::Reducer::holes), or `None` if they depend on the
+/// order of the rows. [`Reduce::Count`] counts distinct values.
+pub(super) async fn from_values(
+    function: &Reduce,
+    input: FieldType,
+    windows: &[i64],
+    values: &[Vec<ValueCounts>],
+    context: &QueryContext,
+) -> Result<Option<(Points, Vec<usize>)>> {
+    let (mut points, mut holes) = (Points::empty(function.output(input), &[]), Vec::new());
+    let [negative_zero, zero] = [-0.0, 0.0].map(order_key::from_float);
+    for (start, parts) in windows.iter().zip(values) {
+        context.consume_cpu_budget(WINDOW_NS).await?;
+        let total @ 1.. = distribution::total(parts) else { continue };
+        // The two zeros have different keys, although they are equal.
+        let has_both_zeros = async || -> Result<bool> {
+            Ok(input == FieldType::Float
+                && distribution::contains(parts, negative_zero, context).await?
+                && distribution::contains(parts, zero, context).await?)
+        };
+        let value = match function {
+            Reduce::Median => {
+                median_of(distribution::select(parts, median_positions(total), context).await?, input)
+            }
+            Reduce::Percentile(percentile) => {
+                let Some(position) = percentile_position(total, *percentile) else {
+                    holes.push(points.times.len());
+                    continue;
+                };
+                let [key, _] = distribution::select(parts, [position; 2], context).await?;
+                if (key == zero || key == negative_zero) && has_both_zeros().await? {
+                    return Ok(None);
+                }
+                order_key::to_value(key, input)
+            }
+            Reduce::Mode => match Frequencies::of(parts, context).await?.mode() {
+                Some(key) if !has_both_zeros().await? => order_key::to_value(key, input),
+                _ => return Ok(None),
+            },
+            _ => {
+                let keys = Frequencies::of(parts, context).await?.distinct;
+                Some(Value::Integer(keys as i64 - i64::from(has_both_zeros().await?)))
+            }
+        };
+        points.push(result_time(*start), value);
+    }
+    Ok(Some((points, holes)))
+}

@@ -1,0 +1,165 @@
+//! Merges the cores' candidates for a selector, and orders their ties.
+//!
+//! A *tie* is a set of rows with the same time and value. Its order shows in the result only if the rows
+//! differ in another column. Candidates arrive in series key order, which is right for most selectors. For
+//! `top` and `bottom`, InfluxDB sorts a tie by the selected tags, and beyond that its order depends on all
+//! earlier rows (see [`crate::exec::tie_order`]). Only in that last case does the query need rows.
+
+use std::cmp::Ordering;
+use std::rc::Rc;
+
+use tidemark_engine::model::{Column, series_key};
+use tidemark_engine::scan::candidates::{CANDIDATE_NS, CandidateTable};
+use tidemark_engine::scan::order_key;
+use tidemark_engine::scan::request::{Ranking, ScanChunk, ScanGroup, Selection};
+use tidemark_engine::task::YieldBudget;
+
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::exec::read_mode::{ReadMode, SeriesOverlap, series_overlap};
+use crate::exec::series_limit::series_keys;
+use crate::exec::tie_order::TIED_SERIES_MAX;
+use crate::plan::rewrite::time_range;
+use crate::plan::types::Type;
+use crate::plan::{MeasurementScan, Plan};
+use crate::rows::{self, RowBatch, SeriesId};
+use crate::source::DataSource;
+
+/// Returns the rows that remain candidates when those of all cores are compared.
+pub(super) async fn merge(
+    selection: &Selection,
+    plan: &Plan,
+    group: &ScanGroup,
+    chunks: Vec<ScanChunk>,
+    context: &QueryContext,
+) -> Result<Vec<ScanChunk>> {
+    if chunks.len() == 1 {
+        return Ok(chunks);
+    }
+    let mut table = CandidateTable::new(selection.clone(), !plan.ascending);
+    for chunk in chunks {
+        context.consume_cpu_budget(CANDIDATE_NS * table.add_chunk(chunk)? as u64).await?;
+        context.check_memory(table.bytes())?;
+    }
+    Ok(table.finish(group, &YieldBudget::new()).await)
+}
+
+/// Converts chunks to batches, such that rows with equal timestamps are in one batch.
+pub(super) async fn to_batches(
+    series: &Rc<SeriesId>,
+    chunks: Vec<ScanChunk>,
+    context: &QueryContext,
+) -> Result<Vec<RowBatch>> {
+    let mut batches: Vec<RowBatch> = Vec::with_capacity(chunks.len());
+    for chunk in chunks {
+        let ScanChunk::Rows { times, columns, .. } = chunk else { continue };
+        let mut batch = RowBatch { series: series.clone(), times, columns };
+        if let Some(previous) = batches.last_mut() {
+            let moved = batch.times.iter().take_while(|time| previous.times.last() == Some(time)).count();
+            previous.times.extend_from_slice(&batch.times[..moved]);
+            previous
+                .columns
+                .iter_mut()
+                .zip(&batch.columns)
+                .for_each(|(to, from)| rows::append(to, from, 0..moved));
+            batch.retain_range(moved..batch.times.len());
+            context.yield_if_due().await?;
+        }
+        batches.extend((!batch.times.is_empty()).then_some(batch));
+    }
+    Ok(batches)
+}
+
+/// Orders the ties of one measurement. It looks up the series only when it finds a tie that shows.
+#[derive(Default)]
+pub(super) struct TieBreaker(Option<TieRule>);
+
+enum TieRule {
+    SeriesKey,
+    /// By these tag columns. The order of rows with equal tags is unknown.
+    Tags(Vec<usize>),
+}
+
+impl TieBreaker {
+    /// Puts the batch in InfluxDB's order. Returns false if the candidates do not determine it.
+    pub(super) async fn apply<D: DataSource>(
+        &mut self,
+        scan: &MeasurementScan,
+        plan: &Plan,
+        storage: &D,
+        context: &QueryContext,
+        selection: &Selection,
+        batch: &mut RowBatch,
+    ) -> Result<bool> {
+        let is_ordered = matches!(ReadMode::for_call(plan, &plan.calls[0].node), ReadMode::Ordered(_));
+        let may_show = !plan.aux.is_empty() && selection.ranking != Ranking::Random;
+        let has_equal_times = || batch.times.windows(2).any(|pair| pair[0] == pair[1]);
+        if !may_show || !(is_ordered || plan.reads_subquery()) || !has_equal_times() {
+            return Ok(true);
+        }
+        context.consume_cpu_budget(CANDIDATE_NS * batch.times.len() as u64).await?;
+        let column = selection.column as usize;
+        if sorted_rows(batch, column, &[], plan.ascending).is_some() {
+            return Ok(true);
+        }
+        if self.0.is_none() {
+            self.0 = Some(tie_rule(scan, plan, storage, context.limits().budget_bytes).await?);
+        }
+        let Some(TieRule::Tags(tags)) = &self.0 else { return Ok(true) };
+        let Some(order) = sorted_rows(batch, column, tags, plan.ascending) else { return Ok(false) };
+        batch.columns = batch.columns.iter().map(|column| rows::take(column, &order)).collect();
+        Ok(true)
+    }
+}
+
+async fn tie_rule<D: DataSource>(
+    scan: &MeasurementScan,
+    plan: &Plan,
+    storage: &D,
+    budget_bytes: u64,
+) -> Result<TieRule> {
+    let (reader, scans) = plan.pushed_scans();
+    for scan in scans {
+        if series_overlap(storage, scan, reader, budget_bytes).await? == SeriesOverlap::TooManySeries {
+            return Ok(TieRule::SeriesKey);
+        }
+    }
+    if plan.reads_subquery() {
+        return Ok(TieRule::Tags(Vec::new()));
+    }
+    let time = time_range(plan.read_range.0, plan.read_range.1);
+    let keys = series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
+    // InfluxDB's comparison ends at a null, so one series without the tag can disturb the order of all others.
+    let is_in_every_series = |input: &usize| {
+        let input = &plan.inputs[*input];
+        input.kind == Type::Tag
+            && keys.iter().all(|key| series_key::tag_value(key, input.name.as_bytes()).is_some())
+    };
+    Ok(TieRule::Tags(
+        plan.aux[..plan.selected_aux_count].iter().copied().take_while(is_in_every_series).collect(),
+    ))
+}
+
+/// Sorts the rows of each timestamp by the value in `column`, and then by `tags`. Returns `None` if different
+/// rows remain tied.
+fn sorted_rows(batch: &RowBatch, column: usize, tags: &[usize], ascending: bool) -> Option<Vec<usize>> {
+    let keys = order_key::for_comparison(&batch.columns[column]);
+    let compare = |a: &usize, b: &usize| {
+        let mut by_tags = tags
+            .iter()
+            .map(|tag| rows::text(&batch.columns[*tag], *a).cmp(&rows::text(&batch.columns[*tag], *b)));
+        let order = (batch.times[*a], keys[*a]).cmp(&(batch.times[*b], keys[*b]));
+        let order = order.then_with(|| by_tags.find(|order| order.is_ne()).unwrap_or(Ordering::Equal));
+        if ascending { order } else { order.reverse() }
+    };
+    let mut order: Vec<usize> = (0..batch.times.len()).collect();
+    order.sort_by(compare);
+    let differs = |column: &Column, a, b| {
+        column.is_present(a) != column.is_present(b) || rows::compare(column, a, column, b).is_ne()
+    };
+    let is_visible_tie = |pair: &[usize]| {
+        compare(&pair[0], &pair[1]).is_eq()
+            && batch.columns.iter().any(|column| differs(column, pair[0], pair[1]))
+    };
+    (!order.windows(2).any(is_visible_tie)).then_some(order)
+}

@@ -1,0 +1,129 @@
+//! Merges the partial aggregates that the cores have computed for one tag set.
+
+use tidemark_engine::scan::merge_partials;
+use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanChunk};
+use tidemark_engine::scan::summary::{Moments, Summary, ValueCounts, WindowSummary};
+use tidemark_engine::task::YieldBudget;
+
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::plan::Plan;
+
+/// Estimated cost of finding a window, in nanoseconds.
+const WINDOW_NS: u64 = 100;
+
+/// The partial aggregates of a tag set, with one row per non-empty window.
+pub(crate) struct MergedPartials {
+    /// The start times, in the query's direction.
+    pub windows: Vec<i64>,
+    /// One column per requested partial aggregate.
+    pub columns: Vec<PartialColumn>,
+    /// These are indexed like `columns`, and then by row. They are empty for other kinds of aggregate.
+    pub moments: Vec<Vec<Moments>>,
+    pub values: Vec<Vec<Vec<ValueCounts>>>,
+}
+
+impl MergedPartials {
+    /// Returns `None` if a time zone transition makes windows overlap.
+    pub(crate) async fn merge(
+        plan: &Plan,
+        calls: &[PartialCall],
+        chunks: Vec<ScanChunk>,
+        context: &QueryContext,
+    ) -> Result<Option<Self>> {
+        let (mut parts, mut summaries) = (Vec::new(), Vec::new());
+        for chunk in chunks {
+            match chunk {
+                ScanChunk::Partials { mut windows, partials, .. } => {
+                    // A scan that covers part of the time range reports its own start.
+                    if plan.windows.interval.is_none() {
+                        windows.fill(plan.read_range.0);
+                    }
+                    parts.push((windows, partials));
+                }
+                ScanChunk::Summaries { summaries: more, .. } => summaries.push(more),
+                ScanChunk::Rows { .. } => {}
+            }
+        }
+        let (windows, columns) = match parts.len() {
+            1 => parts.remove(0),
+            _ => merge_parts(plan, calls, &parts).await,
+        };
+        let mut merged = Self { windows, columns, moments: Vec::new(), values: Vec::new() };
+        // With a time zone, these are the windows of the cores, and the query's window for each of them.
+        let mut subdivision = None;
+        if plan.windows.zone.is_some() && plan.windows.interval.is_some() {
+            let Some(starts) = enclosing_windows(plan, &merged.windows, context).await? else {
+                return Ok(None);
+            };
+            if starts != merged.windows {
+                let parts = [(starts.clone(), merged.columns)];
+                subdivision = Some((merged.windows, starts));
+                (merged.windows, merged.columns) = merge_parts(plan, calls, &parts).await;
+            }
+        }
+        if !summaries.is_empty() {
+            merged.moments.resize_with(calls.len(), Vec::new);
+            merged.values.resize_with(calls.len(), Vec::new);
+        }
+        for WindowSummary { call, window, summary } in summaries.into_iter().flatten() {
+            let window = match &subdivision {
+                _ if plan.windows.interval.is_none() => Some(plan.read_range.0),
+                Some((windows, starts)) => find_window(plan, windows, window).map(|row| starts[row]),
+                None => Some(window),
+            };
+            if let Some(row) = window.and_then(|window| find_window(plan, &merged.windows, window)) {
+                merged.add_summary(call as usize, row, summary);
+            }
+            context.consume_cpu_budget(WINDOW_NS).await?;
+        }
+        Ok(Some(merged))
+    }
+
+    fn add_summary(&mut self, call: usize, row: usize, summary: Summary) {
+        match summary {
+            Summary::Moments(moments) => {
+                self.moments[call].resize_with(self.windows.len(), Moments::default);
+                self.moments[call][row].merge(moments);
+            }
+            Summary::Values(values) => {
+                self.values[call].resize_with(self.windows.len(), Vec::new);
+                match &mut self.values[call][row] {
+                    parts if parts.is_empty() => *parts = vec![values],
+                    parts => parts.push(values),
+                }
+            }
+        }
+    }
+}
+
+async fn merge_parts(
+    plan: &Plan,
+    calls: &[PartialCall],
+    parts: &[(Vec<i64>, Vec<PartialColumn>)],
+) -> (Vec<i64>, Vec<PartialColumn>) {
+    let kinds: Vec<PartialKind> = calls.iter().map(|call| call.kind).collect();
+    let parts: Vec<_> =
+        parts.iter().map(|(windows, columns)| (windows.as_slice(), columns.as_slice())).collect();
+    merge_partials(&kinds, !plan.ascending, &parts, &YieldBudget::new()).await
+}
+
+fn find_window(plan: &Plan, windows: &[i64], start: i64) -> Option<usize> {
+    windows.binary_search_by(|other| if plan.ascending { other.cmp(&start) } else { start.cmp(other) }).ok()
+}
+
+/// Returns the start of the query's window for each of `times`. Returns `None` unless those windows are disjoint
+/// and contain their times, because the windows of rows would then depend on the rows before them.
+async fn enclosing_windows(plan: &Plan, times: &[i64], context: &QueryContext) -> Result<Option<Vec<i64>>> {
+    let (mut starts, mut previous) = (Vec::with_capacity(times.len()), None);
+    for &time in times {
+        let (start, end) = plan.windows.bounds(time);
+        let overlaps = |other: (i64, i64)| other != (start, end) && other.0 < end && start < other.1;
+        if !(start..end).contains(&time) || previous.replace((start, end)).is_some_and(overlaps) {
+            return Ok(None);
+        }
+        starts.push(start);
+        context.consume_cpu_budget(2 * WINDOW_NS).await?;
+    }
+    Ok(Some(starts))
+}
