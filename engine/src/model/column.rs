@@ -94,10 +94,33 @@ impl StringColumn {
         self.ends.push(self.bytes.len() as u32);
     }
 
+    /// Creates a column from ranges of other buffers.
+    pub(crate) fn from_ranges<'a>(values: impl Iterator<Item = (&'a [u8], (usize, usize))> + Clone) -> Self {
+        let mut length = 0;
+        let ends = values.clone().map(|(_, (start, end))| {
+            length += end - start;
+            length as u32
+        });
+        let (ends, mut bytes) = (ends.collect(), Vec::with_capacity(length + SHORT_STRING_BYTES));
+        values.for_each(|(source, range)| append_range(source, range, &mut bytes));
+        Self { ends, bytes }
+    }
+
+    /// Returns the start and end of a string in `bytes`.
+    #[inline]
+    pub fn range(&self, at: usize) -> (usize, usize) {
+        (if at == 0 { 0 } else { self.ends[at - 1] as usize }, self.ends[at] as usize)
+    }
+
     #[inline]
     pub fn get(&self, at: usize) -> &[u8] {
-        let start = if at == 0 { 0 } else { self.ends[at - 1] as usize };
-        &self.bytes[start..self.ends[at] as usize]
+        let (start, end) = self.range(at);
+        &self.bytes[start..end]
+    }
+
+    #[inline]
+    pub fn append_to(&self, at: usize, out: &mut Vec<u8>) {
+        append_range(&self.bytes, self.range(at), out);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -106,6 +129,21 @@ impl StringColumn {
 
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
+    }
+}
+
+/// A string up to this length is copied with the bytes after it, in one instruction instead of a call.
+const SHORT_STRING_BYTES: usize = 16;
+
+#[inline]
+fn append_range(source: &[u8], (start, end): (usize, usize), out: &mut Vec<u8>) {
+    match source[start..].first_chunk::<SHORT_STRING_BYTES>() {
+        Some(padded) if end - start <= SHORT_STRING_BYTES => {
+            let length = out.len() + (end - start);
+            out.extend_from_slice(padded);
+            out.truncate(length);
+        }
+        _ => out.extend_from_slice(&source[start..end]),
     }
 }
 
@@ -159,9 +197,16 @@ impl Column {
 
     /// Creates a column that contains a single value.
     pub(crate) fn from_value(value: &Value) -> Self {
-        let mut column = Self::empty(value.field_type());
-        column.push(Some(value));
-        column
+        let data = match value {
+            Value::Float(value) => ColumnData::Float(vec![*value]),
+            Value::Integer(value) => ColumnData::Integer(vec![*value]),
+            Value::Unsigned(value) => ColumnData::Unsigned(vec![*value]),
+            Value::Boolean(value) => ColumnData::Boolean(vec![*value]),
+            Value::String(value) => {
+                ColumnData::String(StringColumn { ends: vec![value.len() as u32], bytes: value.clone() })
+            }
+        };
+        Self { data, present: None }
     }
 
     /// Creates a column of `rows` absent values.

@@ -55,13 +55,13 @@ pub(crate) struct TagsEscaped<'a> {
 impl<'a> TagsEscaped<'a> {
     fn new(key: &'a [u8], measurement_end: usize) -> Self {
         let rest = key.get(measurement_end + 1..).unwrap_or_default();
-        Self { rest, has_no_escapes: !rest.contains(&b'\\') }
+        Self { rest, has_no_escapes: memchr::memchr(b'\\', rest).is_none() }
     }
 
     #[inline]
     fn find_separator(&self, bytes: &[u8], byte: u8) -> Option<usize> {
         match self.has_no_escapes {
-            true => bytes.iter().position(|&this| this == byte),
+            true => position_by_words(bytes, byte),
             false => unescaped_position(bytes, byte),
         }
     }
@@ -75,11 +75,27 @@ impl<'a> Iterator for TagsEscaped<'a> {
             return None;
         }
         let end = self.find_separator(self.rest, b',').unwrap_or(self.rest.len());
+        let equals = self.find_separator(self.rest, b'=').map_or(end, |equals| equals.min(end));
         let pair = &self.rest[..end];
         self.rest = self.rest.get(end + 1..).unwrap_or_default();
-        let equals = self.find_separator(pair, b'=').unwrap_or(pair.len());
         Some((&pair[..equals], pair.get(equals + 1..).unwrap_or_default()))
     }
+}
+
+/// Returns the first position of `byte`, testing eight bytes at a time.
+#[inline]
+fn position_by_words(bytes: &[u8], byte: u8) -> Option<usize> {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let (words, tail) = bytes.as_chunks::<8>();
+    for (at, word) in words.iter().enumerate() {
+        let difference = u64::from_le_bytes(*word) ^ (ONES * u64::from(byte));
+        // The lowest set bit marks the first zero byte.
+        let zeros = difference.wrapping_sub(ONES) & !difference & (ONES << 7);
+        if zeros != 0 {
+            return Some(8 * at + zeros.trailing_zeros() as usize / 8);
+        }
+    }
+    tail.iter().position(|this| *this == byte).map(|at| 8 * words.len() + at)
 }
 
 /// Returns the first position of `byte` that is not preceded by a backslash. Names and values are short, so a

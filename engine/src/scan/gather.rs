@@ -72,15 +72,10 @@ fn gather_strings(chunks: &[&Column], order: &[RowRef]) -> StringColumn {
             _ => None,
         })
         .collect();
-    let string_at =
-        |at: &RowRef| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
-    let values: Vec<&[u8]> = order.iter().map(string_at).collect();
-    let mut end = 0;
-    let ends = values.iter().map(|value| {
-        end += value.len();
-        end as u32
-    });
-    StringColumn { ends: ends.collect(), bytes: values.concat() }
+    StringColumn::from_ranges(order.iter().map(|(chunk, row)| match strings[*chunk as usize] {
+        Some(strings) => (strings.bytes.as_slice(), strings.range(*row as usize)),
+        None => (&[][..], (0, 0)),
+    }))
 }
 
 #[cfg(test)]
