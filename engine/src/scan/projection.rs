@@ -4,7 +4,7 @@
 use hashbrown::HashMap;
 
 use super::derive::{Derivations, SeriesDerivations};
-use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, selected_rows, take_rows};
+use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::request::{ScanColumn, ScanRequest};
 use super::source::{Block, Sources};
 use crate::disk::Disk;
@@ -43,7 +43,7 @@ pub(crate) enum Output {
 pub(crate) struct SeriesProjection {
     /// `None` if all rows pass.
     filter: Option<SeriesProgram>,
-    /// For each output, the tag value if the output is a tag that the series has.
+    /// For each output, the tag value if the output is a tag that the series has. Empty if none is.
     tags: Vec<Option<Vec<u8>>>,
     derivations: SeriesDerivations,
 }
@@ -148,8 +148,9 @@ impl Projection {
                 SeriesMatch::Rows(program) => Some(program),
             },
         };
-        let mut tags = vec![None; self.outputs.len()];
+        let mut tags = Vec::new();
         self.tags.for_each(key, |at, value| {
+            tags.resize(self.outputs.len(), None);
             tags[at].get_or_insert_with(|| value.to_vec());
         });
         Some(SeriesProjection { filter, tags, derivations: self.derivations.for_series(key)? })
@@ -191,11 +192,11 @@ impl Projection {
             let selected = filter.select(&times, &fields);
             let count = selected.count();
             if count < times.len() {
-                let selected = selected_rows(&selected);
-                times = selected.iter().map(|row| times[*row]).collect();
-                for column in stored[..self.output_fields].iter_mut().flatten() {
-                    *column = take_rows(column, &selected);
-                }
+                retain_values(&mut times, &selected);
+                stored[..self.output_fields]
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|column| retain_rows(column, &selected));
             }
         }
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
@@ -211,7 +212,7 @@ impl Projection {
                         .and_then(|column| convert_column(column, *as_type, *cast))
                         .unwrap_or_else(|| Column::absent_rows(*as_type, times.len()))
                 }
-                Output::Tag { .. } => tag_column(series.tags[at].as_deref(), times.len()),
+                Output::Tag { .. } => tag_column(series.tag(at), times.len()),
             });
         }
         let mut rows = OutputRows { times, columns };
@@ -232,7 +233,7 @@ impl Projection {
     ) -> Option<OutputRows> {
         let mut has_field = false;
         let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
-        for (output, tag) in self.outputs.iter().zip(&series.tags) {
+        for (at, output) in self.outputs.iter().enumerate() {
             columns.push(match output {
                 Output::Field { field_index, as_type, cast } => {
                     let column = value(&self.fields[*field_index])?.map(|value| Column::from_value(&value));
@@ -240,7 +241,7 @@ impl Projection {
                     has_field |= column.is_some();
                     column.unwrap_or_else(|| Column::absent_rows(*as_type, 1))
                 }
-                Output::Tag { .. } => tag_column(tag.as_deref(), 1),
+                Output::Tag { .. } => tag_column(series.tag(at), 1),
             });
         }
         has_field.then(|| OutputRows { times: vec![time], columns })
@@ -275,15 +276,16 @@ impl Projection {
         if has_field.count() == rows.times.len() {
             return;
         }
-        let selected = selected_rows(&has_field);
-        rows.times = selected.iter().map(|row| rows.times[*row]).collect();
-        for column in &mut rows.columns {
-            *column = take_rows(column, &selected);
-        }
+        retain_values(&mut rows.times, &has_field);
+        rows.columns.iter_mut().for_each(|column| retain_rows(column, &has_field));
     }
 }
 
 impl SeriesProjection {
+    fn tag(&self, output: usize) -> Option<&[u8]> {
+        self.tags.get(output)?.as_deref()
+    }
+
     pub(crate) fn filter(&self) -> Option<&SeriesProgram> {
         self.filter.as_ref()
     }

@@ -23,7 +23,7 @@ use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
 #[cfg(test)]
 use crate::model::FieldType;
-use crate::model::{Bitmap, Column, ColumnData, Value};
+use crate::model::{Bitmap, Column, ColumnData, StringColumn, Value};
 
 mod math;
 mod operate;
@@ -141,15 +141,7 @@ impl SeriesProgram {
         let rows = times.len();
         match self.root.evaluate(times, columns, self.division).truth() {
             operate::ConditionResult::Constant(passes) => Bitmap::filled(rows, passes),
-            operate::ConditionResult::Rows(bits) => {
-                let mut bitmap = Bitmap::filled(rows, false);
-                for (word, bits) in bitmap.words.iter_mut().zip(bits.chunks(64)) {
-                    for (at, bit) in bits.iter().enumerate() {
-                        *word |= u64::from(*bit) << at;
-                    }
-                }
-                bitmap
-            }
+            operate::ConditionResult::Rows(bits) => to_bitmap(&bits),
         }
     }
 
@@ -163,6 +155,49 @@ impl SeriesProgram {
     /// returns that field's minimum and maximum in the block, or `None` if they are unknown or not numeric.
     pub(crate) fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
         self.root.may_pass(bounds)
+    }
+}
+
+fn to_bitmap(bits: &[bool]) -> Bitmap {
+    // The multiplication moves the lowest bit of each byte into the highest byte.
+    let pack =
+        |bits: &[bool; 8]| u64::from_le_bytes(bits.map(u8::from)).wrapping_mul(0x0102_0408_1020_4080) >> 56;
+    let word = |bits: &[bool]| {
+        let (bytes, tail) = bits.as_chunks::<8>();
+        let tail = tail.iter().rev().fold(0, |word, bit| word << 1 | u64::from(*bit));
+        bytes.iter().rev().fold(tail, |word, bits| word << 8 | pack(bits))
+    };
+    Bitmap { words: bits.chunks(64).map(word).collect(), len: bits.len() }
+}
+
+/// Removes the values that are not selected.
+pub(crate) fn retain_values<T: Copy>(values: &mut Vec<T>, selected: &Bitmap) {
+    let (slice, mut length) = (values.as_mut_slice(), 0);
+    for (base, mut word) in (0..).step_by(64).zip(selected.words.iter().copied()) {
+        if word == u64::MAX {
+            slice.copy_within(base..base + 64, length);
+            length += 64;
+            continue;
+        }
+        while word != 0 {
+            slice[length] = slice[base + word.trailing_zeros() as usize];
+            length += 1;
+            word &= word - 1;
+        }
+    }
+    values.truncate(length);
+    // Memory budgets count lengths.
+    if length < values.capacity() / 2 {
+        *values = values.clone();
+    }
+}
+
+/// Removes the rows that are not selected.
+pub(crate) fn retain_rows(column: &mut Column, selected: &Bitmap) {
+    match (&mut column.data, &column.present) {
+        (ColumnData::Float(values), None) => retain_values(values, selected),
+        (ColumnData::Integer(values), None) => retain_values(values, selected),
+        _ => *column = take_rows(column, &selected_rows(selected)),
     }
 }
 
@@ -183,11 +218,9 @@ pub fn take_rows(column: &Column, rows: &[usize]) -> Column {
         ColumnData::Integer(values) => ColumnData::Integer(pick(values, rows)),
         ColumnData::Unsigned(values) => ColumnData::Unsigned(pick(values, rows)),
         ColumnData::Boolean(values) => ColumnData::Boolean(pick(values, rows)),
-        ColumnData::String(values) => {
-            let mut strings = crate::model::StringColumn::default();
-            rows.iter().for_each(|row| strings.push(values.get(*row)));
-            ColumnData::String(strings)
-        }
+        ColumnData::String(values) => ColumnData::String(StringColumn::from_ranges(
+            rows.iter().map(|row| (values.bytes.as_slice(), values.range(*row))),
+        )),
     };
     let present = column.present.as_ref().map(|bits| {
         let mut picked = Bitmap::default();

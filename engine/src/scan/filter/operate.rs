@@ -315,6 +315,16 @@ fn compare_ordered<T: Copy + PartialOrd>(
     right: &OperandValues<'_, T>,
     rows: usize,
 ) -> Vec<bool> {
+    if let (OperandValues::Vector(values), &OperandValues::Scalar(limit)) = (left, right) {
+        // The usual conditions. Without AVX2, x86-64 cannot compare vectors of integers.
+        match op {
+            BinaryOp::Less => return test_each(values, move |value| value < limit),
+            BinaryOp::LessEqual => return test_each(values, move |value| value <= limit),
+            BinaryOp::Greater => return test_each(values, move |value| value > limit),
+            BinaryOp::GreaterEqual => return test_each(values, move |value| value >= limit),
+            _ => {}
+        }
+    }
     match op {
         BinaryOp::Equal => map2(left, right, rows, |a, b| a == b),
         BinaryOp::NotEqual => map2(left, right, rows, |a, b| a != b),
@@ -324,6 +334,18 @@ fn compare_ordered<T: Copy + PartialOrd>(
         BinaryOp::GreaterEqual => map2(left, right, rows, |a, b| a >= b),
         _ => vec![false; rows],
     }
+}
+
+fn test_each<T: Copy>(values: &[T], test: impl Fn(T) -> bool) -> Vec<bool> {
+    #[inline(always)]
+    fn fill<T: Copy>(results: &mut [bool], values: &[T], test: impl Fn(T) -> bool) {
+        for (result, value) in results.iter_mut().zip(values) {
+            *result = test(*value);
+        }
+    }
+    let mut results = vec![false; values.len()];
+    crate::dispatch!(|| fill(&mut results, values, test));
+    results
 }
 
 /// Returns the result type of an arithmetic operation, or `None` if it is undefined for these types.
