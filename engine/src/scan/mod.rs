@@ -10,10 +10,10 @@
 //!    the tag sets in scan order.
 //! 3. [`cursor`] merges all sources of one series in time order, reading blocks as late as possible.
 //! 4. [`projection`] and [`filter`] apply the row filter and produce the requested columns and types.
-//! 5. For row output, [`rows`] merges the series of a tag set by time, or keeps only the first rows. For
-//!    aggregate output, [`PartialAggregator`] computes [`partial`] aggregates per [`window`], from block
-//!    statistics where possible. Some of them need a [`summary`]. For selectors, [`candidates`] keeps the rows
-//!    that can be selected. Both can work on columns that [`derive`] computes.
+//! 5. For row output, [`merger`] merges the series of a tag set by time, or [`rows`] keeps only the first
+//!    rows. For aggregate output, [`PartialAggregator`] computes [`partial`] aggregates per [`window`], from
+//!    block statistics where possible. Some of them need a [`summary`]. For selectors, [`candidates`] keeps
+//!    the rows that can be selected. Both can work on columns that [`derive`](mod@derive) computes.
 //!
 //! A scan yields after a fraction of a millisecond of work. [`budget`] tracks its memory.
 //!
@@ -27,6 +27,8 @@ pub(crate) mod cursor;
 pub mod derive;
 pub mod filter;
 pub mod gather;
+pub mod merge_queue;
+pub(crate) mod merger;
 pub mod order_key;
 pub(crate) mod ordered;
 pub mod partial;
@@ -38,6 +40,7 @@ pub(crate) mod schema_query;
 pub(crate) mod select;
 pub mod source;
 pub mod summary;
+mod tag_columns;
 pub(crate) mod tag_sets;
 pub mod top_series;
 pub(crate) mod window;
@@ -51,11 +54,13 @@ use crate::shard::ShardReadView;
 use aggregate::PartialAggregator;
 use budget::Budget;
 use candidates::CandidateTable;
+use merger::SeriesMerger;
 use ordered::OrderedReader;
 use projection::Projection;
 use request::{ScanChunk, ScanGroup, ScanOutput, ScanRequest, Selection};
-use rows::{ReadContext, SeriesMerger, TOP_ROWS_MAX, TopRows};
+use rows::{ReadContext, TOP_ROWS_MAX, TopRows};
 use source::{MatchedSeries, ShardSources, Sources};
+use tag_columns::TagColumns;
 use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 
 pub use partial::merge_partials;
@@ -71,6 +76,7 @@ pub struct Scan<D: Disk> {
     sources: Sources<D>,
     request: ScanRequest,
     projection: Projection,
+    tag_columns: TagColumns,
     budget: Budget,
     tag_sets: TagSets<D>,
     /// Bytes reserved for the series and the `ready_chunks` of the current tag set.
@@ -101,7 +107,7 @@ impl<D: Disk> Scan<D> {
     /// Starts a scan over sources that are already open. See [`Scan::start`].
     pub async fn from_sources(
         shards: Vec<ShardSources<D>>,
-        request: ScanRequest,
+        mut request: ScanRequest,
         reservation: Option<Reservation>,
     ) -> Result<Self> {
         request.validate()?;
@@ -109,6 +115,7 @@ impl<D: Disk> Scan<D> {
         sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
         Ok(Self {
             sources,
+            tag_columns: TagColumns::take_from(&mut request),
             projection: Projection::new(&request)?,
             budget: Budget::new(request.budget_bytes, reservation),
             request,
@@ -122,6 +129,12 @@ impl<D: Disk> Scan<D> {
 
     /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
+        let Some(mut chunk) = self.next_without_tags().await? else { return Ok(None) };
+        self.sources.yield_budget.consume(self.tag_columns.insert_into(&mut chunk)).await;
+        Ok(Some(chunk))
+    }
+
+    async fn next_without_tags(&mut self) -> Result<Option<ScanChunk>> {
         loop {
             if let Some(chunk) = self.ready_chunks.pop_front() {
                 return Ok(Some(chunk));

@@ -2,9 +2,10 @@
 //! [`MultiPassReader`] continues after the last row returned. A *tag set* is the group of series that have
 //! the same values for the `GROUP BY` tags.
 
+use super::merger::SeriesMerger;
 use super::passes::{MultiPassReader, Position};
 use super::request::{ScanChunk, ScanGroup};
-use super::rows::{ReadContext, SeriesMerger, directed_time};
+use super::rows::{ReadContext, directed_time};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::TagFilter;

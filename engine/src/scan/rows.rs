@@ -1,22 +1,15 @@
-//! Merges the rows of one tag set by time and series key. A *tag set* is the group of series that have the
-//! same values for the `GROUP BY` tags.
+//! Reads the rows of a series, and the first rows of a tag set. A *tag set* is the group of series that have
+//! the same values for the `GROUP BY` tags.
 //!
-//! There are two strategies here. A third, [`super::passes`], handles tag sets with too many series for one
-//! merge.
-//! * [`TopRows`] handles small limits. It visits one series at a time and retains only the first `limit` rows
-//!   overall. A series whose next row cannot be among them is not read, so finding the first row of a million
-//!   series reads a few blocks and needs memory only for `limit` rows.
-//! * [`SeriesMerger`] handles everything else. It merges all series of the tag set at once, and starts
-//!   reading each one when the merge reaches its first row. If their blocks do not all fit in the budget,
-//!   each series buffers part of its block and reads the block again later.
+//! [`TopRows`] handles small limits. It visits one series at a time and retains only the first `limit` rows
+//! overall. A series whose next row cannot be among them is not read, so finding the first row of a million
+//! series reads a few blocks and needs memory only for `limit` rows. [`super::merger`] and [`super::passes`]
+//! handle everything else.
 //!
 //! Rows with equal timestamps are returned in ascending series key order, in both scan directions. A
 //! *directed time* is a timestamp, bitwise inverted in a descending scan, so that it always ascends in scan
-//! order. In *lookahead mode*, each row is sorted by the timestamp of the previous row of its series instead
-//! of its own; see [`super::request::ScanOutput::Rows`].
+//! order.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::rc::Rc;
 
 use super::budget::Budget;
@@ -36,11 +29,8 @@ use crate::model::{Column, Rows, TimeRange};
 pub(crate) const CHUNK_ROWS: usize = 1024;
 /// The largest limit that [`TopRows`] handles.
 pub(crate) const TOP_ROWS_MAX: u64 = 4096;
-/// Minimum number of rows that a merge buffers per series when memory is short. Each refill reads the block
-/// again, so a block of 1,024 rows is read at most 64 times.
-const BUFFERED_ROWS_MIN: u64 = 16;
 /// Approximate cost in nanoseconds of each output value.
-const VALUE_NS: u64 = 8;
+pub(super) const VALUE_NS: u64 = 8;
 /// Approximate fixed cost in nanoseconds of each block or batch that a cursor returns, and of each of its
 /// columns.
 const ITEM_NS: u64 = 500;
@@ -86,7 +76,7 @@ pub(super) struct SeriesReader {
     cursor: Cursor,
     projection: SeriesProjection,
     /// Rows that have been decoded but not yet projected and returned.
-    buffered_rows: Option<Rows>,
+    pub(super) buffered_rows: Option<Rows>,
 }
 
 impl SeriesReader {
@@ -251,6 +241,13 @@ fn pick_rows(rows: &OutputRows, order: &[usize]) -> OutputRows {
 /// Copies rows from several chunks in the given order.
 pub(super) fn gather_rows(chunks: &[Rc<OutputRows>], order: &[RowRef]) -> OutputRows {
     let times = order.iter().map(|(chunk, row)| chunks[*chunk as usize].times[*row as usize]).collect();
+    // `gather` visits every chunk for each column, so with many chunks, pass it only the one of each row.
+    if chunks.len() > order.len() {
+        let columns: Vec<&[Column]> =
+            order.iter().map(|(chunk, _)| chunks[*chunk as usize].columns.as_slice()).collect();
+        let order: Vec<RowRef> = (0..).zip(order).map(|(at, (_, row))| (at, *row)).collect();
+        return OutputRows { times, columns: gather(&columns, &order) };
+    }
     let columns: Vec<&[Column]> = chunks.iter().map(|chunk| chunk.columns.as_slice()).collect();
     OutputRows { times, columns: gather(&columns, order) }
 }
@@ -427,260 +424,4 @@ impl TopRows {
         }
         chunks
     }
-}
-
-/// A k-way merge of all series of a tag set. See the module documentation.
-pub(crate) struct SeriesMerger {
-    series: Vec<MergeInput>,
-    /// (directed time, series index) of each series' next row. In lookahead mode, the time is that of the
-    /// series' previous row.
-    heap: BinaryHeap<Reverse<(i64, u32)>>,
-    lookahead: bool,
-    /// The number of rows still needed. In lookahead mode, the first row of each series does not count.
-    rows_left: u64,
-    /// In lookahead mode, set when the limit is reached. The merge ends at the first `heap` entry with a
-    /// later time.
-    cutoff: Option<i64>,
-    /// The number of rows to buffer per series, or `None` until [`Self::rows_max`] has computed it.
-    rows_max: Option<usize>,
-}
-
-struct MergeInput {
-    reader: SeriesReader,
-    /// Buffered rows. Those from index `at` onward have not been returned yet.
-    chunk: Option<Rc<OutputRows>>,
-    at: usize,
-    reserved_bytes: u64,
-}
-
-/// Memory used by each series in a merge before any rows are read.
-const SERIES_BYTES: u64 = 400;
-
-impl SeriesMerger {
-    /// Creates a merge of all series of the tag set, which must be in key order. A `limit` of 0 means all
-    /// rows.
-    pub(crate) async fn new<D: Disk>(
-        context: &ReadContext<'_, D>,
-        series: Vec<MatchedSeries>,
-        limit: u64,
-        lookahead: bool,
-    ) -> Result<Self> {
-        let mut merge = Self {
-            series: Vec::with_capacity(series.len()),
-            heap: BinaryHeap::with_capacity(series.len()),
-            lookahead,
-            rows_left: if limit == 0 { u64::MAX } else { limit },
-            cutoff: None,
-            // Avoid reading a whole block for a single row.
-            rows_max: (lookahead && limit == 1).then_some(1),
-        };
-        // In lookahead mode, the first row of a series does not count toward the limit.
-        let rows_hint = match (merge.rows_max, limit) {
-            (Some(rows_max), _) => rows_max,
-            (None, 0) => usize::MAX,
-            (None, limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
-        };
-        for series in series {
-            let Some(mut reader) = SeriesReader::open(context, series, rows_hint) else { continue };
-            if let Err(error) = context.budget.reserve(SERIES_BYTES) {
-                merge.finish(context.budget);
-                return Err(error);
-            }
-            match reader.bound(context).await? {
-                None => context.budget.release(SERIES_BYTES),
-                Some(bound) => {
-                    let sort_time = if lookahead { i64::MIN } else { bound };
-                    merge.heap.push(Reverse((sort_time, merge.series.len() as u32)));
-                    merge.series.push(MergeInput { reader, chunk: None, at: 0, reserved_bytes: 0 });
-                }
-            }
-        }
-        Ok(merge)
-    }
-
-    /// Returns whether the merge is in lookahead mode. See [`super::request::ScanOutput::Rows`].
-    pub(crate) fn is_lookahead(&self) -> bool {
-        self.lookahead
-    }
-
-    /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or `None` at the end.
-    pub(crate) async fn next<D: Disk>(
-        &mut self,
-        context: &ReadContext<'_, D>,
-        group: &ScanGroup,
-    ) -> Result<Option<ScanChunk>> {
-        let chunk_rows = chunk_rows(context.projection.outputs.len());
-        let max_rows =
-            if self.lookahead { chunk_rows } else { (chunk_rows as u64).min(self.rows_left) as usize };
-        let mut order: Vec<(u32, u32)> = Vec::with_capacity(max_rows);
-        let mut chunks: Vec<Rc<OutputRows>> = Vec::new();
-        // Maps each series to the index of its current chunk in `chunks`.
-        let mut chunk_indexes: hashbrown::HashMap<u32, u32> = hashbrown::HashMap::new();
-        let mut keys = ChunkKeys::default();
-        let mut series = Vec::with_capacity(max_rows);
-        while order.len() < max_rows {
-            let Some(Reverse((bound, series_index))) = self.heap.pop() else { break };
-            if self.cutoff.is_some_and(|last| bound > last) {
-                self.heap.clear();
-                break;
-            }
-            let input = &mut self.series[series_index as usize];
-            let Some(chunk) = input.chunk.clone() else {
-                chunk_indexes.remove(&series_index);
-                if let Some(time) = self.load(context, series_index).await? {
-                    // The heap key was only a lower bound, so requeue the series with the row's actual time.
-                    self.heap.push(Reverse((if self.lookahead { bound } else { time }, series_index)));
-                }
-                continue;
-            };
-            debug_assert!(
-                self.lookahead || bound == directed_time(chunk.times[input.at], context.descending)
-            );
-            let next = self.heap.peek().map(|next| next.0);
-            let start = input.at;
-            let max_rows = max_rows - order.len();
-            let end = end_of_run(
-                &chunk.times,
-                start,
-                max_rows,
-                next,
-                series_index,
-                context.descending,
-                self.lookahead,
-            );
-            let chunk_index = *chunk_indexes.entry(series_index).or_insert_with(|| {
-                chunks.push(chunk.clone());
-                chunks.len() as u32 - 1
-            });
-            let key = keys.get_or_insert(series_index, &input.reader.key);
-            order.extend((start..end).map(|row| (chunk_index, row as u32)));
-            series.resize(order.len(), key);
-            input.at = end;
-            let last_row_time = directed_time(chunk.times[end - 1], context.descending);
-            if self.lookahead {
-                // The first row of a series does not count toward the limit.
-                let counted = (end - start) as u64 - u64::from(bound == i64::MIN);
-                self.rows_left = self.rows_left.saturating_sub(counted);
-                if self.rows_left == 0 && self.cutoff.is_none() {
-                    let has_multiple_rows = end - start > 1;
-                    self.cutoff = Some(if has_multiple_rows {
-                        directed_time(chunk.times[end - 2], context.descending)
-                    } else {
-                        bound
-                    });
-                }
-                if end == chunk.len() {
-                    input.chunk = None;
-                }
-                self.heap.push(Reverse((last_row_time, series_index)));
-            } else if end < chunk.len() {
-                self.heap.push(Reverse((directed_time(chunk.times[end], context.descending), series_index)));
-            } else {
-                input.chunk = None;
-                // The next bound is known without reading a block.
-                match input.reader.bound(context).await? {
-                    Some(bound) => self.heap.push(Reverse((bound, series_index))),
-                    None => self.finish_series(context, series_index),
-                }
-            }
-        }
-        if !self.lookahead {
-            self.rows_left -= order.len() as u64;
-        }
-        if order.is_empty() {
-            return Ok(None);
-        }
-        let rows = gather_rows(&chunks, &order);
-        context.sources.yield_budget.consume(VALUE_NS * (rows.len() * (rows.columns.len() + 1)) as u64).await;
-        Ok(Some(ScanChunk::Rows {
-            group: group.clone(),
-            times: rows.times,
-            columns: rows.columns,
-            series,
-            series_keys: keys.keys,
-        }))
-    }
-
-    /// Buffers the next rows of a series. Returns the directed time of the first row, or `None` if the series
-    /// is exhausted.
-    async fn load<D: Disk>(
-        &mut self,
-        context: &ReadContext<'_, D>,
-        series_index: u32,
-    ) -> Result<Option<i64>> {
-        let rows_max = self.rows_max(context);
-        let input = &mut self.series[series_index as usize];
-        let Some(rows) = input.reader.next(context, rows_max).await? else {
-            self.finish_series(context, series_index);
-            return Ok(None);
-        };
-        let rest = input.reader.buffered_rows.as_ref().map_or(0, Rows::bytes) as u64;
-        context.budget.resize(&mut input.reserved_bytes, rows.bytes() + rest)?;
-        let time = directed_time(rows.times[0], context.descending);
-        input.chunk = Some(Rc::new(rows));
-        input.at = 0;
-        Ok(Some(time))
-    }
-
-    /// Returns how many rows to buffer per series so that all buffers fit in half of the free budget. The
-    /// value is computed on the first call and then reused.
-    fn rows_max<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> usize {
-        let series = self.series.len().max(1) as u64;
-        let row_bytes = 8 + 9 * context.projection.outputs.len() as u64;
-        *self.rows_max.get_or_insert_with(|| {
-            let rows = context.budget.free() / 2 / series / row_bytes;
-            // There is enough memory for whole blocks, so never truncate them.
-            if rows >= CHUNK_ROWS as u64 { usize::MAX } else { rows.max(BUFFERED_ROWS_MIN) as usize }
-        })
-    }
-
-    fn finish_series<D: Disk>(&mut self, context: &ReadContext<'_, D>, series_index: u32) {
-        let input = &mut self.series[series_index as usize];
-        context.budget.release(input.reserved_bytes);
-        input.reserved_bytes = 0;
-        input.chunk = None;
-    }
-
-    /// Releases the merge's remaining memory reservation.
-    pub(crate) fn finish(self, budget: &Budget) {
-        let reserved: u64 = self.series.iter().map(|input| input.reserved_bytes + SERIES_BYTES).sum();
-        budget.release(reserved);
-    }
-}
-
-/// Returns the end index of the consecutive rows from `start` that can be output before switching to another
-/// series. `next` is the (directed time, series index) of the earliest row of any other series. The range has
-/// at least one row and at most `rows_max`.
-fn end_of_run(
-    times: &[i64],
-    start: usize,
-    rows_max: usize,
-    next: Option<(i64, u32)>,
-    series_index: u32,
-    descending: bool,
-    lookahead: bool,
-) -> usize {
-    let limit = times.len().min(start + rows_max);
-    let Some((time, other)) = next else { return limit };
-    // In lookahead mode, a row sorts by the timestamp of the previous row.
-    let sort_time = |row: usize| times[if lookahead && row > start { row - 1 } else { row }];
-    let comes_first = |row: usize| {
-        (lookahead && row == start)
-            || (directed_time(sort_time(row), descending), series_index) < (time, other)
-    };
-    if comes_first(limit - 1) {
-        return limit;
-    }
-    // Series usually alternate row by row, so use an exponential search from the start.
-    let mut step = 1;
-    while start + step < limit && comes_first(start + step) {
-        step *= 2;
-    }
-    let low = (start + step / 2).max(start + 1);
-    let high = (start + step).min(limit);
-    let mut end = low;
-    while end < high && comes_first(end) {
-        end += 1;
-    }
-    end
 }

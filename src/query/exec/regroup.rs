@@ -11,13 +11,12 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
-use std::cmp::Reverse;
-use std::collections::binary_heap::PeekMut;
-use std::collections::{BTreeSet, BinaryHeap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::model::{Column, Value};
+use tidemark_engine::scan::merge_queue::MergeQueue;
 use tidemark_influxql::ast::Fill;
 
 use super::project::project;
@@ -201,17 +200,14 @@ impl Regrouper {
         }
         let mut sequence = Vec::with_capacity(sort_keys.iter().map(Vec::len).sum());
         // Each batch's next row, as (sort key, rank of the tag set, batch, position in `sort_keys`).
-        let mut heads: BinaryHeap<Reverse<(i64, usize, usize, usize)>> = sort_keys
-            .iter()
-            .enumerate()
-            .filter_map(|(at, keyed)| Some(Reverse((keyed.first()?.0, ranks[at], at, 0))))
-            .collect();
-        while let Some(mut head) = heads.peek_mut() {
-            let Reverse((_, rank, batch, next)) = *head;
+        let mut heads = MergeQueue::default();
+        for (at, keyed) in sort_keys.iter().enumerate() {
+            keyed.first().into_iter().for_each(|(key, _)| heads.push((*key, ranks[at], at, 0)));
+        }
+        while let Some((_, rank, batch, next)) = heads.pop() {
             sequence.push(MergedRow::Row { batch, row: sort_keys[batch][next].1 });
-            match sort_keys[batch].get(next + 1) {
-                Some((key, _)) => *head = Reverse((*key, rank, batch, next + 1)),
-                None => _ = PeekMut::pop(head),
+            if let Some((key, _)) = sort_keys[batch].get(next + 1) {
+                heads.push((*key, rank, batch, next + 1));
             }
             if sequence.len().is_multiple_of(ROWS_PER_YIELD) {
                 context.consume_cpu_budget(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
