@@ -148,8 +148,10 @@ impl ReadMode {
         Ok(Some(TieOrder {
             tie_columns: plan.aux[..plan.selected_aux_count]
                 .iter()
+                .take_while(|at| matches!(plan.inputs[**at].kind, Type::Tag | Type::String))
                 .map_while(|at| scan.positions[*at])
                 .collect(),
+            tag_count: plan.aux.iter().take_while(|at| plan.inputs[**at].kind == Type::Tag).count(),
             shard_group_ranges: storage.group_ranges(&scan.measurement.policy, time),
             descending: self.is_descending(plan),
             is_first_last: matches!(self, Self::FirstLast { .. }),

@@ -14,6 +14,7 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -38,6 +39,8 @@ const CHUNK_ROWS: usize = 1024;
 pub(crate) struct TieOrder {
     /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
     pub tie_columns: Vec<usize>,
+    /// The number of leading `tie_columns` that are tags, and so the same in all rows of a series.
+    pub tag_count: usize,
     /// The time ranges of the shard groups, in ascending order.
     pub shard_group_ranges: Vec<TimeRange>,
     pub descending: bool,
@@ -47,6 +50,8 @@ pub(crate) struct TieOrder {
 
 #[derive(Debug)]
 struct RowChunk {
+    /// The index that `take_rows` last gave to this chunk.
+    index: Cell<usize>,
     times: Vec<i64>,
     columns: Vec<Column>,
 }
@@ -60,6 +65,66 @@ struct Row {
     series: usize,
     chunk: Rc<RowChunk>,
     at: usize,
+}
+
+/// Stands for a row in the heap, so that most comparisons need not look at the row.
+#[derive(Clone, Copy)]
+struct HeapEntry {
+    time: i64,
+    /// The position of the series in the order of the first [`HeapRows::ranked_columns`] tie columns.
+    rank: u32,
+    /// An index into [`HeapRows::rows`].
+    slot: u32,
+}
+
+/// The current row of each series of a shard group.
+#[derive(Default)]
+struct HeapRows {
+    rows: Vec<Row>,
+    /// The number of leading tie columns that are tags which all of these series have.
+    ranked_columns: usize,
+}
+
+impl HeapRows {
+    /// Returns the heap's entries, in the order of `rows`.
+    fn new(rows: Vec<Row>, order: &TieOrder) -> (Self, Vec<HeapEntry>) {
+        let is_complete = |column: &&usize| rows.iter().all(|row| text(row, **column).is_some());
+        let ranked_columns = order.tie_columns.iter().take(order.tag_count).take_while(is_complete).count();
+        let tags =
+            |row| order.tie_columns[..ranked_columns].iter().map(|column| text(row, *column)).collect();
+        let tags: Vec<Vec<_>> = rows.iter().map(tags).collect();
+        let mut slots: Vec<usize> = (0..rows.len()).collect();
+        slots.sort_unstable_by_key(|slot| &tags[*slot]);
+        let mut entries: Vec<_> =
+            rows.iter().zip(0..).map(|(row, slot)| HeapEntry { time: row.time, rank: 0, slot }).collect();
+        for (slots, rank) in slots.chunk_by(|a, b| tags[*a] == tags[*b]).zip(0u32..) {
+            slots.iter().for_each(|slot| entries[*slot].rank = if order.descending { !rank } else { rank });
+        }
+        (Self { rows, ranked_columns }, entries)
+    }
+
+    /// Returns whether `a` sorts strictly before `b`, by time and then by the tie columns.
+    #[inline]
+    fn precedes(&self, order: &TieOrder, a: &HeapEntry, b: &HeapEntry) -> bool {
+        let key = |entry: &HeapEntry| i128::from(entry.time) << 64 | i128::from(entry.rank);
+        if self.ranked_columns == order.tie_columns.len() || key(a) != key(b) {
+            return key(a) < key(b);
+        }
+        self.precedes_by_text(order, &self.rows[a.slot as usize], &self.rows[b.slot as usize])
+    }
+
+    #[inline(never)]
+    fn precedes_by_text(&self, order: &TieOrder, a: &Row, b: &Row) -> bool {
+        for &column in &order.tie_columns[self.ranked_columns..] {
+            let (Some(a), Some(b)) = (text(a, column), text(b, column)) else { return false };
+            match a.cmp(b) {
+                Ordering::Equal => {}
+                Ordering::Less => return !order.descending,
+                Ordering::Greater => return order.descending,
+            }
+        }
+        false
+    }
 }
 
 /// The read position in a core's current chunk.
@@ -92,7 +157,8 @@ pub(crate) struct TieMerger {
     /// Whether each stream has no more rows for this tag set.
     ended: Vec<bool>,
     /// The next row of each series in the current shard group.
-    heap: Vec<Row>,
+    heap: Vec<HeapEntry>,
+    heap_rows: HeapRows,
     /// The index of the shard group of the heap's rows, in the query's direction.
     shard_group: usize,
     /// The first rows of later shard groups, keyed by the group's index in the query's direction.
@@ -121,6 +187,7 @@ impl TieMerger {
             cursors: (0..streams).map(|_| None).collect(),
             ended: vec![false; streams],
             heap: Vec::new(),
+            heap_rows: HeapRows::default(),
             shard_group: 0,
             later_shard_groups: BTreeMap::new(),
             has_begun: false,
@@ -138,15 +205,18 @@ impl TieMerger {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return };
         let mut indexes = Vec::with_capacity(series_keys.len());
         for key in series_keys {
-            let index = self.series_indexes.entry((stream, key.clone())).or_insert_with(|| {
-                self.series.push(Series { key, stream, last_received: i64::MIN, next: None });
+            let index = self.series_indexes.entry((stream, key)).or_insert_with_key(|(_, key)| {
+                self.series.push(Series { key: key.clone(), stream, last_received: i64::MIN, next: None });
                 self.series.len() - 1
             });
             indexes.push(*index);
         }
         let series: Vec<usize> = series.iter().map(|at| indexes[*at as usize]).collect();
-        self.cursors[stream] =
-            Some(ChunkCursor { chunk: Rc::new(RowChunk { times, columns }), series, at: 0 });
+        self.cursors[stream] = Some(ChunkCursor {
+            chunk: Rc::new(RowChunk { index: Cell::new(0), times, columns }),
+            series,
+            at: 0,
+        });
     }
 
     /// Records that the stream has no more rows for this tag set.
@@ -165,10 +235,10 @@ impl TieMerger {
             self.has_begun = true;
             if self.order.is_first_last {
                 self.begin_shard_group();
-                let first = go_heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b));
+                let first = go_heap::pop(&mut self.heap, &|a, b| self.heap_rows.precedes(&self.order, a, b));
                 // The same series' next row has a different timestamp, so it cannot come between tied rows.
-                self.output.extend(first);
-                self.output.extend(self.heap.first().cloned());
+                let entries = first.iter().chain(self.heap.first());
+                self.output.extend(entries.map(|entry| self.heap_rows.rows[entry.slot as usize].clone()));
                 return MergeStep::RowsReady;
             }
         }
@@ -179,47 +249,46 @@ impl TieMerger {
             if self.heap.is_empty() && !self.begin_shard_group() {
                 break;
             }
-            let Row { time, series, .. } = self.heap[0];
+            let entry = self.heap[0];
+            let Row { time, series, .. } = self.heap_rows.rows[entry.slot as usize];
             // The series' next row must be known before this one is popped.
             let stream = self.series[series].stream;
             if !self.receive(stream, time) {
                 return MergeStep::NeedsChunk(stream);
             }
-            let Some(row) = go_heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b)) else {
-                break;
-            };
-            if let Some(next) = self.series[series].next.take() {
-                match self.shard_group_index(&next) {
-                    group if group == self.shard_group => {
-                        go_heap::push(&mut self.heap, next, &|a, b| Self::precedes(&self.order, a, b));
-                    }
-                    group => self.later_shard_groups.entry(group).or_default().push(next),
+            go_heap::pop(&mut self.heap, &|a, b| self.heap_rows.precedes(&self.order, a, b));
+            let row = &mut self.heap_rows.rows[entry.slot as usize];
+            self.output.push(row.clone());
+            let Some(next) = self.series[series].next.take() else { continue };
+            match shard_group_index(&self.order, &next) {
+                group if group == self.shard_group => {
+                    let entry = HeapEntry { time: next.time, ..entry };
+                    *row = next;
+                    go_heap::push(&mut self.heap, entry, &|a, b| self.heap_rows.precedes(&self.order, a, b));
                 }
+                group => self.later_shard_groups.entry(group).or_default().push(next),
             }
-            self.output.push(row);
         }
         MergeStep::RowsReady
     }
 
     /// Takes the rows merged since the last call, or returns `None` if there are none.
     pub(crate) fn take_rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
-        let output = std::mem::take(&mut self.output);
-        if output.is_empty() {
+        if self.output.is_empty() {
             return None;
         }
-        let mut chunks: Vec<&[Column]> = Vec::new();
-        let mut chunk_indexes: HashMap<*const RowChunk, u32> = HashMap::new();
-        let mut order: Vec<RowRef> = Vec::with_capacity(output.len());
-        for row in &output {
-            let chunk_index = *chunk_indexes.entry(Rc::as_ptr(&row.chunk)).or_insert_with(|| {
-                chunks.push(&row.chunk.columns);
-                chunks.len() as u32 - 1
-            });
-            order.push((chunk_index, row.at as u32));
+        let mut chunks: Vec<&RowChunk> = Vec::new();
+        let mut order: Vec<RowRef> = Vec::with_capacity(self.output.len());
+        for Row { chunk, at, .. } in &self.output {
+            if !chunks.get(chunk.index.get()).is_some_and(|other| std::ptr::eq(*other, &**chunk)) {
+                chunk.index.set(chunks.len());
+                chunks.push(chunk);
+            }
+            order.push((chunk.index.get() as u32, *at as u32));
         }
-        let times = output.iter().map(|row| row.chunk.times[row.at]).collect();
+        let chunks: Vec<&[Column]> = chunks.iter().map(|chunk| chunk.columns.as_slice()).collect();
         let columns = gather(&chunks, &order);
-        Some((times, columns))
+        Some((self.output.drain(..).map(|row| row.chunk.times[row.at]).collect(), columns))
     }
 
     /// Consumes lookahead rows from the stream until it reaches a row whose predecessor in the same series is
@@ -257,31 +326,9 @@ impl TieMerger {
             let by_key = self.series[a.series].key.cmp(&self.series[b.series].key);
             if self.order.descending { by_key.reverse() } else { by_key }
         });
-        self.heap = rows;
-        go_heap::init(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b));
+        (self.heap_rows, self.heap) = HeapRows::new(rows, &self.order);
+        go_heap::init(&mut self.heap, &|a, b| self.heap_rows.precedes(&self.order, a, b));
         true
-    }
-
-    #[inline]
-    fn shard_group_index(&self, row: &Row) -> usize {
-        shard_group_index(&self.order, row)
-    }
-
-    /// Returns whether `a` sorts strictly before `b`, by time and then by the tie columns.
-    #[inline]
-    fn precedes(order: &TieOrder, a: &Row, b: &Row) -> bool {
-        if a.time != b.time {
-            return a.time < b.time;
-        }
-        for &column in &order.tie_columns {
-            let (Some(a), Some(b)) = (text(a, column), text(b, column)) else { return false };
-            match a.cmp(b) {
-                Ordering::Equal => {}
-                Ordering::Less => return !order.descending,
-                Ordering::Greater => return order.descending,
-            }
-        }
-        false
     }
 }
 
@@ -312,6 +359,7 @@ mod tests {
     fn default_order(descending: bool) -> TieOrder {
         TieOrder {
             tie_columns: Vec::new(),
+            tag_count: 0,
             shard_group_ranges: vec![TimeRange::ALL],
             descending,
             is_first_last: false,
