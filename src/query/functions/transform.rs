@@ -1,9 +1,12 @@
 //! Point-by-point transformations, such as differences, rates and running sums.
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use std::collections::VecDeque;
 
+use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+
+use super::Points;
 use super::technical::TechnicalIndicator;
-use super::{Points, float_at};
+use crate::rows;
 use crate::window::{MIN_TIME, Windows};
 
 #[derive(Debug, Clone)]
@@ -46,183 +49,156 @@ impl Transform {
     }
 }
 
-/// Evaluates one transformation over one series.
+/// A numeric field type. Integer arithmetic wraps.
+trait Number: Copy + Default {
+    fn to_bits(self) -> u64;
+    fn from_bits(bits: u64) -> Self;
+    fn to_float(self) -> f64;
+    fn plus(self, other: Self) -> Self;
+    fn minus(self, other: Self) -> Self;
+    /// Returns the values of a column of this type.
+    fn values(data: &mut ColumnData) -> Option<&mut Vec<Self>>;
+
+    /// Returns `self - previous`, which is negative if an unsigned value has decreased.
+    fn change_from(self, previous: Self) -> f64 {
+        self.minus(previous).to_float()
+    }
+}
+
+macro_rules! number {
+    ($type:ty, $variant:ident, $plus:expr, $minus:expr $(, $change:item)?) => {
+        impl Number for $type {
+            fn to_bits(self) -> u64 {
+                u64::from_ne_bytes(self.to_ne_bytes())
+            }
+            fn from_bits(bits: u64) -> Self {
+                Self::from_ne_bytes(bits.to_ne_bytes())
+            }
+            fn to_float(self) -> f64 {
+                self as f64
+            }
+            fn plus(self, other: Self) -> Self {
+                $plus(self, other)
+            }
+            fn minus(self, other: Self) -> Self {
+                $minus(self, other)
+            }
+            fn values(data: &mut ColumnData) -> Option<&mut Vec<Self>> {
+                if let ColumnData::$variant(values) = data { Some(values) } else { None }
+            }
+            $($change)?
+        }
+    };
+}
+
+number!(f64, Float, std::ops::Add::add, std::ops::Sub::sub);
+number!(i64, Integer, i64::wrapping_add, i64::wrapping_sub);
+number!(
+    u64,
+    Unsigned,
+    u64::wrapping_add,
+    u64::wrapping_sub,
+    fn change_from(self, previous: Self) -> f64 {
+        if self < previous { -((previous - self) as f64) } else { (self - previous) as f64 }
+    }
+);
+
+/// Evaluates one transformation over one series. Values of the input's type are stored as their bits.
 #[derive(Debug)]
 pub(crate) struct Transformer {
     transform: Transform,
     windows: Windows,
     ascending: bool,
     /// The time and value of the previous point.
-    previous: Option<(i64, Value)>,
-    /// Ring buffer of the values in a moving average.
-    buffer: Vec<Value>,
-    /// The index of the oldest value in `buffer`, once it is full.
-    position: usize,
-    /// Running sums, one per input type. `integral` always uses `sum`.
-    sum: f64,
-    integer_sum: i64,
-    unsigned_sum: u64,
+    previous: Option<(i64, u64)>,
+    /// The values in a moving average, oldest first.
+    buffer: VecDeque<u64>,
+    /// The running sum. For `integral`, this and the previous value are always floats.
+    sum: u64,
     /// The bounds of `integral`'s current window, in the query's direction.
-    window: Option<(i64, i64)>,
+    window: (i64, i64),
     pub out: Points,
 }
 
 impl Transformer {
     pub(crate) fn new(transform: Transform, windows: Windows, ascending: bool, input: FieldType) -> Self {
+        // Without GROUP BY time(), InfluxDB stamps an integral with the start of the time range, except that it
+        // uses 0 for float fields.
+        let start = if input == FieldType::Float || windows.start <= MIN_TIME { 0 } else { windows.start };
+        let out = Points::empty(transform.output(input), &[]);
         Self {
-            out: Points::empty(transform.output(input), &[]),
             transform,
             windows,
             ascending,
             previous: None,
-            buffer: Vec::new(),
-            position: 0,
-            sum: 0.0,
-            integer_sum: 0,
-            unsigned_sum: 0,
-            window: None,
+            buffer: VecDeque::new(),
+            sum: 0,
+            window: (start, 0),
+            out,
         }
     }
 
     /// Consumes points in order, skipping nulls.
     pub(crate) fn push(&mut self, times: &[i64], values: &Column) {
-        for (row, &time) in times.iter().enumerate() {
-            if let Some(value) = values.get(row) {
-                self.push_point(time, value, float_at(values, row).unwrap_or(0.0));
-            }
+        if let Some(present) = &values.present {
+            let present: Vec<usize> = present.ones().collect();
+            let times: Vec<i64> = present.iter().map(|row| times[*row]).collect();
+            return self.push(&times, &Column { present: None, ..rows::take(values, &present) });
+        }
+        match &values.data {
+            ColumnData::Float(values) => self.push_numbers(times, values),
+            ColumnData::Integer(values) => self.push_numbers(times, values),
+            ColumnData::Unsigned(values) => self.push_numbers(times, values),
+            // Only `elapsed` accepts these, and it ignores the values.
+            ColumnData::Boolean(_) | ColumnData::String(_) => self.push_numbers(times, times),
         }
     }
 
-    fn push_point(&mut self, time: i64, value: Value, float: f64) {
-        match &mut self.transform {
-            Transform::Derivative { unit, non_negative } => {
-                let (unit, non_negative) = (*unit, *non_negative);
-                // Only the first point at each timestamp is used.
-                let Some((previous_time, previous)) = &self.previous else {
-                    self.previous = Some((time, value));
-                    return;
-                };
-                if *previous_time == time {
-                    return;
+    fn push_numbers<T: Number>(&mut self, times: &[i64], values: &[T]) {
+        let points = times.iter().copied().zip(values.iter().copied());
+        let Self { out, buffer, ascending, .. } = self;
+        let mut previous = self.previous.map(|(time, bits)| (time, T::from_bits(bits)));
+        let mut sum = T::from_bits(self.sum);
+        // Returns the previous point. Only the first point at each timestamp is used.
+        let mut advance = |time: i64, value: T| match previous {
+            Some((previous_time, _)) if previous_time == time => None,
+            _ => previous.replace((time, value)),
+        };
+        match self.transform {
+            Transform::Derivative { unit, non_negative } => emit(out, points, |time, value| {
+                let (previous_time, previous) = advance(time, value)?;
+                let (change, elapsed) = (value.change_from(previous), time.wrapping_sub(previous_time));
+                let elapsed = if *ascending { elapsed } else { elapsed.wrapping_neg() };
+                (!(non_negative && change < 0.0)).then(|| change / (elapsed as f64 / unit as f64))
+            }),
+            Transform::Difference { non_negative } => emit(out, points, |time, value| {
+                let (_, previous) = advance(time, value)?;
+                (!(non_negative && value.change_from(previous) < 0.0)).then(|| value.minus(previous))
+            }),
+            Transform::MovingAverage { size } => emit(out, points, |_, value| {
+                // Subtract the oldest value before adding the newest, because the order affects rounding.
+                if buffer.len() == size {
+                    sum = sum.minus(T::from_bits(buffer.pop_front()?));
                 }
-                let change = match (previous, &value) {
-                    (Value::Unsigned(previous), Value::Unsigned(value)) if value < previous => {
-                        -((previous - value) as f64)
-                    }
-                    (Value::Unsigned(previous), Value::Unsigned(value)) => (value - previous) as f64,
-                    (Value::Integer(previous), Value::Integer(value)) => value.wrapping_sub(*previous) as f64,
-                    (Value::Float(previous), _) => float - previous,
-                    _ => 0.0,
-                };
-                let elapsed = if self.ascending {
-                    time.wrapping_sub(*previous_time)
-                } else {
-                    previous_time.wrapping_sub(time)
-                };
-                self.previous = Some((time, value));
-                if !(non_negative && change < 0.0) {
-                    self.out.push(time, Some(Value::Float(change / (elapsed as f64 / unit as f64))));
-                }
-            }
-            Transform::Difference { non_negative } => {
-                let non_negative = *non_negative;
-                let Some((previous_time, previous)) = &self.previous else {
-                    self.previous = Some((time, value));
-                    return;
-                };
-                if *previous_time == time {
-                    return;
-                }
-                let (difference, negative) = match (previous, &value) {
-                    (Value::Float(previous), Value::Float(value)) => {
-                        (Value::Float(value - previous), value - previous < 0.0)
-                    }
-                    (Value::Integer(previous), Value::Integer(value)) => {
-                        let difference = value.wrapping_sub(*previous);
-                        (Value::Integer(difference), difference < 0)
-                    }
-                    (Value::Unsigned(previous), Value::Unsigned(value)) => {
-                        (Value::Unsigned(value.wrapping_sub(*previous)), value < previous)
-                    }
-                    _ => return,
-                };
-                self.previous = Some((time, value));
-                if !(non_negative && negative) {
-                    self.out.push(time, Some(difference));
-                }
-            }
-            Transform::MovingAverage { size } => {
-                let size = *size;
-                // Subtract the oldest value before adding the newest, because the order affects
-                // floating-point rounding.
-                if self.buffer.len() < size {
-                    self.add(&value, float);
-                    self.buffer.push(value);
-                } else {
-                    let old = std::mem::replace(&mut self.buffer[self.position], value.clone());
-                    match old {
-                        Value::Float(old) => self.sum -= old,
-                        Value::Integer(old) => self.integer_sum = self.integer_sum.wrapping_sub(old),
-                        Value::Unsigned(old) => self.unsigned_sum = self.unsigned_sum.wrapping_sub(old),
-                        _ => {}
-                    }
-                    self.add(&value, float);
-                    self.position = (self.position + 1) % size;
-                }
-                if self.buffer.len() == size {
-                    let average = self.total(&self.buffer[0]) / size as f64;
-                    self.out.push(time, Some(Value::Float(average)));
-                }
-            }
-            Transform::CumulativeSum => {
-                self.add(&value, float);
-                let sum = match value {
-                    Value::Float(_) => Value::Float(self.sum),
-                    Value::Integer(_) => Value::Integer(self.integer_sum),
-                    _ => Value::Unsigned(self.unsigned_sum),
-                };
-                self.out.push(time, Some(sum));
-            }
-            Transform::Elapsed { unit } => {
-                let unit = *unit;
-                if let Some((previous_time, _)) = &self.previous {
-                    self.out
-                        .push(time, Some(Value::Integer(time.wrapping_sub(*previous_time) / unit.max(1))));
-                }
-                self.previous = Some((time, value));
+                sum = sum.plus(value);
+                buffer.push_back(value.to_bits());
+                (buffer.len() == size).then(|| sum.to_float() / size as f64)
+            }),
+            Transform::CumulativeSum => emit(out, points, |_, value| {
+                sum = sum.plus(value);
+                Some(sum)
+            }),
+            Transform::Elapsed { unit } => emit(out, points, |time, value| {
+                Some(time.wrapping_sub(previous.replace((time, value))?.0) / unit.max(1))
+            }),
+            Transform::Technical(ref mut technical) => {
+                emit(out, points, |_, value| technical.next(value.to_float()))
             }
             Transform::Integral { unit } => {
-                let unit = *unit as f64;
-                // Without GROUP BY time(), InfluxDB stamps the result with the start of the time range,
-                // except that it uses 0 for float fields.
-                let is_float = matches!(value, Value::Float(_));
-                let start = if is_float || self.windows.start <= MIN_TIME { 0 } else { self.windows.start };
-                self.integral(time, float, unit, start);
-            }
-            Transform::Technical(technical) => {
-                if let Some(result) = technical.next(float) {
-                    self.out.push(time, Some(Value::Float(result)));
-                }
+                return self.integrate(points.map(|(time, value)| (time, value.to_float())), unit as f64);
             }
         }
-    }
-
-    fn add(&mut self, value: &Value, float: f64) {
-        match value {
-            Value::Float(_) => self.sum += float,
-            Value::Integer(value) => self.integer_sum = self.integer_sum.wrapping_add(*value),
-            Value::Unsigned(value) => self.unsigned_sum = self.unsigned_sum.wrapping_add(*value),
-            _ => {}
-        }
-    }
-
-    /// Returns, as a float, the running sum that has the type of `sample_value`.
-    fn total(&self, sample_value: &Value) -> f64 {
-        match sample_value {
-            Value::Integer(_) => self.integer_sum as f64,
-            Value::Unsigned(_) => self.unsigned_sum as f64,
-            _ => self.sum,
-        }
+        (self.previous, self.sum) = (previous.map(|(time, value)| (time, value.to_bits())), sum.to_bits());
     }
 
     /// Returns the bounds of the window that contains `time`, in the query's direction.
@@ -231,44 +207,64 @@ impl Transformer {
         if self.ascending { (start, end) } else { (end, start) }
     }
 
-    /// Adds the trapezoid between the previous point and this one, and emits a result at each window
-    /// boundary. `start` is the result's timestamp if the query has no GROUP BY time().
-    fn integral(&mut self, time: i64, value: f64, unit: f64, start: i64) {
-        let windowed = self.windows.interval.is_some();
-        let Some((mut previous_time, Value::Float(mut previous))) = self.previous.clone() else {
-            self.previous = Some((time, Value::Float(value)));
-            self.window = Some(if windowed { self.directed_window(time) } else { (start, 0) });
-            return;
-        };
-        if previous_time == time {
-            self.previous = Some((time, Value::Float(value)));
-            return;
-        }
-        let (start, end) = self.window.unwrap_or((0, 0));
-        if windowed && (if self.ascending { time >= end } else { time <= end }) {
-            // The area up to the boundary belongs to the previous window.
-            if previous_time != end {
-                let boundary_value = previous
-                    + (value - previous) * ((end - previous_time) as f64 / (time - previous_time) as f64);
-                self.sum += 0.5 * (boundary_value + previous) * ((end - previous_time) as f64 / unit);
-                previous = boundary_value;
-                previous_time = end;
+    /// Adds the trapezoids between consecutive points, and emits a result at each window boundary.
+    fn integrate(&mut self, points: impl Iterator<Item = (i64, f64)>, unit: f64) {
+        let is_windowed = self.windows.interval.is_some();
+        let mut last = self.previous.map(|(time, bits)| (time, f64::from_bits(bits)));
+        let mut sum = f64::from_bits(self.sum);
+        for (time, value) in points {
+            let Some((mut previous_time, mut previous)) = last.replace((time, value)) else {
+                if is_windowed {
+                    self.window = self.directed_window(time);
+                }
+                continue;
+            };
+            if previous_time == time {
+                continue;
             }
-            self.out.push(start, Some(Value::Float(self.sum)));
-            self.window = Some(self.directed_window(time));
-            self.sum = 0.0;
+            let (start, end) = self.window;
+            if is_windowed && (if self.ascending { time >= end } else { time <= end }) {
+                // The area up to the boundary belongs to the previous window.
+                if previous_time != end {
+                    let to_boundary = end.wrapping_sub(previous_time) as f64;
+                    let boundary_value = previous
+                        + (value - previous) * (to_boundary / time.wrapping_sub(previous_time) as f64);
+                    sum += 0.5 * (boundary_value + previous) * (to_boundary / unit);
+                    (previous_time, previous) = (end, boundary_value);
+                }
+                self.out.push(start, Some(Value::Float(sum)));
+                (self.window, sum) = (self.directed_window(time), 0.0);
+            }
+            sum += 0.5 * (value + previous) * (time.wrapping_sub(previous_time) as f64 / unit);
         }
-        self.sum += 0.5 * (value + previous) * (time.wrapping_sub(previous_time) as f64 / unit);
-        self.previous = Some((time, Value::Float(value)));
+        (self.previous, self.sum) = (last.map(|(time, value)| (time, value.to_bits())), sum.to_bits());
     }
 
     /// Emits the last window of an integral at the end of the series.
     pub(crate) fn finish(&mut self) {
+        let (start, _) = self.window;
         if matches!(self.transform, Transform::Integral { .. })
-            && let (Some((previous_time, _)), Some((start, _))) = (&self.previous, self.window)
-            && *previous_time != start
+            && self.previous.is_some_and(|(time, _)| time != start)
         {
-            self.out.push(start, Some(Value::Float(self.sum)));
+            self.out.push(start, Some(Value::Float(f64::from_bits(self.sum))));
+        }
+    }
+}
+
+/// Appends the result of `step` for each point that has one. `out` has the type `R` and no nulls.
+#[inline]
+fn emit<T, R: Number>(
+    out: &mut Points,
+    points: impl ExactSizeIterator<Item = (i64, T)>,
+    mut step: impl FnMut(i64, T) -> Option<R>,
+) {
+    let Some(values) = R::values(&mut out.values.data) else { return };
+    values.reserve(points.len());
+    out.times.reserve(points.len());
+    for (time, value) in points {
+        if let Some(result) = step(time, value) {
+            out.times.push(time);
+            values.push(result);
         }
     }
 }
