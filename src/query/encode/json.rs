@@ -3,12 +3,11 @@
 //! A *document* is one top-level `{"results":[…]}` object. An unchunked response is a single document, and a
 //! chunked response has one per chunk.
 
-use tidemark_engine::model::{Column, ColumnData};
-use tidemark_influxql::time_zone::Zone;
+use std::rc::Rc;
 
 use super::Options;
-use super::time::put_rfc3339;
-use crate::result::{Cell, Cells, ChunkSplit, Series};
+use super::json_rows::RowWriter;
+use crate::result::{ChunkSplit, Series};
 
 /// The JSON implementation of [`super::Encoder`].
 #[derive(Debug)]
@@ -16,6 +15,9 @@ pub struct JsonEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
     indenter: Option<Indenter>,
+    rows: RowWriter,
+    /// The column names of the last series, and their encoding.
+    columns: (Rc<[Vec<u8>]>, Vec<u8>),
     /// The ID of the statement in progress.
     statement_id: Option<u64>,
     results_written: usize,
@@ -43,6 +45,8 @@ impl JsonEncoder {
             options,
             out: Vec::new(),
             indenter: pretty.then(Indenter::default),
+            rows: RowWriter::new(options.epoch),
+            columns: Default::default(),
             statement_id: None,
             results_written: 0,
             statement_offset: None,
@@ -141,7 +145,8 @@ impl JsonEncoder {
             if let Some(size) = chunk_size {
                 row_count = row_count.min(size.max(1) - rows_written);
             }
-            self.write_rows(series, at, at + row_count);
+            self.out.extend_from_slice(if rows_written > 0 { b"," } else { b",\"values\":[" });
+            self.rows.write(&mut self.out, series, at, at + row_count);
             if let Some(open) = &mut self.current_series {
                 open.rows += row_count;
             }
@@ -185,69 +190,13 @@ impl JsonEncoder {
         }
         if !series.columns.is_empty() {
             comma(&mut self.out);
-            self.out.extend_from_slice(b"\"columns\":[");
-            for (at, column) in series.columns.iter().enumerate() {
-                if at > 0 {
-                    self.out.push(b',');
-                }
-                put_string(&mut self.out, column);
+            if !Rc::ptr_eq(&self.columns.0, &series.columns) {
+                self.columns = (series.columns.clone(), encode_columns(&series.columns));
             }
-            self.out.push(b']');
+            self.out.extend_from_slice(&self.columns.1);
         }
         let header = Series { name: series.name.clone(), tags: series.tags.clone(), ..Series::default() };
         self.current_series = Some(OpenSeries { header, rows: 0, truncated: false });
-    }
-
-    fn write_rows(&mut self, series: &Series, from: usize, to: usize) {
-        let mut has_rows = self.current_series.as_ref().is_some_and(|open| open.rows > 0);
-        for row in from..to {
-            self.out.extend_from_slice(if has_rows { b",[" } else { b",\"values\":[[" });
-            has_rows = true;
-            for (at, cells) in series.values.iter().enumerate() {
-                if at > 0 {
-                    self.out.push(b',');
-                }
-                match cells {
-                    Cells::Times(times) => self.write_time(times[row], series.zone),
-                    Cells::Typed(column) => put_value(&mut self.out, column, row),
-                    Cells::Mixed(cells) => self.write_cell(&cells[row], series.zone),
-                }
-            }
-            self.out.push(b']');
-        }
-    }
-
-    fn write_time(&mut self, time: i64, zone: Option<Zone>) {
-        match self.options.epoch {
-            Some(epoch) => put_integer(&mut self.out, time / epoch.unit_ns),
-            None => {
-                self.out.push(b'"');
-                put_rfc3339(&mut self.out, time, zone);
-                self.out.push(b'"');
-            }
-        }
-    }
-
-    fn write_cell(&mut self, cell: &Cell, zone: Option<Zone>) {
-        match cell {
-            Cell::Null => self.out.extend_from_slice(b"null"),
-            Cell::Time(time) => self.write_time(*time, zone),
-            Cell::Float(value) => put_float(&mut self.out, *value),
-            Cell::Integer(value) => put_integer(&mut self.out, *value),
-            Cell::Unsigned(value) => put_unsigned(&mut self.out, *value),
-            Cell::Boolean(value) => self.out.extend_from_slice(if *value { b"true" } else { b"false" }),
-            Cell::String(text) => put_string(&mut self.out, text),
-            Cell::List(items) => {
-                self.out.push(b'[');
-                for (at, item) in items.iter().enumerate() {
-                    if at > 0 {
-                        self.out.push(b',');
-                    }
-                    put_string(&mut self.out, item);
-                }
-                self.out.push(b']');
-            }
-        }
     }
 
     fn close_series(&mut self, partial: bool) {
@@ -305,28 +254,31 @@ impl JsonEncoder {
     }
 }
 
-#[inline]
-fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
-    if !column.is_present(row) {
-        out.extend_from_slice(b"null");
-        return;
+fn encode_columns(names: &[Vec<u8>]) -> Vec<u8> {
+    let mut out = b"\"columns\":".to_vec();
+    for (at, name) in names.iter().enumerate() {
+        out.push(if at == 0 { b'[' } else { b',' });
+        put_string(&mut out, name);
     }
-    match &column.data {
-        ColumnData::Float(values) => put_float(out, values[row]),
-        ColumnData::Integer(values) => put_integer(out, values[row]),
-        ColumnData::Unsigned(values) => put_unsigned(out, values[row]),
-        ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
-        ColumnData::String(values) => put_string(out, values.get(row)),
-    }
+    out.push(b']');
+    out
 }
 
 #[inline]
-fn put_integer(out: &mut Vec<u8>, value: i64) {
-    out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+pub(super) fn put_integer(out: &mut Vec<u8>, value: i64) {
+    let Ok(small @ 0..1000) = u32::try_from(value) else {
+        return out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+    };
+    // A copy of fixed size needs neither a call nor a branch on the length.
+    let digits = (small / 100) | ((small / 10 % 10) << 8) | ((small % 10) << 16) | 0x0030_3030;
+    let leading_zeros = usize::from(small < 10) + usize::from(small < 100);
+    let length = out.len() + 3 - leading_zeros;
+    out.extend_from_slice(&(digits >> (8 * leading_zeros)).to_le_bytes());
+    out.truncate(length);
 }
 
 #[inline]
-fn put_unsigned(out: &mut Vec<u8>, value: u64) {
+pub(super) fn put_unsigned(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
@@ -338,7 +290,7 @@ pub(crate) fn put_float(out: &mut Vec<u8>, value: f64) {
         return;
     }
     // Fast path: most gauge values are small integers.
-    if value == value.trunc()
+    if value == value as i64 as f64
         && value.abs() < 9_007_199_254_740_992.0
         && (value != 0.0 || value.is_sign_positive())
     {
@@ -355,7 +307,7 @@ pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
     // In the usual case, the text has no exponent and needs no reformatting.
-    if !exponential && !text.bytes().any(|byte| byte == b'e') {
+    if !exponential && ((1e-3..1e15).contains(&value.abs()) || !text.contains('e')) {
         out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
         return;
     }
@@ -417,7 +369,7 @@ pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
 /// Appends a string, escaped as in Go: control characters, quotes, HTML characters, line separators and
 /// invalid UTF-8.
 pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
-    if bytes.iter().all(|byte| IS_PLAIN[*byte as usize]) {
+    if is_plain(bytes) {
         out.reserve(bytes.len() + 2);
         out.push(b'"');
         out.extend_from_slice(bytes);
@@ -427,12 +379,27 @@ pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     put_escaped(out, bytes);
 }
 
+/// Returns whether no byte needs escaping.
+#[inline]
+pub(super) fn is_plain(bytes: &[u8]) -> bool {
+    // Comparisons vectorize, and the table is faster for a few bytes.
+    let (chunks, tail) = bytes.as_chunks::<32>();
+    chunks.iter().all(|chunk| chunk.iter().fold(true, |all, byte| all & is_plain_byte(*byte)))
+        && tail.iter().all(|byte| IS_PLAIN[*byte as usize])
+}
+
+#[inline]
+const fn is_plain_byte(byte: u8) -> bool {
+    // The bit masks fold `"` into `&`, and `<` into `>`.
+    (byte as i8 >= 0x20) & (byte | 4 != b'&') & (byte | 2 != b'>') & (byte != b'\\')
+}
+
 /// Marks the ASCII bytes that never need escaping.
 const IS_PLAIN: [bool; 256] = {
     let mut plain = [false; 256];
     let mut byte = 0x20;
     while byte < 0x80 {
-        plain[byte] = !matches!(byte as u8, b'"' | b'\\' | b'<' | b'>' | b'&');
+        plain[byte] = is_plain_byte(byte as u8);
         byte += 1;
     }
     plain
@@ -553,7 +520,33 @@ impl Indenter {
 #[cfg(test)]
 mod tests {
     use super::super::{Encoder, Epoch, Format};
+    use tidemark_engine::model::{Column, ColumnData};
+
     use super::*;
+    use crate::result::Cells;
+
+    #[test]
+    fn fast_paths_agree_with_the_general_ones() {
+        for value in -20..1100 {
+            let mut out = Vec::new();
+            put_integer(&mut out, value);
+            assert_eq!(out, value.to_string().as_bytes());
+        }
+        for value in [1e-3, 0.001_234_5, 1e14, 999_999_999_999_999.9] {
+            let mut out = Vec::new();
+            put_go_float(&mut out, value, false);
+            assert_eq!(out, value.to_string().as_bytes());
+        }
+        for byte in 0..=255 {
+            let mut out = Vec::new();
+            put_escaped(&mut out, &[byte]);
+            assert_eq!(
+                (is_plain(&[byte]), is_plain(&[byte; 32])),
+                (out.len() == 3, out.len() == 3),
+                "{byte}"
+            );
+        }
+    }
 
     fn float(value: f64) -> String {
         let mut out = Vec::new();

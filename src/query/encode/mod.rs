@@ -6,6 +6,7 @@
 
 pub(crate) mod csv;
 pub(crate) mod json;
+mod json_rows;
 pub(crate) mod msgpack;
 mod options;
 pub(crate) mod time;

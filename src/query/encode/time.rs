@@ -4,6 +4,33 @@ use tidemark_influxql::time_zone::Zone;
 
 const SECOND: i64 = 1_000_000_000;
 
+/// Formats many times like [`put_rfc3339`], reusing the date of the previous one.
+#[derive(Debug, Default)]
+pub(crate) struct TimeFormatter {
+    /// The day of `text`, in days since 1970.
+    day: Option<i64>,
+    /// Has the form `2006-01-02T`.
+    text: [u8; 11],
+}
+
+impl TimeFormatter {
+    #[inline]
+    pub(crate) fn put(&mut self, out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
+        let (day, start) = (time.div_euclid(86_400 * SECOND), out.len());
+        if zone.is_some() {
+            put_rfc3339(out, time, zone);
+        } else if self.day.replace(day) == Some(day) {
+            out.extend_from_slice(&self.text);
+            let nanos = time.rem_euclid(86_400 * SECOND);
+            put_time_of_day(out, (nanos / SECOND) as u32, (nanos % SECOND) as u32);
+            out.push(b'Z');
+        } else {
+            put_rfc3339(out, time, None);
+            self.text.copy_from_slice(&out[start..][..11]);
+        }
+    }
+}
+
 /// Appends `2006-01-02T15:04:05.999999999Z`, or with the zone's offset in place of the `Z`.
 pub(crate) fn put_rfc3339(out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
     let offset = put_local_time(out, time, zone, b'T');
@@ -31,11 +58,15 @@ pub(crate) fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, s
     out.push(b'-');
     put_digits(out, day, 2);
     out.push(separator);
-    put_digits(out, second_of_day / 3600, 2);
-    out.push(b':');
-    put_digits(out, second_of_day / 60 % 60, 2);
-    out.push(b':');
-    put_digits(out, second_of_day % 60, 2);
+    put_time_of_day(out, second_of_day, nanos);
+    offset
+}
+
+#[inline]
+fn put_time_of_day(out: &mut Vec<u8>, second_of_day: u32, nanos: u32) {
+    let [hour, minute, second] = [second_of_day / 3600, second_of_day / 60 % 60, second_of_day % 60]
+        .map(|part| [b'0' + (part / 10) as u8, b'0' + (part % 10) as u8]);
+    out.extend_from_slice(&[hour[0], hour[1], b':', minute[0], minute[1], b':', second[0], second[1]]);
     if nanos > 0 {
         out.push(b'.');
         put_digits(out, nanos, 9);
@@ -43,7 +74,6 @@ pub(crate) fn put_local_time(out: &mut Vec<u8>, time: i64, zone: Option<Zone>, s
             out.pop();
         }
     }
-    offset
 }
 
 fn put_digits(out: &mut Vec<u8>, value: u32, width: usize) {

@@ -1,0 +1,125 @@
+//! Encodes the rows of a series as JSON. Whatever is the same for a whole column is decided once.
+
+use tidemark_engine::model::{Column, ColumnData, StringColumn};
+use tidemark_influxql::time_zone::Zone;
+
+use super::Epoch;
+use super::json::{is_plain, put_float, put_integer, put_string, put_unsigned};
+use super::time::TimeFormatter;
+use crate::result::{Cell, Cells, Series};
+
+/// A column, with a variant for each common case that has no nulls.
+enum ColumnView<'a> {
+    Times(&'a [i64]),
+    Integers(&'a [i64]),
+    Floats(&'a [f64]),
+    /// Strings that need no escaping.
+    Plain(&'a StringColumn),
+    Typed(&'a Column),
+    Mixed(&'a [Cell]),
+}
+
+impl<'a> ColumnView<'a> {
+    fn new(cells: &'a Cells, from: usize, to: usize) -> Self {
+        match cells {
+            Cells::Times(times) => Self::Times(times),
+            Cells::Mixed(cells) => Self::Mixed(cells),
+            Cells::Typed(column) => match (&column.data, &column.present) {
+                (ColumnData::Integer(values), None) => Self::Integers(values),
+                (ColumnData::Float(values), None) => Self::Floats(values),
+                (ColumnData::String(values), None)
+                    if is_plain(&values.bytes[values.range(from).0..values.range(to - 1).1]) =>
+                {
+                    Self::Plain(values)
+                }
+                _ => Self::Typed(column),
+            },
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct RowWriter {
+    epoch: Option<Epoch>,
+    times: TimeFormatter,
+}
+
+impl RowWriter {
+    pub(super) fn new(epoch: Option<Epoch>) -> Self {
+        Self { epoch, times: TimeFormatter::default() }
+    }
+
+    /// Appends the rows `from..to` as arrays, separated by commas. There must be at least one.
+    pub(super) fn write(&mut self, out: &mut Vec<u8>, series: &Series, from: usize, to: usize) {
+        let columns: Vec<_> = series.values.iter().map(|cells| ColumnView::new(cells, from, to)).collect();
+        for row in from..to {
+            let mut separator = b'[';
+            for column in &columns {
+                out.push(std::mem::replace(&mut separator, b','));
+                match *column {
+                    ColumnView::Times(times) => self.write_time(out, times[row], series.zone),
+                    ColumnView::Integers(values) => put_integer(out, values[row]),
+                    ColumnView::Floats(values) => put_float(out, values[row]),
+                    ColumnView::Plain(values) => {
+                        out.push(b'"');
+                        values.append_to(row, out);
+                        out.push(b'"');
+                    }
+                    ColumnView::Typed(column) => put_value(out, column, row),
+                    ColumnView::Mixed(cells) => self.write_cell(out, &cells[row], series.zone),
+                }
+            }
+            out.extend_from_slice(b"],");
+        }
+        out.pop();
+    }
+
+    #[inline]
+    fn write_time(&mut self, out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
+        match self.epoch {
+            Some(epoch) => put_integer(out, time / epoch.unit_ns),
+            None => {
+                out.push(b'"');
+                self.times.put(out, time, zone);
+                out.push(b'"');
+            }
+        }
+    }
+
+    fn write_cell(&mut self, out: &mut Vec<u8>, cell: &Cell, zone: Option<Zone>) {
+        match cell {
+            Cell::Null => out.extend_from_slice(b"null"),
+            Cell::Time(time) => self.write_time(out, *time, zone),
+            Cell::Float(value) => put_float(out, *value),
+            Cell::Integer(value) => put_integer(out, *value),
+            Cell::Unsigned(value) => put_unsigned(out, *value),
+            Cell::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),
+            Cell::String(text) => put_string(out, text),
+            Cell::List(items) => {
+                out.push(b'[');
+                for (at, item) in items.iter().enumerate() {
+                    if at > 0 {
+                        out.push(b',');
+                    }
+                    put_string(out, item);
+                }
+                out.push(b']');
+            }
+        }
+    }
+}
+
+#[inline]
+fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
+    if !column.is_present(row) {
+        out.extend_from_slice(b"null");
+        return;
+    }
+    match &column.data {
+        ColumnData::Float(values) => put_float(out, values[row]),
+        ColumnData::Integer(values) => put_integer(out, values[row]),
+        ColumnData::Unsigned(values) => put_unsigned(out, values[row]),
+        ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
+        ColumnData::String(values) => put_string(out, values.get(row)),
+    }
+}
