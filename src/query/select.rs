@@ -13,7 +13,7 @@ use super::plan::prune::prune_sources;
 use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
-use super::rows::RowBatch;
+use super::rows::{RowBatch, SeriesId};
 use super::source::DataSource;
 
 /// Estimated cost of encoding one cell, in nanoseconds.
@@ -127,14 +127,10 @@ fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
     values.push(Cells::Times(batch.times));
     let columns_out = batch.columns.into_iter().zip(&plan.outputs);
     values.extend(columns_out.map(|(column, output)| to_cells(column, output, plan.fill)));
+    let SeriesId { name, tags } = Rc::unwrap_or_clone(batch.series);
     Series {
-        name: batch.series.name.clone(),
-        tags: plan
-            .dimensions
-            .iter()
-            .zip(&batch.series.tags)
-            .map(|(name, value)| (name.clone().into_bytes(), value.clone()))
-            .collect(),
+        name,
+        tags: plan.dimensions.iter().map(|key| key.clone().into_bytes()).zip(tags).collect(),
         columns: columns.clone(),
         values,
         zone: plan.windows.zone,

@@ -229,14 +229,19 @@ impl TagSetCollector {
             return Ok(());
         }
         let key_bytes: u64 = values.iter().map(|value| value.len() as u64 + 24).sum();
-        let is_new = !self.sets.contains_key(&values);
-        let required = if is_new { key_bytes } else { 0 } + series.bytes() as u64;
-        if is_new {
-            self.sets.insert(values.clone(), SeriesList { series: Some(Vec::new()), bytes: 0 });
-        }
-        while self.bytes + required > bytes_max && self.evict(budget) {}
-        // This tag set may itself have been evicted.
-        let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
+        // Usually a tag set has one series.
+        let new_set = || SeriesList { series: Some(Vec::with_capacity(1)), bytes: 0 };
+        let required = |set: &SeriesList| series.bytes() as u64 + if set.bytes == 0 { key_bytes } else { 0 };
+        let set = if self.bytes + key_bytes + series.bytes() as u64 <= bytes_max {
+            self.sets.entry(values).or_insert_with(new_set)
+        } else {
+            let required = required(self.sets.entry(values.clone()).or_insert_with(new_set));
+            while self.bytes + required > bytes_max && self.evict(budget) {}
+            // This tag set may itself have been evicted.
+            let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
+            set
+        };
+        let required = required(set);
         if let Some(list) = &mut set.series {
             budget.reserve(required)?;
             list.push(series);

@@ -104,7 +104,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             self.pushed = None;
         }
         if self.streams.is_empty() {
-            self.open().await?;
+            Box::pin(self.open()).await?;
         }
         while let Some((calls, batch)) = self.next_rows().await? {
             if !self.is_finished(batch.series()) {

@@ -26,6 +26,14 @@ pub(crate) fn project<'a>(
     columns: Vec<Column>,
 ) -> Vec<Column> {
     let call_count = plan.calls.len();
+    let position = |output: &Output| match output {
+        Output::Call(at) => Some(*at),
+        Output::Aux(at) => Some(call_count + *at),
+        _ => None,
+    };
+    if plan.outputs.iter().map(position).eq((0..columns.len()).map(Some)) {
+        return columns;
+    }
     let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
     for (output, output_column) in plan.outputs.iter().zip(&mut outputs) {
         *output_column = match output {
@@ -44,11 +52,6 @@ pub(crate) fn project<'a>(
     }
     // Move each column on its last use, and clone it for earlier uses.
     let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
-    let position = |output: &Output| match output {
-        Output::Call(at) => Some(*at),
-        Output::Aux(at) => Some(call_count + *at),
-        _ => None,
-    };
     let mut uses = vec![0u32; columns.len()];
     for from in plan.outputs.iter().filter_map(position) {
         uses.get_mut(from).into_iter().for_each(|uses| *uses += 1);

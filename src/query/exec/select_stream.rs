@@ -85,6 +85,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Returns the next batch. Its columns are the plan's outputs and its tags are the GROUP BY tags of the
     /// query that reads it. No rows follow an error.
+    ///
+    /// This future is moved for every batch, so the large futures that start scans are boxed separately.
     pub(crate) fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
             let context = self.context.clone();
@@ -236,13 +238,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Fills and emits the rows of a query that has no calls.
     async fn emit_raw(&mut self, batch: RowBatch) -> Result<()> {
         let plan = self.plan;
-        let RowBatch { times, columns, .. } = batch;
-        let mut inputs: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
-        let mut aux_columns: Vec<Column> = plan
-            .aux
-            .iter()
-            .map(|at| inputs[*at].take().unwrap_or_else(|| rows::absent(None, times.len())))
-            .collect();
+        // Without calls, the inputs are exactly the auxiliary columns.
+        let RowBatch { times, columns: mut aux_columns, .. } = batch;
         match plan.fill {
             Fill::Integer(_) | Fill::Number(_) => {
                 aux_columns =

@@ -315,7 +315,7 @@ impl<D: DataSource> SourceStream<'_, D> {
             self.head = match &mut self.state {
                 SourceState::Scan { scan, mode, merged, reversed_chunks, top_input_limit } => {
                     if merged.is_none() {
-                        *merged = Some(open_scan(scan, plan, storage, context, *mode).await?);
+                        *merged = Some(Box::pin(open_scan(scan, plan, storage, context, *mode)).await?);
                     }
                     let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
@@ -382,6 +382,9 @@ pub(super) fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId
 /// Rearranges the columns of a scan into the plan's inputs. An input that the measurement lacks is null.
 fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> RowBatch {
     let MergedChunk { group, times, columns } = merged;
+    if scan.positions.iter().all(Option::is_some) {
+        return RowBatch { series: series_id(scan, group), times, columns };
+    }
     let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
     let columns = scan
         .positions

@@ -48,7 +48,7 @@ pub struct PartialTable {
     summaries: Vec<SummaryBuilder>,
     /// The start time of each slot's window, in order of arrival.
     window_starts: Vec<i64>,
-    /// Maps a window's start time to its slot.
+    /// Maps a window's start time to its slot. Empty while `window_starts` ascends, which it usually does.
     slots: HashMap<i64, usize>,
     /// The most recently used slot. The next lookup is usually for the slot after it.
     last_slot: usize,
@@ -125,7 +125,15 @@ impl PartialTable {
             }
         }
         let new_slot = self.window_starts.len();
-        let slot = *self.slots.entry(start).or_insert(new_slot);
+        let slot = match self.slots.is_empty().then(|| self.search_ascending(start)) {
+            Some(Ok(slot)) => slot,
+            Some(Err(slot)) if slot == new_slot => slot,
+            _ => {
+                let known = self.slots.len();
+                self.slots.extend(self.window_starts[known..].iter().copied().zip(known..));
+                *self.slots.entry(start).or_insert(new_slot)
+            }
+        };
         if slot == new_slot {
             self.window_starts.push(start);
             self.states.iter_mut().for_each(State::add_slot);
@@ -133,6 +141,13 @@ impl PartialTable {
         }
         self.last_slot = slot;
         slot
+    }
+
+    fn search_ascending(&self, start: i64) -> Result<usize, usize> {
+        match self.window_starts.last() {
+            Some(last) if start <= *last => self.window_starts.binary_search(&start),
+            _ => Err(self.window_starts.len()),
+        }
     }
 
     /// Adds `count` to a `count` call.

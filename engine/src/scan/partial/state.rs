@@ -225,9 +225,11 @@ impl State {
 
     /// Builds the result column, with one row for each slot in `order`.
     pub(super) fn build_column(&mut self, order: &[usize]) -> PartialColumn {
-        let mut bits = Bitmap::default();
-        order.iter().for_each(|slot| bits.push(self.is_present(*slot)));
-        let present = (bits.count() != order.len()).then_some(bits);
+        let present = order.iter().any(|slot| !self.is_present(*slot)).then(|| {
+            let mut bits = Bitmap::default();
+            order.iter().for_each(|slot| bits.push(self.is_present(*slot)));
+            bits
+        });
         let (data, times) = match self {
             Self::Count(counts) => (ColumnData::Integer(pick(counts, order)), Vec::new()),
             Self::SumFloat(totals) => (ColumnData::Float(totals.values_in_order(order)), Vec::new()),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::model::ColumnData;
 use proptest::prelude::*;
 
 const KINDS: [PartialKind; 6] = [

@@ -177,7 +177,7 @@ enum BlockData {
         at: u32,
         end: u32,
         /// The block's column statistics, sorted by field and decoded on first use.
-        summaries: OnceCell<Rc<[ColumnSummary]>>,
+        summaries: OnceCell<Vec<ColumnSummary>>,
     },
 }
 
@@ -441,7 +441,7 @@ impl<D: Disk> Sources<D> {
                 // On corruption, the caller falls back to reading the block, which reports the error.
                 let mut decoded = file.reader.summaries(entry).ok()?;
                 decoded.sort_by_key(|summary| summary.field);
-                summaries.get_or_init(|| decoded.into())
+                summaries.get_or_init(|| decoded)
             }
         };
         let mut field_summaries = ids.iter().flat_map(|field_id| {

@@ -38,7 +38,7 @@ impl<D: Disk> TsmReader<D> {
     /// computed from the values.
     pub fn summaries(&self, block: &BlockEntry) -> Result<Vec<ColumnSummary>> {
         let (groups, data) = self.or_corrupt(block.page_offset(), block.chunks())?;
-        let mut summaries = Vec::new();
+        let mut summaries = Vec::with_capacity(groups.iter().map(|group| group.columns.len()).sum());
         for group in &groups {
             for column in &group.columns {
                 let mut statistics = column.statistics;

@@ -103,7 +103,7 @@ impl TieBreaker {
             return Ok(true);
         }
         if self.0.is_none() {
-            self.0 = Some(tie_rule(scan, plan, storage, context.limits().budget_bytes).await?);
+            self.0 = Some(Box::pin(tie_rule(scan, plan, storage, context.limits().budget_bytes)).await?);
         }
         let Some(TieRule::Tags(tags)) = &self.0 else { return Ok(true) };
         let Some(order) = sorted_rows(batch, column, tags, plan.ascending) else { return Ok(false) };

@@ -43,14 +43,15 @@ impl FirstLastResolver {
                 continue;
             }
             if self.too_many_series.is_none() {
-                let overlap = series_overlap(storage, scan, plan, context.limits().budget_bytes).await?;
+                let overlap =
+                    Box::pin(series_overlap(storage, scan, plan, context.limits().budget_bytes)).await?;
                 self.too_many_series = Some(overlap == SeriesOverlap::TooManySeries);
             }
             if self.too_many_series == Some(true) {
                 return Ok(());
             }
             if !self.results.contains_key(call) {
-                let results = read_first_last(scan, plan, storage, context, call).await?;
+                let results = Box::pin(read_first_last(scan, plan, storage, context, call)).await?;
                 self.results.insert(*call, results);
             }
             if let Some((time, value)) = self.results.get(call).and_then(|results| results.get(group)) {

@@ -154,7 +154,7 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         let mut request = scan_request(scan, plan, &self.context, range, output);
         request.derivations.clone_from(&pushdown.derivations);
         let reader = if plan.reads_subquery() { plan.pushed_scans().0 } else { plan };
-        let merged = start_scan(scan, reader, storage, &self.context, &request).await?;
+        let merged = Box::pin(start_scan(scan, reader, storage, &self.context, &request)).await?;
         let (first_last, ties) = Default::default();
         self.running = Some(RunningScan { scan, merged, leading_windows, first_last, ties });
         Ok(())
