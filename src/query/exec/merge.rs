@@ -181,6 +181,7 @@ impl<S: ChunkStream> MergedScan<S> {
                 let Some((group, tie_merger)) = self.tie_merger.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
                 for cursor in self.cursors.iter_mut().filter(|_| tie_merger.is_first_last()) {
+                    cursor.load_chunk(false).await?;
                     while cursor.group() == Some(&group) {
                         cursor.chunk = None;
                         cursor.load_chunk(false).await?;

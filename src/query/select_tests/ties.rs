@@ -123,3 +123,9 @@ fn selector_with_aux_columns_reads_only_selected_rows() {
         assert!(points_read <= points_read_max, "{query}: {points_read} points were read");
     }
 }
+
+#[test]
+fn tied_first_and_last_ignore_later_chunks_of_the_tag_set() {
+    let lines: String = (0..60).map(|at| format!("m,h={} v={} {}\n", at / 3, at % 3, at % 3)).collect();
+    assert_eq!(values(&source(&lines, ""), "SELECT first(v), last(v) FROM m"), "[[0,0,2");
+}
