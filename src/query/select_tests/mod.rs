@@ -4,6 +4,7 @@
 mod limits;
 mod names;
 mod percentile;
+mod pushdown;
 mod subqueries;
 mod ties;
 mod yielding;

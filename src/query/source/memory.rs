@@ -348,7 +348,15 @@ impl MemorySource {
                     if *lookahead {
                         sort_for_lookahead(&mut rows);
                     }
-                    for rows in rows.chunks(CHUNK_ROWS) {
+                    let mut rest = rows.as_slice();
+                    while !rest.is_empty() {
+                        // A descending query reverses ties only within a chunk.
+                        let is_tied =
+                            |end: usize| request.descending && !lookahead && rest[end - 1].0 == rest[end].0;
+                        let rows;
+                        (rows, rest) = rest.split_at(
+                            (CHUNK_ROWS..rest.len()).find(|end| !is_tied(*end)).unwrap_or(rest.len()),
+                        );
                         let mut series_keys: Vec<Vec<u8>> = Vec::new();
                         let mut series = Vec::new();
                         for (_, key, _) in rows {

@@ -7,6 +7,7 @@ use super::*;
 use crate::Error;
 use crate::model::binary::{decode_exact, encode};
 use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter, TimeRange, Value};
+use crate::scan::summary::{Moments, Summary, ValueCounts, WindowSummary};
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..4)
@@ -112,17 +113,50 @@ fn expr() -> impl Strategy<Value = Expr> {
 }
 
 fn output() -> impl Strategy<Value = ScanOutput> {
-    let kind = (0u8..6).prop_map(|number| {
+    let kind = (0u8..8).prop_map(|number| {
         decode_exact::<PartialKind>(&[number]).expect("failed to decode an aggregate kind")
     });
     let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });
     let window = prop::option::of((any::<i64>(), any::<i64>()))
         .prop_map(|window| window.map(|(every, offset)| Window { every, offset }));
+    let selection = (window.clone(), 0u8..6, any::<(u32, u32, Vec<u32>, u64)>()).prop_map(
+        |(window, ranking, (column, count, best_per_tags, seed))| {
+            let ranking = decode_exact(&[ranking]).expect("failed to decode a ranking");
+            Selection { window, column, ranking, count, best_per_tags, seed }
+        },
+    );
     prop_oneof![
+        selection.prop_map(ScanOutput::Candidates),
         (any::<u64>(), any::<bool>()).prop_map(|(limit, lookahead)| ScanOutput::Rows { limit, lookahead }),
         (window, prop::collection::vec(call, 0..3))
             .prop_map(|(window, calls)| ScanOutput::Partials { window, calls }),
     ]
+}
+
+fn derivation() -> impl Strategy<Value = Derivation> {
+    (expr(), prop::option::of(expr()), (any::<u32>(), field_type())).prop_map(
+        |(expression, filter, output)| Derivation {
+            expressions: vec![expression],
+            filter,
+            outputs: vec![output],
+        },
+    )
+}
+
+fn summaries_chunk() -> impl Strategy<Value = ScanChunk> {
+    let moments = prop::collection::vec(-1e9..1e9, 0..64).prop_map(|values| {
+        let mut moments = Moments::default();
+        moments.add(0.., &values);
+        Summary::Moments(moments)
+    });
+    let values = any::<(Vec<u64>, Vec<(u64, u64)>)>()
+        .prop_map(|(singles, counted)| Summary::Values(ValueCounts { singles, counted }));
+    (any::<(u32, i64)>(), prop_oneof![moments, values]).prop_map(|((call, window), summary)| {
+        ScanChunk::Summaries {
+            group: ScanGroup { values: Vec::new() },
+            summaries: vec![WindowSummary { call, window, summary }],
+        }
+    })
 }
 
 fn scan_request() -> impl Strategy<Value = ScanRequest> {
@@ -140,7 +174,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
     (
         (prop::collection::vec(shard, 0..5), name(), any::<(i64, i64)>(), prop::option::of(filter)),
         (prop::option::of(expr()), prop::collection::vec(column, 0..3), prop::collection::vec(name(), 0..3)),
-        (any::<bool>(), output(), any::<(u64, u64)>()),
+        (any::<bool>(), output(), any::<(u64, u64)>(), prop::collection::vec(derivation(), 0..2)),
     )
         .prop_map(|((shards, measurement, time, series), (rows, columns, dimensions), rest)| {
             ScanRequest {
@@ -155,7 +189,7 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
                 output: rest.1,
                 budget_bytes: rest.2.0,
                 series_max: rest.2.1,
-                derivations: Vec::new(),
+                derivations: rest.3,
             }
         })
 }
@@ -171,7 +205,7 @@ fn assert_round_trip<T: BinaryCodec + PartialEq + std::fmt::Debug>(value: &T) {
 
 proptest! {
     #[test]
-    fn chunks_round_trip(chunk in prop_oneof![rows_chunk(), partials_chunk()]) {
+    fn chunks_round_trip(chunk in prop_oneof![rows_chunk(), partials_chunk(), summaries_chunk()]) {
         assert_round_trip(&chunk);
     }
 
@@ -182,7 +216,7 @@ proptest! {
 
     #[test]
     fn corrupt_chunks_are_rejected_or_consistent(
-        chunk in prop_oneof![rows_chunk(), partials_chunk()],
+        chunk in prop_oneof![rows_chunk(), partials_chunk(), summaries_chunk()],
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let mut bytes = encode(&chunk);
@@ -212,6 +246,7 @@ fn assert_consistent(chunk: &ScanChunk) {
         ScanChunk::Partials { windows, partials, .. } => {
             partials.iter().for_each(|partial| check_column(&partial.values, windows.len()));
         }
+        ScanChunk::Summaries { .. } => {}
     }
 }
 

@@ -1,5 +1,6 @@
 //! Compares scans of random data in several shards, files and caches with a simple reference model.
 
+mod candidates;
 mod lookahead;
 mod partials;
 mod schema;

@@ -30,7 +30,9 @@ fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, V
         Some(best.clone())
     };
     match kind {
-        PartialKind::Count => Some((0, Value::Integer(rows.len() as i64))).filter(|_| !rows.is_empty()),
+        PartialKind::Count | PartialKind::Moments | PartialKind::Values => {
+            Some((0, Value::Integer(rows.len() as i64))).filter(|_| !rows.is_empty())
+        }
         PartialKind::Sum => {
             let sum: f64 = rows.iter().map(|row| number(&row.1)).sum();
             rows.first().and_then(|row| match row.1 {
