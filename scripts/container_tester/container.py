@@ -70,6 +70,9 @@ class Container:
         self.path("/init-influxdb.sh").symlink_to("entrypoint.sh")
         self.write("/.tidemark/tidemark.conf", (image.PACKAGING / "tidemark.conf").read_text())
         self.write("/bin/mountpoint", '#!/bin/sh\ntest -d "$2"\n').chmod(0o755)
+        self.path("/tidemarkd").symlink_to(f"{os.environ['CONTAINER_BINARIES']}/tidemarkd")
+        for name in ["influxd", "tidemarkd"]:
+            self.path(f"/bin/{name}").symlink_to("../entrypoint.sh")
         path = f"{self.dir}/bin:{os.environ['CONTAINER_BINARIES']}:{os.environ['PATH']}"
         self.variables.update(HOME=self.dir, PATH=path)
 

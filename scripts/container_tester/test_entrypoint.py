@@ -165,6 +165,17 @@ class Volumes(unittest.TestCase):
             node.serve()
             self.assertIn("original", node.query("SHOW DATABASES"))
 
+    def test_custom_command_gets_the_same_configuration_and_volume(self) -> None:
+        for program in ["influxd", "tidemarkd"]:
+            node = Container(self, INFLUXDB_ADMIN_USER="admin")
+            node.mount(INFLUXDB)
+            node.write(f"{CONFIG}/influxdb.conf", INFLUXDB_CONF + "[http]\nauth-enabled = true")
+            node.run("sh", "-c", f"{program} config", message="\nauth-enabled = true")
+            node.serve("sh", "-c", f"exec {program}")
+            self.assertIn("authorization failed", node.query("SHOW DATABASES"))
+            self.assertEqual(os.listdir(node.path(DATA)), [])
+            node.stop()
+
     def test_data_in_both_volumes_prevents_startup(self) -> None:
         node = Container(self)
         node.write(f"{DATA}/node", "")

@@ -72,7 +72,6 @@ spec:
         - name: tidemark
           image: localhost/tidemark
           imagePullPolicy: IfNotPresent
-          # `command` would bypass the image's entry point.
           args: ["tidemarkd", "run", "-config", "/etc/tidemark/tidemark.conf"]
           env:
             - name: POD_NAME

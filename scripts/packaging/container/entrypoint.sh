@@ -1,6 +1,7 @@
 #!/bin/bash
 # The container's entry point, with the conventions of the influxdb:1.8 image; see docs/containers.md.
 # Under the name init-influxdb.sh, it initializes the volume and exits.
+# It is also installed as influxd and tidemarkd, so that a custom command gets the same settings and checks.
 set -euo pipefail
 # Process 1 does not receive signals that it has no handler for.
 trap 'exit 143' TERM
@@ -58,9 +59,15 @@ check_volume() {
     log "the data directory is $data_dir"
 }
 
+# Returns whether a tool adds data to a stopped server's directories. Arguments: its command line.
+writes_offline() {
+    [[ $1 =~ ^(import-influxdb|restore)$ && -z $(flag_value host "$@") ]] || return 1
+    [[ ! " $* " =~ \ --?(portable|online)(=true)?\  || -n $(flag_value config "$@") ]]
+}
+
 # Keeps the next start from running init files on imported or restored data. Arguments: a tool's command line.
 prepare_for_tool() {
-    [[ $1 =~ ^(import-influxdb|restore)$ && -z $(flag_value host "$@") ]] || return 0
+    writes_offline "$@" || return 0
     [[ -e $progress_file ]] || return 0
     ! is_in_use "$meta_dir" "$data_dir" ||
         fail "initialization is incomplete, and would resume on the new data. Start the container to" \
@@ -72,12 +79,12 @@ prepare_for_tool() {
 init_only=false
 if [[ ${0##*/} == init-influxdb.sh ]]; then
     init_only=true
-elif [[ ${1:--} != -* ]]; then
+elif [[ ! ${0##*/} =~ ^(influxd|tidemarkd)$ && ${1:--} != -* ]]; then
     [[ ${1##*/} == tidemarkd || ${1##*/} == influxd ]] || exec "$@"
     shift
 fi
 for argument; do
-    [[ ! $argument =~ ^--?(h|help|version)$ ]] || exec tidemarkd "$@"
+    [[ ! $argument =~ ^--?(h|help|version)$ ]] || exec "$tidemarkd" "$@"
 done
 # Every user may enter the volume, so that the container can run under any user id.
 umask o-rwx
@@ -90,7 +97,7 @@ case ${1:--} in
             choose_directories "$@"
             prepare_for_tool "$@"
         fi
-        exec tidemarkd "$@"
+        exec "$tidemarkd" "$@"
         ;;
 esac
 
@@ -107,4 +114,4 @@ else
     initialize_cluster_and_serve "$@"
     exit
 fi
-$init_only || exec tidemarkd run "$@"
+$init_only || exec "$tidemarkd" run "$@"

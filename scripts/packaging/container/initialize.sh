@@ -47,7 +47,7 @@ stop_children() {
 # could reach another server that occupies the port.
 start_server() {
     local output line
-    exec {output}< <(exec tidemarkd run "$@")
+    exec {output}< <(exec "$tidemarkd" run "$@")
     server=$!
     IFS= read -r -u "$output" line || fail "the server failed to start; see its error above"
     printf '%s\n' "$line"

@@ -1,6 +1,8 @@
 # Finds the server's settings and directories, for the entry point and the health check. Writes no files.
 # shellcheck shell=bash disable=SC2034
 
+# The executable. The `tidemarkd` on the PATH is a link to the entry point.
+tidemarkd=$(dirname "${BASH_SOURCE[0]}")/tidemarkd
 tidemark_volume=/var/lib/tidemark
 influxdb_volume=/var/lib/influxdb
 # Where the data can be, since a volume may move from one mount point to the other.
@@ -31,7 +33,7 @@ read_settings() {
         export INFLUXDB_CONFIG_PATH=$influxdb_config
     fi
     file=$(flag_value config "$@")
-    text=$(tidemarkd config ${file:+-config "$file"} 2>&1) || { printf '%s\n' "$text" >&2; return 1; }
+    text=$("$tidemarkd" config ${file:+-config "$file"} 2>&1) || { printf '%s\n' "$text" >&2; return 1; }
     while IFS= read -r line; do
         if [[ $line == \[*\] ]]; then
             section=${line//[][]/}.
