@@ -176,6 +176,16 @@ class Volumes(unittest.TestCase):
             self.assertEqual(os.listdir(node.path(DATA)), [])
             node.stop()
 
+    def test_configured_data_directory_holds_everything(self) -> None:
+        node = Container(self, INFLUXDB_DB="d")
+        node.mount(INFLUXDB)
+        node.variables["INFLUXDB_DATA_DIR"] = node.localize(f"{INFLUXDB}/mine")
+        node.write(f"{INIT}/1.iql", INSERT)
+        node.run("/init-influxdb.sh")
+        self.assertEqual((os.listdir(node.path(DATA)), os.listdir(node.path(INFLUXDB))), ([], ["mine"]))
+        node.serve()
+        self.assertIn(ONE_ROW, node.query(COUNT))
+
     def test_data_in_both_volumes_prevents_startup(self) -> None:
         node = Container(self)
         node.write(f"{DATA}/node", "")

@@ -56,6 +56,8 @@ check_volume() {
     [[ ! -e $influxdb_volume/meta/meta.db ]] ||
         log "warning: InfluxDB's files in $influxdb_volume are not used. Import them with" \
             "\`tidemarkd import-influxdb\` if you have not, and then remove the mount."
+    [[ $data_dir != "$tidemark_volume" || $meta_dir == "$data_dir"/* ]] ||
+        log "warning: only the metadata is in $meta_dir. Make sure that $data_dir is persistent too."
     log "the data directory is $data_dir"
 }
 

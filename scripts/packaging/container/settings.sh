@@ -76,25 +76,35 @@ default_directory() {
     fi
 }
 
-# Overrides a directory setting that has the default of either image. Arguments: the key, its default in
-# this image, the new value.
+# Returns whether a directory setting has the default of either image. Arguments: the key, its default in
+# this image.
+is_default() {
+    local value=${settings[$1]}
+    [[ -n $value && ($value == "$2" || $value =~ ^"$influxdb_volume"/(meta|data|wal|hh)/?$) ]]
+}
+
+# Overrides a directory setting that has a default value. Arguments: those of is_default, the new value.
 redirect() {
-    local value=${settings[$1]} variable=TIDEMARK_${1//[.-]/_}
-    if [[ -n $value && ($value == "$2" || $value =~ ^"$influxdb_volume"/(meta|data|wal|hh)/?$) ]]; then
-        settings[$1]=$3
-        export "${variable^^}=$3"
-    fi
+    local variable=TIDEMARK_${1//[.-]/_}
+    is_default "$1" "$2" || return 0
+    settings[$1]=$3
+    export "${variable^^}=$3"
 }
 
 # Sets $meta_dir, $data_dir and $progress_file. Arguments: a tool's command line.
 choose_directories() {
-    local home
-    if [[ ! -e ${settings[data.dir]}/node || ! -e ${settings[meta.dir]}/journal ]]; then
+    local home data=${settings[data.dir]}
+    if [[ ! -e $data/node || ! -e ${settings[meta.dir]}/journal ]]; then
         home=$(default_directory "$@")
-        redirect meta.dir "$tidemark_volume/meta" "$home/meta"
         redirect data.dir "$tidemark_volume" "$home"
-        redirect data.wal-dir '' "${settings[data.dir]}/wal"
-        redirect hinted-handoff.dir '' "${settings[data.dir]}"
+        data=${settings[data.dir]}
+        # New metadata goes with the data, because the default volume may be anonymous.
+        [[ -e $home/meta/journal && ! -e $data/meta/journal ]] || home=$data
+        redirect meta.dir "$tidemark_volume/meta" "$home/meta"
+        redirect data.wal-dir '' "$data/wal"
+        redirect hinted-handoff.dir '' "$data"
+    elif [[ -e $data/meta/journal ]]; then
+        redirect meta.dir "$tidemark_volume/meta" "$data/meta"
     fi
     meta_dir=${settings[meta.dir]} data_dir=${settings[data.dir]}
     progress_file=$data_dir/init-progress
