@@ -1,10 +1,11 @@
 """Tests that need the image's files, its users or a private network."""
 
+import re
 import socket
 import unittest
 from pathlib import Path
 
-from .container import ADMIN, DATA, INIT, Container
+from .container import ADMIN, DATA, INFLUXDB, INIT, Container
 
 
 class Image(unittest.TestCase):
@@ -37,3 +38,29 @@ class Image(unittest.TestCase):
         node.run(status=1, message=f"{INIT} must be a directory that user 999 can read")
         node.path(DATA).chmod(0o555)
         node.run(status=1, message=f"user 999 cannot write to {DATA}")
+
+    def test_advised_chown_is_enough_after_a_run_as_another_user(self) -> None:
+        node = Container(self, INFLUXDB_DB="mine")
+        node.run("/init-influxdb.sh")
+        node.user = "0:0"
+        node.serve()
+        node.query("CREATE DATABASE other")
+        node.stop()
+        for user in ["999:999", "1000:1000"]:
+            node.user = user
+            node.run("/init-influxdb.sh", status=1, message="cannot write to")
+            [advice] = re.findall("`(chown .*)`", node.log())
+            node.user = "0:0"
+            node.run(*advice.split())
+            node.write(f"{DATA}/unrelated-{user}", "").chmod(0o600)
+            node.user = user
+            node.serve()
+            self.assertIn("mine", node.query("SHOW DATABASES"))
+            node.stop()
+
+    def test_directory_that_cannot_be_entered_is_not_taken_as_empty(self) -> None:
+        for directory in [f"{DATA}/tidemark", INFLUXDB, f"{INFLUXDB}/tidemark"]:
+            node = Container(self)
+            node.write(f"{directory}/node", "").parent.chmod(0o700)
+            for command in [["/init-influxdb.sh"], ["influxd", "restore", "backup"]]:
+                node.run(*command, status=1, message=f"cannot enter {directory},")

@@ -30,27 +30,62 @@ Then start this container with --volume tidemark:$tidemark_volume.
 To start without the data, remove the mount at $influxdb_volume."
 }
 
+# Prints how to gain access to a path. Further arguments are the directories to change instead of the path.
+owner_advice() {
+    local directories=${*:2}
+    echo "either run \`chown -R $EUID ${directories:-$1}\` as root in a container with the same volumes," \
+        "or start this one with --user $(stat --dereference --format=%u:%g "$1")."
+}
+
 # Compose keeps anonymous volumes, so one from an earlier start could hide the operator's data.
 reject_ambiguous_data() {
     local dir
     [[ " ${known_directories[*]} " == *" $data_dir "* ]] || return 0
     for dir in "${known_directories[@]}"; do
+        ! is_inaccessible "$dir" ||
+            fail "user $EUID cannot enter $dir, which may have data. Unmount it, or $(owner_advice "$dir")"
         [[ ! -e $dir/node || ! -e $data_dir/node || $dir -ef $data_dir ]] ||
             fail "both $data_dir and $dir have Tidemark's data. Unmount or move one of them." \
                 "With Compose, --renew-anon-volumes replaces an anonymous volume."
     done
 }
 
+# Prints the first of the server's paths that this user cannot use. A volume may also have unrelated files.
+first_unwritable_path() {
+    local dir wal=${settings[data.wal-dir]:-$data_dir/wal} hints=${settings[hinted-handoff.dir]:-$data_dir}
+    for dir in "$data_dir" "$meta_dir" "$wal"; do
+        until [[ -e $dir ]]; do dir=$(dirname "$dir"); done
+        [[ -w $dir && -x $dir ]] || { echo "$dir"; return; }
+    done
+    # Some of these paths may not exist. TSM files are never modified.
+    find -H "$data_dir"/{lock,clock,node,wal-stamp,data} "$progress_file" "$meta_dir/journal" \
+        "$wal"/{[0-9],tidemark-}* "$hints/hints" \( -name lost+found -o -name '.*' \) -prune -o \
+        ! -type l ! \( -readable \( -writable -o -name '*.tsm' \) \) -print -quit 2>/dev/null || true
+}
+
+check_permissions() {
+    local path dir directories=()
+    path=$(first_unwritable_path)
+    [[ -n $path ]] || return 0
+    for dir in "$data_dir" "$meta_dir" "${settings[data.wal-dir]}" "${settings[hinted-handoff.dir]}"; do
+        [[ ! -e $dir || $dir == "$data_dir"/* ]] || directories+=("$dir")
+    done
+    for dir in "${directories[@]}"; do
+        [[ $path != "$dir"* ]] ||
+            fail "user $EUID cannot write to $path. Mount it read-write, and" \
+                "$(owner_advice "$path" "${directories[@]}")"
+    done
+    # The path is the parent of a missing directory. Unless it is a volume, it belongs to the image.
+    if [[ $path != / ]] && mountpoint --quiet "$path"; then
+        fail "user $EUID cannot write to $path. Mount it read-write, and $(owner_advice "$path")"
+    fi
+    fail "user $EUID cannot create a directory in $path. Put the configured directories on a writable volume."
+}
+
 check_volume() {
-    local dir
     reject_ambiguous_data
     is_in_use "$meta_dir" "$data_dir" || reject_influxdb_data
-    for dir in "$data_dir" "$meta_dir"; do
-        until [[ -e $dir ]]; do dir=$(dirname "$dir"); done
-        [[ -w $dir && -x $dir ]] ||
-            fail "user $EUID cannot write to $dir. Mount it read-write, and either run" \
-                "\`chown -R $EUID\` on it or start the container with --user $(stat --format=%u:%g "$dir")."
-    done
+    check_permissions
     [[ ! -d $data_dir/move-in ]] ||
         log "warning: an import from InfluxDB is incomplete. Stop this container and repeat the import."
     [[ ! -e $influxdb_volume/meta/meta.db ]] ||
@@ -70,6 +105,7 @@ writes_offline() {
 # Keeps the next start from running init files on imported or restored data. Arguments: a tool's command line.
 prepare_for_tool() {
     writes_offline "$@" || return 0
+    reject_ambiguous_data
     [[ -e $progress_file ]] || return 0
     ! is_in_use "$meta_dir" "$data_dir" ||
         fail "initialization is incomplete, and would resume on the new data. Start the container to" \

@@ -48,6 +48,9 @@ read_settings() {
 # Returns whether Tidemark has run in the given meta and data directories.
 is_in_use() { [[ -e $1/journal || -e $2/node ]]; }
 
+# Returns whether a directory exists but cannot be entered, in which case it may have data.
+is_inaccessible() { [[ -d $1 && ! -x $1 ]]; }
+
 # Checks only the top level, because InfluxDB runs as root and keeps some directories private.
 has_influxdb_data() {
     [[ -e $influxdb_volume/meta || -e $influxdb_volume/data || -e $influxdb_volume/wal ]]
@@ -57,7 +60,7 @@ has_influxdb_data() {
 default_directory() {
     local dir nested=$influxdb_volume/tidemark
     for dir in "${known_directories[@]}"; do
-        [[ -e $dir/node ]] || continue
+        [[ -e $dir/node ]] || is_inaccessible "$dir" || continue
         echo "$dir"
         return
     done
