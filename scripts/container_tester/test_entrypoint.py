@@ -186,6 +186,18 @@ class Volumes(unittest.TestCase):
         node.serve()
         self.assertIn(ONE_ROW, node.query(COUNT))
 
+    def test_offline_restore_needs_no_temporary_directory(self) -> None:
+        source = Container(self, INFLUXDB_DB="d")
+        source.write(f"{INIT}/1.iql", INSERT)
+        source.mount(INFLUXDB)
+        source.write(f"{INIT}/2.sh", f"influxd backup -host 127.0.0.1:{source.port} {INFLUXDB}/backup")
+        source.run("/init-influxdb.sh")
+        node = Container(self, TMPDIR="/dev/null")
+        source.path(f"{INFLUXDB}/backup").rename(node.path(INFLUXDB))
+        node.run("influxd", "restore", INFLUXDB)
+        node.run("influxd", "restore", "-host", f"127.0.0.1:{node.port}", INFLUXDB, status=1)
+        self.assertRegex(node.log(), "TMPDIR.*-work")
+
     def test_data_in_both_volumes_prevents_startup(self) -> None:
         node = Container(self)
         node.write(f"{DATA}/node", "")

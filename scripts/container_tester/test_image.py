@@ -64,3 +64,16 @@ class Image(unittest.TestCase):
             node.write(f"{directory}/node", "").parent.chmod(0o700)
             for command in [["/init-influxdb.sh"], ["influxd", "restore", "backup"]]:
                 node.run(*command, status=1, message=f"cannot enter {directory},")
+
+    def test_restore_works_on_a_read_only_root(self) -> None:
+        source = Container(self, INFLUXDB_DB="d", INFLUXDB_HTTP_BIND_ADDRESS=":8086")
+        source.write(f"{INIT}/1.iql", "USE d\nINSERT m v=12345")
+        source.mount(INFLUXDB)
+        source.write(f"{INIT}/2.sh", f"cd {INFLUXDB}; influxd backup -portable old; influxd backup own")
+        source.write(f"{INIT}/3.sh", f"influxd restore -portable -db d -newdb e {INFLUXDB}/old")
+        source.run("/init-influxdb.sh")
+        node = Container(self)
+        source.path(f"{INFLUXDB}/own").rename(node.path(INFLUXDB))
+        node.run("influxd", "restore", INFLUXDB)
+        node.serve()
+        self.assertIn("12345", node.query("SELECT v FROM d..m"))

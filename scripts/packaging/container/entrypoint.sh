@@ -96,6 +96,15 @@ check_volume() {
     log "the data directory is $data_dir"
 }
 
+# Gives tools and init scripts a place for temporary files if the root file system is read-only.
+choose_temporary_directory() {
+    local dir
+    [[ -z ${TMPDIR:-} && ! -w /var/tmp && ! -w /tmp ]] || return 0
+    for dir in "$data_dir" "$tidemark_volume"; do
+        [[ ! -w $dir ]] || { export TMPDIR=$dir; return; }
+    done
+}
+
 # Returns whether a tool adds data to a stopped server's directories. Arguments: its command line.
 writes_offline() {
     [[ $1 =~ ^(import-influxdb|restore)$ && -z $(flag_value host "$@") ]] || return 1
@@ -133,6 +142,7 @@ case ${1:--} in
         # Tools must see the server's directories. Those that need a configuration report its errors.
         if read_settings "$@" 2>/dev/null; then
             choose_directories "$@"
+            choose_temporary_directory
             prepare_for_tool "$@"
         fi
         exec "$tidemarkd" "$@"
@@ -142,6 +152,7 @@ esac
 read_settings "$@"
 choose_directories
 check_volume
+choose_temporary_directory
 if ! needs_initialization; then
     if $init_only; then log "nothing to initialize"; fi
 elif [[ -z ${settings[join]} ]]; then

@@ -32,11 +32,28 @@ pub(crate) fn peek_metadata(args: &RestoreArgs) -> Result<ClusterMeta> {
 }
 
 /// Creates a temporary directory in `-work`, or else in `default_parent` or the usual place.
-pub(crate) fn temp_dir(args: &RestoreArgs, default_parent: Option<&Path>) -> Result<TempDir> {
+fn temp_dir(args: &RestoreArgs, default_parent: Option<&Path>) -> Result<TempDir> {
     if let Some(dir) = &args.work {
         std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
     }
-    args.work.as_deref().or(default_parent).map_or_else(TempDir::new, TempDir::new_in)
+    match args.work.as_deref().or(default_parent) {
+        Some(parent) => {
+            TempDir::new_in(parent).map_err(|error| format!("{error}; choose another with -work"))
+        }
+        None => TempDir::new().map_err(|error| format!("{error}, or choose one with -work")),
+    }
+}
+
+/// Creates a temporary directory for use before the target is opened. A stopped server's data directory may
+/// not exist yet, in which case its nearest ancestor is tried.
+pub(crate) fn early_temp_dir(args: &RestoreArgs) -> Result<TempDir> {
+    if host(args).is_some() || args.dry_run {
+        return temp_dir(args, None);
+    }
+    // `with_target` reports an invalid configuration.
+    let config = load_config(config_file(args.config.as_ref()).as_deref()).ok();
+    let parent = config.as_ref().and_then(|config| config.data.dir.ancestors().find(|dir| dir.is_dir()));
+    temp_dir(args, parent).or_else(|_| temp_dir(args, None))
 }
 
 /// Calls `restore` with a client for the target and a temporary directory.

@@ -21,10 +21,11 @@ pub(crate) struct TempDir {
 impl TempDir {
     /// Creates a directory in `TMPDIR`. The default is `/var/tmp`, because `/tmp` is often in memory.
     pub(crate) fn new() -> Result<Self> {
-        match std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()) {
+        let created = match std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()) {
             Some(dir) => Self::new_in(Path::new(&dir)),
             None => Self::new_in(Path::new("/var/tmp")).or_else(|_| Self::new_in(Path::new("/tmp"))),
-        }
+        };
+        created.map_err(|error| format!("{error}; set TMPDIR to a writable directory"))
     }
 
     pub(crate) fn new_in(parent: &Path) -> Result<Self> {

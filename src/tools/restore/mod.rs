@@ -32,7 +32,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::metadata::{Backlog, Schema};
-use crate::common::restore_target::{peek_metadata, temp_dir, with_target};
+use crate::common::restore_target::{early_temp_dir, peek_metadata, with_target};
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_duration, format_size, now_ns, parse_time};
@@ -65,7 +65,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
         return Err("-newrp requires -retention".to_owned());
     }
     let repository = Repository::open(&args.dir, Access::Read)?;
-    let (request, snapshots) = select(args, &repository, temp_dir(args, None)?.path())?;
+    let (request, snapshots) = select(args, &repository, early_temp_dir(args)?.path())?;
     let names = NewNames { database: non_empty(&args.newdb), policy: non_empty(&args.newrp) };
     let mut schema = schema::collect(&snapshots);
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
