@@ -106,6 +106,14 @@ class Initialization(unittest.TestCase):
         node.serve()
         self.assertIn(ONE_ROW, node.query(COUNT))
 
+    def test_scripts_may_return_and_know_their_path_and_the_port(self) -> None:
+        node = Container(self)
+        script = 'echo "${BASH_SOURCE[0]} $INFLUXDB_INIT_PORT"\nreturn 0\nfalse\n'
+        node.write(f"{INIT}/1.sh", script)
+        node.write(f"{INIT}/2.sh", script.replace("\n", "\r\n"))
+        node.run("/init-influxdb.sh", message=f"{INIT}/1.sh {node.port}\n")
+        self.assertIn(f"{INIT}/2.sh {node.port}\n", node.log())
+
     def test_invalid_variables_leave_the_volume_empty(self) -> None:
         for variables, message in [
             ({"INFLUXDB_ADMIN_USER": ""}, "requires INFLUXDB_ADMIN_USER"),

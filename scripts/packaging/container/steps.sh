@@ -79,7 +79,7 @@ ensure_password() {
 # Exports the address and the credentials for the shell.
 prepare_client() {
     TIDEMARK_INIT_URL=$(local_url)
-    export TIDEMARK_INIT_URL INFLUX_CMD='influx -execute'
+    export TIDEMARK_INIT_URL INFLUX_CMD='influx -execute' INFLUXDB_INIT_PORT=${TIDEMARK_INIT_URL##*:}
     export -f influx
     [[ -n ${INFLUXDB_ADMIN_USER:-} ]] || return 0
     ensure_password INFLUXDB_ADMIN_PASSWORD
@@ -123,16 +123,19 @@ read_text() {
     esac | LC_ALL=C sed -e '1s/^\xef\xbb\xbf//' -e 's/\r$//'
 }
 
+# Scripts are sourced, as in InfluxDB's image, so that they can use `return`.
 run_file() {
     local text
     [[ -f $1 && -r $1 ]] || fail "$1 must be a file that user $EUID can read"
     if [[ $1 == *.sh ]] && read_text "$1" | cmp --silent - "$1"; then
-        bash -e "$1"
+        bash -e -c '. "$0"' "$1"
         return
     fi
     text=$(read_text "$1") || return
     if [[ $1 == *.sh ]]; then
-        bash -e -c '. /dev/fd/3' "$1" 3< <(printf '%s\n' "$text")
+        # BASH_SOURCE would name the pipe and cannot be assigned, so another variable takes its place.
+        TIDEMARK_INIT_FILE=$1 bash -e -c '. /dev/fd/3' "$1" \
+            3< <(printf '%s\n' "$text" | sed -E 's/(\$\{?)BASH_SOURCE\b/\1TIDEMARK_INIT_FILE/g')
     elif (($(printf %s "$text" | wc --bytes) > argument_bytes_max)); then
         fail "$1 must be smaller than 128 KiB. Split it, or run \`influx -import\` from a .sh file."
     elif grep --quiet --invert-match --extended-regexp '^\s*(--|$)' < <(printf %s "$text"); then
