@@ -114,6 +114,22 @@ class Initialization(unittest.TestCase):
         node.run("/init-influxdb.sh", message=f"{INIT}/1.sh {node.port}\n")
         self.assertIn(f"{INIT}/2.sh {node.port}\n", node.log())
 
+    def test_changed_password_is_applied_or_rejected_on_resuming(self) -> None:
+        node = Container(self, **ADMIN, INFLUXDB_USER="u", INFLUXDB_USER_PASSWORD="old")
+        script = node.write(f"{INIT}/1.sh", "false")
+        node.run(status=1, message="1.sh failed")
+        script.unlink()
+        node.variables.update(INFLUXDB_ADMIN_PASSWORD="new", INFLUXDB_USER_PASSWORD="new")
+        node.run("/init-influxdb.sh", status=1, message="failed to apply the new INFLUXDB_ADMIN_PASSWORD")
+        node.variables.update(ADMIN)
+        node.serve()
+        self.assertNotIn("error", node.query("SHOW DATABASES", "u", "new"))
+        self.assertIn("authorization failed", node.query("SHOW DATABASES", "u", "old"))
+
+    def test_password_without_a_user_is_reported(self) -> None:
+        for name in ["INFLUXDB_ADMIN_PASSWORD", "INFLUXDB_READ_USER_PASSWORD"]:
+            Container(self, **{name: "x"}).run("/init-influxdb.sh", message=f"ignoring {name}")
+
     def test_invalid_variables_leave_the_volume_empty(self) -> None:
         for variables, message in [
             ({"INFLUXDB_ADMIN_USER": ""}, "requires INFLUXDB_ADMIN_USER"),

@@ -153,6 +153,7 @@ read_settings "$@"
 choose_directories
 check_volume
 choose_temporary_directory
+warn_about_unused_passwords
 if ! needs_initialization; then
     if $init_only; then log "nothing to initialize"; fi
 elif [[ -z ${settings[join]} ]]; then

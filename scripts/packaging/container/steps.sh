@@ -1,7 +1,7 @@
 # The initialization steps: the administrator, the database, the other users, and the init files.
 #
-# $progress_file has a line for each completed step and each generated password. A step that was interrupted
-# runs again from its start. Passwords from variables never appear on a command line.
+# $progress_file has a line for each completed step, generated password and password digest. An interrupted
+# step runs again from its start. Passwords from variables never appear on a command line.
 # shellcheck shell=bash disable=SC2154
 
 init_dir=/docker-entrypoint-initdb.d
@@ -17,6 +17,15 @@ has_steps() {
         fail "$init_dir must be a directory that user $EUID can read"
     [[ -n ${INFLUXDB_DB:-}${INFLUXDB_ADMIN_USER:-} ]] || has_ordinary_users ||
         compgen -G "$init_dir/*" >/dev/null
+}
+
+warn_about_unused_passwords() {
+    local user password
+    for user in INFLUXDB_{ADMIN_,,WRITE_,READ_}USER; do
+        password=${user/ADMIN_USER/ADMIN}_PASSWORD
+        [[ -z ${!password:-} || -n ${!user:-} ]] ||
+            log "warning: ignoring $password, because $user is not set"
+    done
 }
 
 # Rejects variables that cannot work, before anything is written.
@@ -86,11 +95,23 @@ prepare_client() {
     export INFLUX_USERNAME=$INFLUXDB_ADMIN_USER INFLUX_PASSWORD=$INFLUXDB_ADMIN_PASSWORD
 }
 
-# Prints a statement that also succeeds if the same user exists. Arguments: the name, the password.
-user_statement() { printf %s "CREATE USER $(quote \" "$1") WITH PASSWORD $(quote \' "$2")"; }
-
-create_admin() {
-    execute "$(user_statement "$INFLUXDB_ADMIN_USER" "$INFLUXDB_ADMIN_PASSWORD") WITH ALL PRIVILEGES"
+# Creates a user, or changes the password if an earlier start had another. Arguments: the kind of user, the
+# name, the variable with the password, and optionally the end of the statement.
+ensure_user() {
+    local name password create key digest previous
+    name=$(quote \" "$2") password=$(quote \' "${!3}")
+    # This also succeeds if the user exists with the same password.
+    create="CREATE USER $name WITH PASSWORD $password${4:-}"
+    key="password $(printf %s "$2" | base64 --wrap=0)"
+    digest=$(printf %s "$create" | sha256sum)
+    previous=$(sed --quiet "s|^$key ||p" "$progress_file" | tail --lines=1)
+    if [[ -n $previous && $previous != "$digest" ]]; then
+        log "changing the password of $2"
+        execute "$create" &>/dev/null || execute "SET PASSWORD FOR $name = $password" ||
+            fail "failed to apply the new $3. Restore its previous value until initialization is complete."
+    fi
+    [[ $previous == "$digest" ]] || record "$key $digest"
+    step "creating $1 $2" execute "$create"
 }
 
 # The InfluxDB image does not quote the name, so its users put the quotes into the variable.
@@ -110,7 +131,7 @@ create_user() {
     fi
     defined_users[$name]=$1
     ensure_password "$password"
-    step "creating user $name" execute "$(user_statement "$name" "${!password}")"
+    ensure_user user "$name" "$password"
     [[ -z ${INFLUXDB_DB:-} ]] || step "granting $2 on $INFLUXDB_DB to $name" \
         execute "GRANT $2 ON $(database_identifier) TO $(quote \" "$name")"
 }
@@ -147,7 +168,7 @@ run_file() {
 run_admin_step() {
     [[ -n ${INFLUXDB_ADMIN_USER:-} ]] || return 0
     defined_users[$INFLUXDB_ADMIN_USER]=INFLUXDB_ADMIN_USER
-    step "creating administrator $INFLUXDB_ADMIN_USER" create_admin
+    ensure_user administrator "$INFLUXDB_ADMIN_USER" INFLUXDB_ADMIN_PASSWORD ' WITH ALL PRIVILEGES'
 }
 
 run_remaining_steps() {
