@@ -130,6 +130,15 @@ class Initialization(unittest.TestCase):
         for name in ["INFLUXDB_ADMIN_PASSWORD", "INFLUXDB_READ_USER_PASSWORD"]:
             Container(self, **{name: "x"}).run("/init-influxdb.sh", message=f"ignoring {name}")
 
+    def test_failed_use_stops_the_file_before_it_writes(self) -> None:
+        node = Container(self, INFLUXDB_DB="d")
+        for command in ["USE nope", "USE d.nope", "precision nope"]:
+            node.write(f"{INIT}/1.iql", f"USE d\n{command}\nINSERT m v=1")
+            node.run("/init-influxdb.sh", status=1, message="1.iql failed")
+        node.write(f"{INIT}/1.iql", INSERT)
+        node.serve()
+        self.assertIn(ONE_ROW, node.query(COUNT))
+
     def test_invalid_variables_leave_the_volume_empty(self) -> None:
         for variables, message in [
             ({"INFLUXDB_ADMIN_USER": ""}, "requires INFLUXDB_ADMIN_USER"),

@@ -76,8 +76,10 @@ pub(crate) fn set_format(session: &mut Session, name: &str) -> Result {
 
 pub(crate) fn set_precision(session: &mut Session, name: &str) -> Result {
     if !PRECISIONS.contains(&name) {
-        return session
-            .print_line(&format!("Unknown precision {name:?}. Please use rfc3339, h, m, s, ms, u or ns."));
+        return reject_setting(
+            session,
+            &format!("Unknown precision {name:?}. Please use rfc3339, h, m, s, ms, u or ns."),
+        );
     }
     session.settings.precision = if name == "rfc3339" { String::new() } else { name.to_owned() };
     Ok(())
@@ -85,9 +87,10 @@ pub(crate) fn set_precision(session: &mut Session, name: &str) -> Result {
 
 fn set_consistency(session: &mut Session, name: &str) -> Result {
     if !["any", "one", "quorum", "all"].contains(&name) {
-        return session.print_line(&format!(
-            "Unknown consistency level {name:?}. Please use any, one, quorum, or all."
-        ));
+        return reject_setting(
+            session,
+            &format!("Unknown consistency level {name:?}. Please use any, one, quorum, or all."),
+        );
     }
     session.settings.consistency = name.to_owned();
     Ok(())
@@ -125,16 +128,19 @@ fn auth(session: &mut Session, line: &str) -> Result {
 pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
     let trimmed = line.trim().trim_end_matches(';');
     let Some((_, names)) = trimmed.split_once(' ') else {
-        return session.print_line(&format!("Could not parse database name from {line:?}."));
+        return reject_setting(session, &format!("Could not parse database name from {line:?}."));
     };
     let Some((database, policy)) = parse_database_and_policy(names) else {
-        return session.print_line(&format!("Unable to parse database or retention policy from {names}"));
+        return reject_setting(
+            session,
+            &format!("Unable to parse database or retention policy from {names}"),
+        );
     };
     let hint = format!(
         "ERR: Database {database} doesn't exist. Run SHOW DATABASES for a list of existing databases."
     );
     if !check_exists(session, "SHOW DATABASES", &database, &hint)? {
-        return session.print_line("DB does not exist!");
+        return reject_setting(session, "DB does not exist!");
     }
     session.settings.database.clone_from(&database);
     session.catalog.set_database(&database);
@@ -147,9 +153,23 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
         "ERR: RETENTION POLICY {policy} doesn't exist. Run SHOW RETENTION POLICIES ON {database:?} for a \
          list of existing retention polices."
     );
-    if check_exists(session, &statement, &policy, &hint)? {
-        session.settings.retention_policy.clone_from(&policy);
-        session.print_line(&format!("Using retention policy {policy}"))?;
+    if !check_exists(session, &statement, &policy, &hint)? {
+        return stop_if_strict();
+    }
+    session.settings.retention_policy.clone_from(&policy);
+    session.print_line(&format!("Using retention policy {policy}"))
+}
+
+/// Reports a failure to change a setting that later writes depend on.
+fn reject_setting(session: &Session, message: &str) -> Result {
+    session.print_line(message)?;
+    stop_if_strict()
+}
+
+/// Fails if `TIDEMARK_SHELL_STRICT` is 1. Otherwise a script continues with the old setting, as in `influx`.
+fn stop_if_strict() -> Result {
+    if std::env::var_os("TIDEMARK_SHELL_STRICT").is_some_and(|value| value == "1") {
+        return Err(ShellError::Statement("failed to change a setting".to_owned()));
     }
     Ok(())
 }

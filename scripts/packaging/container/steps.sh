@@ -161,7 +161,7 @@ run_file() {
         fail "$1 must be smaller than 128 KiB. Split it, or run \`influx -import\` from a .sh file."
     elif grep --quiet --invert-match --extended-regexp '^\s*(--|$)' < <(printf %s "$text"); then
         # Unlike standard input, -execute needs no semicolons between lines.
-        influx -execute "$text"
+        TIDEMARK_SHELL_STRICT=1 influx -execute "$text"
     fi
 }
 
