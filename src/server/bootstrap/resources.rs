@@ -153,8 +153,14 @@ fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
     if has_metadata(meta) {
         return Ok(());
     }
-    let meta_db = meta.join("meta.db");
-    let influxdb_path = if meta_db.is_file() { Some(meta_db) } else { influxdb_shard(data) };
+    let meta_db = [meta.join("meta.db"), data.join("meta/meta.db")].into_iter().find(|path| path.is_file());
+    let mut influxdb_path = meta_db.or_else(|| influxdb_shard(data, "tsm"));
+    if !is_data_directory(data) {
+        // The directory may be the parent of InfluxDB's, whose names Tidemark also uses.
+        influxdb_path = influxdb_path
+            .or_else(|| influxdb_shard(&data.join("data"), "tsm"))
+            .or_else(|| influxdb_shard(&data.join("wal"), "wal"));
+    }
     let Some(influxdb_path) = influxdb_path else { return Ok(()) };
     Err(format!(
         "{} belongs to an InfluxDB installation, whose files Tidemark cannot use in place. Set \
@@ -209,8 +215,8 @@ fn resolve(path: &Path) -> Option<PathBuf> {
         .find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)))
 }
 
-/// Finds an InfluxDB shard: a `database/policy/id` directory that contains TSM files.
-fn influxdb_shard(data: &Path) -> Option<PathBuf> {
+/// Finds an InfluxDB shard: a `database/policy/id` directory that contains files with this extension.
+fn influxdb_shard(data: &Path, extension: &str) -> Option<PathBuf> {
     let dirs = |dir: &Path| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect::<Vec<_>>()
@@ -221,7 +227,7 @@ fn influxdb_shard(data: &Path) -> Option<PathBuf> {
     let shards = databases.flat_map(|dir| dirs(&dir)).flat_map(|dir| dirs(&dir));
     shards.into_iter().find(|shard| {
         let files = fs::read_dir(shard).into_iter().flatten().flatten();
-        files.map(|file| file.path()).any(|path| path.extension().is_some_and(|extension| extension == "tsm"))
+        files.map(|file| file.path()).any(|path| path.extension().is_some_and(|found| found == extension))
     })
 }
 
@@ -344,6 +350,17 @@ mod tests {
         // An earlier Tidemark version has already run in this directory.
         fs::create_dir_all(meta.join("journal")).unwrap();
         assert_eq!(reject_influxdb_dirs(&data, &meta), Ok(()));
+    }
+
+    #[test]
+    fn parent_of_any_influxdb_directory_is_rejected() {
+        for file in ["data/db/rp/1/000000001-000000001.tsm", "wal/db/rp/1/_00001.wal", "meta/meta.db"] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+            assert!(reject_influxdb_dirs(dir.path(), &dir.path().join("other")).is_err(), "{file}");
+        }
     }
 
     #[test]
