@@ -119,7 +119,6 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
-        io = io.name(),
         simd = tidemark_engine::cpu::vector_instructions(),
         memory_per_core_mib = resources.core_bytes >> 20,
         open_files_max = host.open_files_max,

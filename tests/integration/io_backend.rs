@@ -31,6 +31,7 @@ fn check_falls_back(reason: &str, prepare: fn(&mut Command)) {
     let log = check_serves("auto", prepare);
     let lines: Vec<_> = log.lines().filter(|line| line.contains(FALLBACK)).collect();
     assert!(lines.len() == 1 && lines[0].contains(reason), "{log}");
+    assert!(log.contains("io=epoll") && !log.contains("io=io_uring"), "{log}");
     let error = Node::startup_error_with_command(&config("io_uring"), prepare);
     assert!(error.contains(reason) && error.contains("[engine] io"), "{error}");
 }

@@ -39,7 +39,7 @@ impl IoBackend {
         Ok(Self::Epoll)
     }
 
-    pub(crate) fn name(self) -> &'static str {
+    fn name(self) -> &'static str {
         match self {
             Self::IoUring => "io_uring",
             Self::Epoll => "epoll",
@@ -57,13 +57,15 @@ impl IoBackend {
         cpus: &[Option<usize>],
         entries: impl Iterator<Item = CoreEntry>,
     ) -> Result<Vec<CoreThread<()>>, String> {
-        let cores = match self.start_idle_cores(host, cpus) {
+        let (backend, cores) = match self.start_idle_cores(host, cpus) {
             Err(reason) if self == Self::IoUring => {
-                Self::fall_back(config, &reason)?.start_idle_cores(host, cpus)
+                let fallback = Self::fall_back(config, &reason)?;
+                (fallback, fallback.start_idle_cores(host, cpus)?)
             }
-            started => started,
+            started => (self, started?),
         };
-        let threads = cores?.into_iter().zip(entries).map(|((thread, sender), entry)| {
+        tracing::info!(io = backend.name(), "cores started");
+        let threads = cores.into_iter().zip(entries).map(|((thread, sender), entry)| {
             let _ = sender.send(entry);
             thread
         });
