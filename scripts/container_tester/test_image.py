@@ -77,3 +77,11 @@ class Image(unittest.TestCase):
         node.run("influxd", "restore", INFLUXDB)
         node.serve()
         self.assertIn("12345", node.query("SELECT v FROM d..m"))
+
+    def test_too_few_threads_prevent_startup_with_advice(self) -> None:
+        node = Container(self, TIDEMARK_ENGINE_CORES="2")
+        # The limit counts all processes of a user.
+        node.user = "1000720000:4321"
+        for limit in [4, 6, 8, 10]:
+            command = ["prlimit", f"--nproc={limit}", "/usr/lib/tidemark/tidemarkd"]
+            node.run(*command, status=1, message="ulimit -u")

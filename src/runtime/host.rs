@@ -39,7 +39,7 @@ pub fn detect() -> Host {
 }
 
 /// Minimum number of free file descriptors. Each connection needs one, and each query needs several.
-const FILES_FREE_MIN: usize = 8;
+pub(crate) const FILES_FREE_MIN: usize = 8;
 
 /// Returns an error message if the process has almost run out of file descriptors.
 pub fn descriptor_shortage() -> Option<String> {

@@ -19,6 +19,7 @@ pub mod core_thread;
 mod cpu_yielder;
 pub mod epoll;
 pub mod glommio;
+pub mod headroom;
 mod heartbeat;
 mod helper;
 pub mod host;

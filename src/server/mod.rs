@@ -32,7 +32,7 @@ use futures_lite::future::{block_on, or};
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
 use tidemark_influxql::time_zone;
-use tidemark_runtime::{host, retention_clock};
+use tidemark_runtime::{headroom, host, retention_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
@@ -113,6 +113,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let host = host::detect();
     let io = IoBackend::select(&config, &host)?;
     let resources = Resources::divide(&config, &host, io)?;
+    headroom::prepare_threads(resources.cores)?;
     let dirs = Dirs::open(&config)?;
     retention_clock::start(&dirs.data)?;
     tracing::info!(
@@ -241,6 +242,7 @@ impl Node<'_> {
         let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
         let entry = |main: CoreMain| -> CoreEntry { Box::new(|runtime| Box::pin(main.run(runtime))) };
         let entries = core_mains.into_iter().map(entry);
+        headroom::check_descriptors(cores)?;
         let threads = self.io.start_cores(config, self.host, &self.resources.cpus, entries)?;
 
         let is_any_serving = Cell::new(false);

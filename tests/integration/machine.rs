@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::support::{Node, wait_until};
@@ -10,18 +11,33 @@ const DAY_NS: i64 = 86_400 * 1_000_000_000;
 /// Lower than any system's default limit for a service.
 const FD_LIMIT: usize = 96;
 
+fn set_limit(command: &mut Command, resource: libc::__rlimit_resource_t, value: u64) {
+    let limit = libc::rlimit { rlim_cur: value, rlim_max: value };
+    // SAFETY: `setrlimit` is safe to call between fork and exec.
+    unsafe {
+        command.pre_exec(move || match libc::setrlimit(resource, &limit) {
+            0 => Ok(()),
+            _ => Err(std::io::Error::last_os_error()),
+        });
+    }
+}
+
+#[test]
+fn too_few_descriptors_prevent_startup_with_advice() {
+    for io in ["auto", "epoll"] {
+        let config = format!("[engine]\ncores = 2\nio = \"{io}\"\n");
+        let log = Node::startup_error_with_command(&config, |command| {
+            set_limit(command, libc::RLIMIT_NOFILE, 20);
+        });
+        assert!(log.contains("ulimit -n") && !log.contains("panicked"), "{log}");
+    }
+}
+
 /// The test writes enough shards that each core has more data files than the process may open at once.
 #[test]
 fn low_fd_limit_works_and_health_reports_exhaustion() {
     let mut node = Node::start_prepared("[engine]\ncores = 2\n", |command| {
-        let limit = libc::rlimit { rlim_cur: FD_LIMIT as u64, rlim_max: FD_LIMIT as u64 };
-        // SAFETY: `setrlimit` is safe to call between fork and exec.
-        unsafe {
-            command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_NOFILE, &limit) {
-                0 => Ok(()),
-                _ => Err(std::io::Error::last_os_error()),
-            });
-        }
+        set_limit(command, libc::RLIMIT_NOFILE, FD_LIMIT as u64);
     });
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH SHARD DURATION 1d");

@@ -1,0 +1,84 @@
+//! Checks at startup that the process can have enough threads and file descriptors. glommio panics if it
+//! cannot, and io_uring reports a missing worker thread as an I/O error.
+//!
+//! The checks briefly acquire the resources, because several limits apply and other processes share them.
+
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::path::Path;
+use std::sync::RwLock;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use crate::helper;
+use crate::host::FILES_FREE_MIN;
+
+/// The core and four I/O threads on epoll. On io_uring, one blocking thread and the kernel's workers.
+const THREADS_PER_CORE: usize = 5;
+/// The clock, the access log, the watchdog, the helper, and the progress reporter or the shutdown timer.
+const SHARED_THREADS: usize = 5;
+/// Three rings and an eventfd on io_uring (epoll needs one fewer), a WAL segment and a data file.
+const DESCRIPTORS_PER_CORE: usize = 6;
+
+const PROBE_STACK_BYTES: usize = 128 << 10;
+/// Bounds the wait for the kernel to release the probe's threads, which normally takes microseconds.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Checks that the threads for `cores` cores can start on either backend. Also starts the helper thread,
+/// because I/O threads may later use up the limit.
+pub fn prepare_threads(cores: usize) -> Result<(), String> {
+    let needed = cores * THREADS_PER_CORE + SHARED_THREADS;
+    let available = available_threads(needed);
+    if available < needed {
+        return Err(format!(
+            "the server needs {needed} more threads, but can start only {available}: raise the limit with \
+             ulimit -u, TasksMax or the container's PID limit, or reduce [engine] cores from {cores}"
+        ));
+    }
+    helper::offload(Box::new(|| ()));
+    Ok(())
+}
+
+/// Returns how many more threads can run at once, up to `wanted`.
+fn available_threads(wanted: usize) -> usize {
+    let gate = RwLock::new(());
+    let wait = || {
+        drop(gate.read());
+        // SAFETY: the call takes no arguments.
+        unsafe { libc::gettid() }
+    };
+    let ids: Vec<_> = thread::scope(|scope| {
+        let closed = gate.write();
+        let spawn = |_| thread::Builder::new().stack_size(PROBE_STACK_BYTES).spawn_scoped(scope, wait).ok();
+        let threads: Vec<_> = (0..wanted).map_while(spawn).collect();
+        drop(closed);
+        threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
+    });
+    // A joined thread counts toward the limits until the kernel has released it.
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    for id in &ids {
+        while Path::new(&format!("/proc/self/task/{id}")).exists() && Instant::now() < deadline {
+            thread::yield_now();
+        }
+    }
+    ids.len()
+}
+
+/// Checks that `cores` cores can open their descriptors. Call it after the listeners are bound.
+pub fn check_descriptors(cores: usize) -> Result<(), String> {
+    let needed = cores * DESCRIPTORS_PER_CORE + FILES_FREE_MIN;
+    let mut opened = Vec::with_capacity(needed);
+    for available in 0..needed {
+        // SAFETY: `eventfd` takes no pointers.
+        let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+        if descriptor < 0 {
+            let error = io::Error::last_os_error();
+            return Err(format!(
+                "the server needs {needed} more file descriptors, but can open only {available}: {error}; \
+                 raise the limit with ulimit -n or LimitNOFILE, or reduce [engine] cores from {cores}"
+            ));
+        }
+        // SAFETY: the descriptor is new and has no other owner.
+        opened.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
+    }
+    Ok(())
+}
