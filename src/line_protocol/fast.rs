@@ -8,7 +8,7 @@
 //!    escapes.
 //! 2. The predicted row layout is the series' previous layout. It takes one comparison per field name to
 //!    verify, and gives the type of each value.
-//! 3. Integers and timestamps are converted eight digits at a time, which avoids branching on their varying
+//! 3. Numbers and timestamps are converted eight digits at a time, which avoids branching on their varying
 //!    lengths.
 //!
 //! Invariant: the fast path either parses a line exactly as the slow path (`line`) would, or declines it.
@@ -26,7 +26,7 @@ use super::pattern::{FieldPattern, RowLayoutPattern};
 use super::predict::{CachedTimestamp, EXPECTED_BYTES, ExpectedText};
 use super::structure::{DelimiterScanner, Delimiters};
 use super::tables::ParseCache;
-use super::{Options, Point, Scratch, Sink, SinkAction, number};
+use super::{Options, Point, Scratch, Sink, SinkAction, float, number};
 
 /// The result of trying the fast path on a line.
 pub(super) enum FastResult {
@@ -213,7 +213,7 @@ pub(super) fn read_tail(
                 end
             }
             FieldType::Float => {
-                let (value, end) = number::read_fast_f64(body, at)?;
+                let (value, end) = float::read_fast_f64(body, at)?;
                 out.put(&value.to_le_bytes());
                 end
             }
@@ -296,7 +296,7 @@ fn read_single_float_tail(
         return None;
     }
     let start = name.length as usize;
-    let (value, end) = number::read_short_f64(rest, start)?;
+    let (value, end) = float::read_short_f64(rest, start)?;
     if !last_timestamp.matches_at(rest, end) {
         return None;
     }

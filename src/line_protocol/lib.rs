@@ -21,6 +21,7 @@ mod canonical;
 pub mod encoding;
 mod fast;
 mod fast_state;
+mod float;
 pub mod format;
 mod fuzz;
 mod limits;

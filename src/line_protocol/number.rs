@@ -1,4 +1,5 @@
-//! Parses numbers and booleans: exact validation for the slow path, and fast conversions for the fast path.
+//! Parses numbers and booleans: exact validation for the slow path, and integer conversions for the fast
+//! path. The fast path reads floats with `float`.
 
 use std::borrow::Cow;
 
@@ -133,12 +134,15 @@ pub(super) fn read_f64(text: &[u8]) -> Result<f64, ParseError> {
     }
 }
 
+/// The powers of ten by which up to eight more digits scale a number.
+pub(super) const POWERS: [u64; 9] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000];
+
 const ASCII_ZEROS: u64 = 0x3030_3030_3030_3030;
 
 /// Returns the number of leading digits in eight bytes, and the bytes with ASCII digits mapped to 0
 /// through 9.
 #[inline(always)]
-fn leading_digits(text: [u8; 8]) -> (usize, u64) {
+pub(super) fn leading_digits(text: [u8; 8]) -> (usize, u64) {
     let digits = u64::from_le_bytes(text) ^ ASCII_ZEROS;
     // Set the high bit of each byte above nine. A carry can only affect bytes after the first such byte.
     let above_nine = (digits.wrapping_add(0x7676_7676_7676_7676) | digits) & 0x8080_8080_8080_8080;
@@ -147,7 +151,7 @@ fn leading_digits(text: [u8; 8]) -> (usize, u64) {
 
 /// Converts the first `count` (1 to 8) digits to a number.
 #[inline(always)]
-fn join_digits(digits: u64, count: usize) -> u64 {
+pub(super) fn join_digits(digits: u64, count: usize) -> u64 {
     // Pad with leading zeros. The first digit is in the lowest byte.
     let digits = digits << (64 - 8 * count);
     // Combine adjacent digits: eight digits into four pairs, then two groups of four, then one number.
@@ -158,7 +162,7 @@ fn join_digits(digits: u64, count: usize) -> u64 {
 }
 
 #[inline(always)]
-fn load_8_bytes(body: &[u8], at: usize) -> Option<[u8; 8]> {
+pub(super) fn load_8_bytes(body: &[u8], at: usize) -> Option<[u8; 8]> {
     body.get(at..)?.first_chunk().copied()
 }
 
@@ -194,7 +198,6 @@ pub(super) fn read_few_digits(text: &[u8; WINDOW_BYTES], start: usize) -> Option
 /// Continues [`read_fast_u63`] after the first eight digits, whose value is `first`.
 #[inline]
 fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
-    const POWERS: [u64; 9] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000];
     let (count, digits) = leading_digits(load_8_bytes(body, at)?);
     if count == 0 {
         return Some((first as i64, at));
@@ -211,92 +214,6 @@ fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
         1..=3 => i64::try_from(value * POWERS[count] + join_digits(digits, count))
             .ok()
             .map(|value| (value, at + count)),
-        _ => None,
-    }
-}
-
-const POWERS_OF_TEN: [f64; 23] = [
-    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18,
-    1e19, 1e20, 1e21, 1e22,
-];
-
-/// Parses the float at `at` exactly as `check_number` and `read_f64` would, and returns it with its end
-/// position. Returns `None` if it is invalid or has a type suffix. The caller checks the following byte.
-#[inline(always)]
-pub(super) fn read_fast_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
-    match read_short_f64(body, at) {
-        Some((value, end)) if matches!(body.get(end), Some(b',' | b' ' | b'\n')) => Some((value, end)),
-        _ => read_longer_f64(body, at),
-    }
-}
-
-/// Parses a float that is too long for [`read_short_f64`].
-#[inline(never)]
-fn read_longer_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
-    let is_negative = *body.get(at)? == b'-';
-    let start = at + usize::from(is_negative);
-    // Up to 19 digits fit in the `u64` `mantissa`. The dividend (up to 2^53) and divisor (up to 10^22) are
-    // exact as floats, so the result is rounded only once.
-    let (mut mantissa, mut point_at, mut end) = (0u64, None, start);
-    loop {
-        let byte = *body.get(end)?;
-        let digit = byte.wrapping_sub(b'0');
-        if digit < 10 {
-            mantissa = mantissa.wrapping_mul(10).wrapping_add(u64::from(digit));
-        } else if byte == b'.' && point_at.is_none() {
-            point_at = Some(end);
-        } else {
-            break;
-        }
-        end += 1;
-    }
-    let count = end - start - usize::from(point_at.is_some());
-    if !matches!(body[end], b',' | b' ' | b'\n') || count > 19 || mantissa > 1 << 53 {
-        return read_any_f64(body, at);
-    }
-    if count == 0 {
-        return None;
-    }
-    let fraction = point_at.map_or(0, |point| end - point - 1);
-    let value = mantissa as f64 / POWERS_OF_TEN[fraction];
-    Some((if is_negative { -value } else { value }, end))
-}
-
-/// Parses up to eight bytes of digits with at most one decimal point, and returns the value and end position.
-/// The result is valid only if a delimiter follows.
-#[inline(always)]
-pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
-    let is_negative = *body.get(at)? == b'-';
-    let start = at + usize::from(is_negative);
-    let text = load_8_bytes(body, start)?;
-    let bytes = u64::from_le_bytes(text);
-    let (integer_digits, _) = leading_digits(text);
-    // Remove the decimal point to make the digits contiguous.
-    let point = usize::from(bytes.checked_shr(8 * integer_digits as u32).unwrap_or(0) as u8 == b'.');
-    let before_point = !(u64::MAX << (8 * (integer_digits & 7)));
-    let joined = bytes & before_point | (bytes >> (8 * point)) & !before_point;
-    let (count, digits) = leading_digits(joined.to_le_bytes());
-    if count == 0 {
-        return None;
-    }
-    let value = join_digits(digits, count) as f64 / POWERS_OF_TEN[count - integer_digits];
-    Some((if is_negative { -value } else { value }, start + count + point))
-}
-
-/// Longer floats fall back to the slow path.
-const FLOAT_BYTES_MAX: usize = 64;
-
-/// Parses a float that the exact shortcuts cannot handle, such as one with an exponent or too many digits.
-#[cold]
-fn read_any_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
-    let rest = &body[at..];
-    let length = rest.iter().take(FLOAT_BYTES_MAX).position(|byte| matches!(byte, b',' | b' ' | b'\n'))?;
-    let text = &rest[..length];
-    if matches!(text.last(), None | Some(b'i' | b'u')) || !matches!(text[0], b'0'..=b'9' | b'.' | b'-') {
-        return None;
-    }
-    match check_number(text, 0, false) {
-        Ok(end) if end == length => read_f64(text).ok().map(|value| (value, at + length)),
         _ => None,
     }
 }
@@ -337,22 +254,6 @@ mod tests {
         fn integers_round_trip(value: u64, shift in 1u32..64) {
             let value = (value >> shift) as i64;
             prop_assert_eq!(parse_u63(&value.to_string()), Some(value));
-        }
-
-        #[test]
-        fn fast_float_parsing_matches_the_slow_path(
-            text in "-?[0-9]{0,22}(\\.[0-9]{0,22})?([eE][+-]?[0-9]{1,3})?",
-        ) {
-            let body = format!("{text} 1234567890");
-            let fast = read_fast_f64(body.as_bytes(), 0);
-            let exact = match check_number(body.as_bytes(), 0, false) {
-                Ok(_) if matches!(body.as_bytes()[0], b'0'..=b'9' | b'.' | b'-') => {
-                    read_f64(text.as_bytes()).ok()
-                }
-                _ => None,
-            };
-            prop_assert_eq!(fast.map(|(value, _)| value.to_bits()), exact.map(f64::to_bits), "{}", text);
-            prop_assert!(fast.is_none_or(|(_, end)| end == text.len()));
         }
     }
 }
