@@ -182,18 +182,24 @@ pub(super) fn read_tail(
         return Some(tail);
     }
     let mut at = at;
-    let mut out = ValueWriter::new(values, pattern.fields.len());
+    let mut out = ValueWriter::new(values, 0, pattern.fields.len(), 0);
     let mut delimiter = b',';
     for field in &pattern.fields {
         if delimiter != b',' {
             return None;
         }
-        if let Some((value, next)) = read_small_integer(body, at, field) {
-            out.put_varint(2 * value);
-            (delimiter, at) = (body[next - 1], next);
-            continue;
-        }
-        if !field.name.matches_at(body, at) {
+        if field.try_small_integer
+            && let Some(window) = body.get(at..)?.first_chunk()
+        {
+            if !field.name.matches_prefix(window.first_chunk()?) {
+                return None;
+            }
+            if let Some((value, end)) = read_small_integer(window, field) {
+                out.put_varint(2 * value);
+                (delimiter, at) = (window[end], at + end + 1);
+                continue;
+            }
+        } else if !field.name.matches_at(body, at) {
             return None;
         }
         at += field.name.length as usize;
@@ -231,6 +237,8 @@ pub(super) fn read_tail(
                 if text[length] != b'"' {
                     return None;
                 }
+                let written = out.length;
+                out = ValueWriter::new(values, written, pattern.fields.len(), length);
                 out.put_string(&text[..length]);
                 at + length + 2
             }
@@ -261,21 +269,12 @@ pub(super) fn read_tail(
     }
 }
 
-/// Parses `name=<digits>i` with one to four digits and no sign, the most common kind of field. It reads from
-/// one fixed-size window to avoid repeated bounds checks. Returns the value and the position after its
-/// delimiter.
+/// Parses the value of `name=<digits>i` with one to four digits and no sign, the most common kind of field.
+/// The fixed-size window avoids repeated bounds checks. Returns the value and the position of its delimiter.
 #[inline(always)]
-fn read_small_integer(body: &[u8], at: usize, field: &FieldPattern) -> Option<(u64, usize)> {
-    if !field.try_small_integer {
-        return None;
-    }
-    let window = body.get(at..)?.first_chunk()?;
-    let start = field.name.length as usize % EXPECTED_BYTES;
-    if !field.name.matches_prefix(window.first_chunk()?) {
-        return None;
-    }
-    let (value, end) = number::read_few_digits(window, start)?;
-    (window[end] == b'i').then_some((value, at + end + 2))
+fn read_small_integer(window: &[u8; number::WINDOW_BYTES], field: &FieldPattern) -> Option<(u64, usize)> {
+    let (value, end) = number::read_few_digits(window, field.name.length as usize % EXPECTED_BYTES)?;
+    (window[end] == b'i').then_some((value, end + 1))
 }
 
 /// The window size for [`read_single_float_tail`]. It fits a short name, number and timestamp.
@@ -331,27 +330,22 @@ fn read_boolean(body: &[u8], at: usize) -> Option<(bool, usize)> {
 
 /// Encodes values into a buffer that always has space for one maximum-length numeric value per field.
 struct ValueWriter<'a> {
-    bytes: &'a mut Vec<u8>,
+    /// A slice, because a vector's address and length would be reloaded after every store.
+    bytes: &'a mut [u8],
     length: usize,
-    field_count: usize,
 }
 
 impl<'a> ValueWriter<'a> {
-    #[inline]
-    fn new(bytes: &'a mut Vec<u8>, fields: usize) -> Self {
-        let mut out = Self { bytes, length: 0, field_count: fields };
-        out.reserve(0);
-        out
-    }
-
-    /// Reserves space for `extra` bytes plus one maximum-length numeric value per field.
-    #[inline]
-    fn reserve(&mut self, extra: usize) {
+    /// Continues after the first `length` bytes, with space for `text_bytes` plus one numeric value or string
+    /// length per field.
+    #[inline(always)]
+    fn new(bytes: &'a mut Vec<u8>, length: usize, fields: usize, text_bytes: usize) -> Self {
         // A varint takes at most ten bytes, and the widest single store is eight.
-        let needed = self.length + extra + 10 * self.field_count + 8;
-        if self.bytes.len() < needed {
-            self.bytes.resize(2 * needed, 0);
+        let needed = length + text_bytes + 10 * fields + 8;
+        if bytes.len() < needed {
+            bytes.resize(2 * needed, 0);
         }
+        Self { bytes, length }
     }
 
     #[inline(always)]
@@ -360,9 +354,8 @@ impl<'a> ValueWriter<'a> {
         self.length += N;
     }
 
-    #[inline]
+    #[inline(always)]
     fn put_string(&mut self, text: &[u8]) {
-        self.reserve(text.len() + 10);
         self.put_varint(text.len() as u64);
         self.bytes[self.length..self.length + text.len()].copy_from_slice(text);
         self.length += text.len();
@@ -378,11 +371,26 @@ impl<'a> ValueWriter<'a> {
             let encoded = (v & 0x7f) | (v << 1 & 0x7f00) | continuation << 7;
             self.bytes[self.length..self.length + 2].copy_from_slice(&encoded.to_le_bytes());
             self.length += 1 + usize::from(continuation);
+        } else if value < 1 << 56 {
+            self.put_word_varint(value);
         } else {
             self.put_long_varint(value);
         }
     }
 
+    /// Appends a varint of two to eight bytes with a single store.
+    #[inline(always)]
+    fn put_word_varint(&mut self, value: u64) {
+        // Spread the 56 bits into groups of 28, 14 and finally 7.
+        let halves = value & 0x0fff_ffff | (value >> 28) << 32;
+        let quarters = halves & 0x0000_3fff_0000_3fff | (halves & 0x0fff_c000_0fff_c000) << 2;
+        let groups = quarters + (quarters & 0x3f80_3f80_3f80_3f80);
+        let unused_bytes = groups.leading_zeros() as usize / 8;
+        self.put(&(groups | 0x0080_8080_8080_8080 >> (8 * unused_bytes)).to_le_bytes());
+        self.length -= unused_bytes;
+    }
+
+    #[inline(always)]
     fn put_long_varint(&mut self, value: u64) {
         let mut rest = value;
         let mut at = self.length;
@@ -407,7 +415,7 @@ mod tests {
         #[test]
         fn varint_encoding_matches_the_batch_format(value: u64, shift in 0u32..64) {
             let (mut bytes, mut expected) = (Vec::new(), Vec::new());
-            let mut out = ValueWriter::new(&mut bytes, 1);
+            let mut out = ValueWriter::new(&mut bytes, 0, 1, 0);
             out.put_varint(value >> shift);
             let length = out.length;
             put_varint(&mut expected, value >> shift);

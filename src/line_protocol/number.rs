@@ -178,7 +178,7 @@ pub(super) fn read_fast_u63(body: &[u8], at: usize) -> Option<(i64, usize)> {
 }
 
 /// The size of the window that holds a field name and a short number.
-const WINDOW_BYTES: usize = 64;
+pub(super) const WINDOW_BYTES: usize = 64;
 
 /// Parses one to four digits like [`read_fast_u63`], using 32-bit arithmetic.
 #[inline(always)]
@@ -196,7 +196,7 @@ pub(super) fn read_few_digits(text: &[u8; WINDOW_BYTES], start: usize) -> Option
 }
 
 /// Continues [`read_fast_u63`] after the first eight digits, whose value is `first`.
-#[inline]
+#[inline(always)]
 fn read_long_u63(body: &[u8], at: usize, first: u64) -> Option<(i64, usize)> {
     let (count, digits) = leading_digits(load_8_bytes(body, at)?);
     if count == 0 {
