@@ -208,14 +208,19 @@ pub(crate) struct RdParams {
 /// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
 pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
     let step = (values.len() / 256).max(1);
-    let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
+    let mut sample: Vec<u16> =
+        values.iter().step_by(step).map(|value| (value.to_bits() >> (64 - LEFT_BITS_MAX)) as u16).collect();
+    // Sorting by the longest pattern also sorts by every shorter one.
+    sample.sort_unstable();
+    let longest: Vec<(usize, u16)> = sample.chunk_by(|a, b| a == b).map(|run| (run.len(), run[0])).collect();
+    let mut counts: Vec<(usize, u16)> = Vec::with_capacity(longest.len());
     let mut best = (RdParams { right_bits: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
     for left in 1..=LEFT_BITS_MAX {
         let right = 64 - left;
-        let mut lefts: Vec<u16> = sample.iter().map(|bits| (bits >> right) as u16).collect();
-        lefts.sort_unstable();
-        let mut counts: Vec<(usize, u16)> =
-            lefts.chunk_by(|a, b| a == b).map(|run| (run.len(), run[0])).collect();
+        let shift = LEFT_BITS_MAX - left;
+        let runs = longest.chunk_by(|a, b| a.1 >> shift == b.1 >> shift);
+        counts.clear();
+        counts.extend(runs.map(|run| (run.iter().map(|(count, _)| count).sum(), run[0].1 >> shift)));
         counts.sort_unstable_by(|a, b| b.cmp(a));
         counts.truncate(PATTERNS_MAX);
         let covered: usize = counts.iter().map(|(count, _)| count).sum();
@@ -224,7 +229,7 @@ pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
         let bits = (sample.len() as u64 * (u64::from(right) + id_width) + exceptions * 32)
             / (sample.len() as u64).max(1);
         if bits < best.1 {
-            let patterns = counts.into_iter().map(|(_, pattern)| pattern).collect();
+            let patterns = counts.iter().map(|&(_, pattern)| pattern).collect();
             best = (RdParams { right_bits: right, patterns }, bits);
         }
     }
@@ -235,16 +240,7 @@ pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
 /// positions (u16) · left bits (u16) · packed ids · packed right bits`.
 pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     let mask = (1u64 << params.right_bits) - 1;
-    let mut ids = Vec::with_capacity(values.len());
-    let mut exceptions: Vec<(u16, u16)> = Vec::new();
-    for (at, value) in values.iter().enumerate() {
-        let left = (value.to_bits() >> params.right_bits) as u16;
-        let id = params.patterns.iter().position(|&pattern| pattern == left);
-        if id.is_none() {
-            exceptions.push((at as u16, left));
-        }
-        ids.push(id.unwrap_or(0) as u64);
-    }
+    let (ids, exceptions) = dispatch!(|| look_up_patterns(values, params));
     out.push(params.right_bits as u8);
     out.push(params.patterns.len() as u8);
     for pattern in &params.patterns {
@@ -260,6 +256,23 @@ pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     pack(&ids, width_of(params.patterns.len() as u64 - 1), out);
     let rights: Vec<u64> = values.iter().map(|value| value.to_bits() & mask).collect();
     pack(&rights, params.right_bits, out);
+}
+
+/// Returns the dictionary id of each value, and the position and left bits of each exception. Exceptions get
+/// id 0.
+#[inline(always)]
+fn look_up_patterns(values: &[f64], params: &RdParams) -> (Vec<u64>, Vec<(u16, u16)>) {
+    const NOT_FOUND: u8 = PATTERNS_MAX as u8;
+    let lefts: Vec<u16> = values.iter().map(|value| (value.to_bits() >> params.right_bits) as u16).collect();
+    // One pass per pattern vectorizes, whereas a search per value ends at an unpredictable branch.
+    let mut ids = vec![NOT_FOUND; values.len()];
+    for (id, &pattern) in (0..).zip(&params.patterns) {
+        for (slot, &left) in ids.iter_mut().zip(&lefts) {
+            *slot = (*slot).min(if left == pattern { id } else { NOT_FOUND });
+        }
+    }
+    let exceptions = memchr::memchr_iter(NOT_FOUND, &ids).map(|at| (at as u16, lefts[at])).collect();
+    (ids.iter().map(|&id| u64::from(id % NOT_FOUND)).collect(), exceptions)
 }
 
 pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
