@@ -71,7 +71,10 @@ const CHUNK_BYTES_MIN: usize = 40;
 const CHUNK_BYTES_MAX: usize = 4096;
 /// Number of rows whose lists are prefetched together.
 const PREFETCH_GROUP_ROWS: usize = 16;
-/// Maximum size of a row header, which consists of three varints.
+/// How far ahead of the current row a batch or chunk is prefetched: about ten rows of ten floats.
+const READ_AHEAD_BYTES: usize = 768;
+/// Minimum and maximum size of a row header, which consists of three varints.
+const ROW_HEADER_MIN: usize = 3;
 const ROW_HEADER_MAX: usize = 5 + 10 + 5;
 
 /// One generation of one shard's cache.
@@ -379,6 +382,7 @@ impl Cache {
                     continue;
                 }
                 self.lists.prefetch(position);
+                prefetch(row.values, READ_AHEAD_BYTES);
                 let (timestamp, bytes) = (row.timestamp, row.values);
                 group[count] = PendingRow { position, layout, timestamp, values: bytes, value_count: values };
                 count += 1;
@@ -391,7 +395,10 @@ impl Cache {
                 let list = &self.lists[pending.position];
                 if let Some(page) = self.pages.get((list.tail >> PAGE_BITS) as usize) {
                     let tail = list.tail as usize & (PAGE_BYTES - 1);
-                    prefetch(page, tail + list.tail_used as usize);
+                    let start = tail + list.tail_used as usize;
+                    prefetch(page, start);
+                    // A row of floats or large integers usually ends in another cache line.
+                    prefetch(page, start + ROW_HEADER_MIN + pending.values.len());
                     if pending.timestamp <= list.last_time {
                         // An out-of-order row also updates the chunk header.
                         prefetch(page, tail);

@@ -12,7 +12,10 @@ use super::encoding::{le_i64, le_u32, read_span};
 use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};
 use super::transposed::{InputOrder, RowBuffer, Transposer};
-use super::{CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList};
+use super::{
+    CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, READ_AHEAD_BYTES,
+    RowList,
+};
 use crate::index::active::{ActiveIndex, RowLayoutPosition, SeriesIndex};
 use crate::model::varint::{take_varints, unzigzag};
 use crate::model::{Rows, TimeRange, Version};
@@ -564,6 +567,7 @@ fn decode_rows<'a>(
     mut row: impl FnMut(RowLayoutPosition, i64, &'a [u8]),
 ) {
     while !rows.is_empty() {
+        prefetch(rows, READ_AHEAD_BYTES);
         let (layout, time, values) = next_row(&mut rows, state);
         row(layout, time, values);
     }
