@@ -1,11 +1,35 @@
 //! Reads and writes the headers of cached rows and chunks. The [parent module](super) draws their layout.
 
 use crate::index::active::RowLayoutPosition;
-use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
+use crate::model::varint::{varints_length, write_varints, zigzag};
 
-#[inline]
+/// Decodes a validated varint and advances `bytes`. Unlike `take_varint`, it makes no call for long values,
+/// so `bytes` stays in registers. Its loop is predictable, because a field's length rarely changes.
+#[inline(always)]
 pub(super) fn expect_varint(bytes: &mut &[u8]) -> u64 {
-    take_varint(bytes).expect("BUG: malformed row in the cache")
+    let [first, second, ..] = **bytes else { return u64::from(expect_byte(bytes)) };
+    let mut value = u64::from(first & 0x7f);
+    if first & second < 0x80 {
+        // One- and two-byte varints alternate unpredictably, so decode both without a branch.
+        let is_long = first >> 7;
+        *bytes = &bytes[1 + usize::from(is_long)..];
+        return value | ((u64::from(second) << 7) * u64::from(is_long));
+    }
+    value |= u64::from(second & 0x7f) << 7;
+    *bytes = &bytes[2..];
+    for at in 2..10 {
+        let byte = expect_byte(bytes);
+        value |= u64::from(byte & 0x7f) << (7 * at);
+        if byte < 0x80 {
+            break;
+        }
+    }
+    value
+}
+
+#[inline(always)]
+fn expect_byte(bytes: &mut &[u8]) -> u8 {
+    *bytes.split_off_first().expect("BUG: malformed row in the cache")
 }
 
 #[inline]
@@ -82,5 +106,24 @@ impl RowHeader {
     #[inline(always)]
     pub(super) fn write(&self, out: &mut [u8]) {
         write_varints(out, &mut 0, [self.layout, self.delta_of_delta, self.values_len]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::varint::put_varint;
+
+    #[test]
+    fn varints_of_every_length_round_trip() {
+        for value in (0..64).flat_map(|bit| [1u64 << bit, (1 << bit) - 1, u64::MAX >> bit]) {
+            for suffix in [&[][..], &[1], &[0xff; 10]] {
+                let mut bytes = Vec::new();
+                put_varint(&mut bytes, value);
+                bytes.extend_from_slice(suffix);
+                let mut rest = bytes.as_slice();
+                assert_eq!((expect_varint(&mut rest), rest), (value, suffix));
+            }
+        }
     }
 }

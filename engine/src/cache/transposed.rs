@@ -16,7 +16,7 @@ use super::out_of_order::OutOfOrderRows;
 use crate::index::active::{RowLayout, RowLayoutPosition};
 use crate::limits::{CELLS_MAX, CHUNK_BYTES_MAX, rows_max};
 use crate::model::batch::value_length;
-use crate::model::varint::{take_varint, unzigzag};
+use crate::model::varint::unzigzag;
 use crate::model::{Column, ColumnData, Field, FieldType, Rows, Version, versions};
 
 /// Limits on the cells and encoded value bytes of rows that are reordered after being decoded.
@@ -171,6 +171,8 @@ struct ColumnMapping {
     bytes_max: usize,
     /// Encoded value bytes added to the current part so far.
     bytes: usize,
+    /// Whether every field goes to the column with the same index.
+    is_identity: bool,
     /// Whether the fast path applies: all fields are integers and the row layout fills every column except
     /// the version column.
     is_all_integers: bool,
@@ -303,16 +305,20 @@ impl<'a> Transposer<'a> {
                     out.push(unzigzag(expect_varint(&mut values)));
                 }
             }
+        } else if self.mapping.is_identity {
+            for column in &mut self.rows.columns[..self.mapping.columns.len()] {
+                push_value(column, &mut values);
+            }
         } else {
             for (field, column) in self.layouts[layout as usize].fields.iter().zip(&self.mapping.columns) {
                 match *column {
                     Some(at) => push_value(&mut self.rows.columns[at], &mut values),
-                    None => skip_value(field.field_type, &mut values),
+                    None => values = skip_value(field.field_type, values),
                 }
             }
         }
         if let Some(batch_versions) = self.batch_versions {
-            let batch_number = take_varint(&mut values);
+            let batch_number = (!values.is_empty()).then(|| expect_varint(&mut values));
             self.push_version(
                 batch_number.and_then(|batch_number| batch_versions.get(batch_number as usize)).copied(),
             );
@@ -353,7 +359,7 @@ impl<'a> Transposer<'a> {
         }
         for (field, column) in fields.iter().zip(&self.mapping.columns) {
             let Some(column) = column.map(|at| &mut self.rows.columns[at]) else {
-                skip_value(field.field_type, &mut values);
+                values = skip_value(field.field_type, values);
                 continue;
             };
             column.truncate(last);
@@ -405,7 +411,8 @@ impl<'a> Transposer<'a> {
             let column = &mut self.rows.columns[at];
             column.append_absent(rows - column.len());
         }
-        self.mapping.is_all_integers = columns.iter().enumerate().all(|(at, column)| *column == Some(at))
+        self.mapping.is_identity = columns.iter().enumerate().all(|(at, column)| *column == Some(at));
+        self.mapping.is_all_integers = self.mapping.is_identity
             && columns.len() == self.rows.columns.len()
             && self.layouts[layout as usize]
                 .fields
@@ -505,14 +512,13 @@ impl<'a> Transposer<'a> {
     }
 }
 
-/// Advances `values` past one value.
-fn skip_value(field_type: FieldType, values: &mut &[u8]) {
-    let length = value_length(values, field_type).unwrap_or(values.len());
-    *values = &values[length..];
+/// Returns the bytes after the first value.
+fn skip_value(field_type: FieldType, values: &[u8]) -> &[u8] {
+    &values[value_length(values, field_type).unwrap_or(values.len())..]
 }
 
 /// Decodes one value of the column's type from `values` and appends it to `column`.
-#[inline]
+#[inline(always)]
 fn push_value(column: &mut Column, values: &mut &[u8]) {
     match &mut column.data {
         ColumnData::Integer(out) => out.push(unzigzag(expect_varint(values))),
