@@ -57,6 +57,7 @@ pub(crate) mod inline_block;
 mod key_compression;
 pub(crate) mod key_set;
 mod open_file;
+mod posting_list;
 mod reader;
 pub(crate) mod schema;
 pub(crate) mod scrub;

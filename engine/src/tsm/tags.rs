@@ -15,6 +15,7 @@ use hashbrown::HashTable;
 
 use super::index::PAGE_BYTES;
 use super::key_compression::put_key;
+use super::posting_list::PostingList;
 use super::schema::TagPageEntry;
 use super::tag_key::{KEY_PREFIX_BYTES, key_prefix};
 use super::tag_page::{take_entry, visit_page};
@@ -78,7 +79,7 @@ struct HashedPostings {
     postings: Vec<(ValueSpan, PostingList)>,
     /// All distinct tag values, concatenated. Each `ValueSpan` points into this buffer.
     values: Vec<u8>,
-    /// Total capacity of the postings' `deltas` buffers.
+    /// Total capacity of the posting lists' buffers.
     delta_bytes: usize,
     /// Index of the most recently used posting list. Adjacent series often share a value.
     last: u32,
@@ -88,46 +89,6 @@ struct HashedPostings {
 struct ValueSpan {
     at: usize,
     length: u32,
-}
-
-/// The series that have one value: the first position, followed by varint deltas.
-struct PostingList {
-    first: u32,
-    last: u32,
-    deltas: Vec<u8>,
-}
-
-impl PostingList {
-    fn new(position: u32) -> Self {
-        Self { first: position, last: position, deltas: Vec::new() }
-    }
-
-    /// Adds a position and returns the number of newly allocated bytes.
-    #[inline]
-    fn add(&mut self, position: u32) -> usize {
-        if position <= self.last {
-            return 0;
-        }
-        let old_capacity = self.deltas.capacity();
-        put_varint(&mut self.deltas, u64::from(position - self.last));
-        self.last = position;
-        self.deltas.capacity() - old_capacity
-    }
-
-    /// Appends the positions to `out` in the page format. `positions` is a scratch buffer.
-    fn encode(&self, positions: &mut Vec<u32>, out: &mut Vec<u8>) {
-        if self.deltas.is_empty() {
-            return postings::encode_one(self.first, out);
-        }
-        positions.clear();
-        positions.push(self.first);
-        let (mut gaps, mut position) = (self.deltas.as_slice(), self.first);
-        while let Some(gap) = crate::model::varint::take_varint(&mut gaps) {
-            position += gap as u32;
-            positions.push(position);
-        }
-        postings::encode(positions, out);
-    }
 }
 
 impl SortedPostings {
