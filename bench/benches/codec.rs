@@ -1,11 +1,16 @@
 //! Benchmarks encoding and decoding columns of 1,024 values. Compares Tidemark's hot (faster) and cold
 //! (smaller) codecs with tsz-compress (integers), Gorilla (floats, each with a timestamp) and pco. Also
 //! measures decoding and aggregating hot columns, as a scan does. Each case first prints its bytes per value.
+//!
+//! The `packing` cases compare Tidemark's bit-packing with the bitpacking crate.
 
 use std::hint::black_box;
 
+use bitpacking::{BitPacker, BitPacker4x};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use tidemark_engine::codec::{CompressionTier, FloatHint, Values, decode_column, encode_column, timestamp};
+use tidemark_engine::codec::{
+    CompressionTier, FloatHint, Values, bitpack, decode_column, encode_column, timestamp,
+};
 use tidemark_engine::model::{ColumnData, FieldType, kernel};
 use tsz::stream::{BufferedReader, BufferedWriter};
 use tsz::{DataPoint, Decode, Encode, StdDecoder, StdEncoder};
@@ -280,5 +285,41 @@ fn bench(criterion: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, bench);
+/// Benchmarks bit-packing alone. Each packer works on its own integer type: 64 bits for Tidemark's, and 32
+/// bits for the crate's.
+fn bench_packing(criterion: &mut Criterion) {
+    let (mut rng, packer) = (Rng(17), BitPacker4x::new());
+    for width in [3u8, 10, 20] {
+        let case = format!("packing_{width}_bits");
+        let narrow: Vec<u32> = (0..COUNT).map(|_| rng.below(1 << width) as u32).collect();
+        let wide: Vec<u64> = narrow.iter().map(|&value| value.into()).collect();
+        let encode = || {
+            let mut bytes = Vec::new();
+            bitpack::pack(&wide, width.into(), &mut bytes);
+            bytes
+        };
+        bench_codec(criterion, &case, "tidemark", encode, |bytes| {
+            let mut values = Vec::with_capacity(COUNT);
+            bitpack::unpack(bytes, width.into(), COUNT, &mut values).expect("failed to decode");
+            black_box(values);
+        });
+        let block_bytes = BitPacker4x::compressed_block_size(width);
+        let encode = || {
+            let mut bytes = vec![0; COUNT / BitPacker4x::BLOCK_LEN * block_bytes];
+            for (block, out) in narrow.chunks(BitPacker4x::BLOCK_LEN).zip(bytes.chunks_mut(block_bytes)) {
+                packer.compress(block, out, width);
+            }
+            bytes
+        };
+        bench_codec(criterion, &case, "bitpacking", encode, |bytes| {
+            let mut values = vec![0; COUNT];
+            for (block, out) in bytes.chunks(block_bytes).zip(values.chunks_mut(BitPacker4x::BLOCK_LEN)) {
+                packer.decompress(block, out, width);
+            }
+            black_box(values);
+        });
+    }
+}
+
+criterion_group!(benches, bench, bench_packing);
 criterion_main!(benches);

@@ -24,7 +24,7 @@ pub(crate) fn packed_len(count: usize, width: u32) -> usize {
 }
 
 /// Appends the low `width` bits of each value; the bits above must be zero.
-pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
+pub fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     if width == 0 {
         return;
     }
@@ -57,7 +57,7 @@ fn pack_words(values: &[u64], width: u32, out: &mut [u8]) {
 }
 
 /// Appends `count` unpacked values to `out`. Fails unless `bytes` has exactly the packed length.
-pub(crate) fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+pub fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
     dispatch!(|cpu| unpack_with(cpu, bytes, width, count, out, |values| values))
 }
 

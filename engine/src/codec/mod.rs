@@ -19,7 +19,7 @@
 //! never panic, and never allocate more than the count or the input size justifies.
 
 pub(crate) mod alp;
-pub(crate) mod bitpack;
+pub mod bitpack;
 pub mod boolean;
 pub(crate) mod cold;
 mod column;
