@@ -1,6 +1,7 @@
 //! Generates seeded synthetic workloads in line protocol, modeled on the Time Series Benchmark Suite.
 //!
 //! * `cpu-only`: one measurement with 10 tags and 10 integer fields that random-walk between 0 and 100.
+//! * `cpu-float`: the measurement `cpu_float`, with 10 tags and two such walks as floats of up to 17 digits.
 //! * `devops`: nine measurements per host and step, with 10 tags and 5 to 28 fields.
 //! * `cardinality`: one float field, and one series per host.
 //!
@@ -35,6 +36,7 @@ pub struct Workload {
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     CpuOnly,
+    CpuFloat,
     Devops,
     Cardinality,
 }
@@ -91,6 +93,7 @@ impl Workload {
     pub fn values_per_step(&self) -> u64 {
         match self.kind {
             Kind::CpuOnly => 10,
+            Kind::CpuFloat => 2,
             Kind::Devops => 10 + DEVOPS.iter().map(|(_, fields)| *fields as u64).sum::<u64>(),
             Kind::Cardinality => 1,
         }
@@ -100,6 +103,7 @@ impl Workload {
     pub fn counted_field(&self) -> (&'static str, &'static str) {
         match self.kind {
             Kind::Cardinality => ("state", "value"),
+            Kind::CpuFloat => ("cpu_float", "usage_user"),
             _ => ("cpu", "usage_user"),
         }
     }
@@ -148,7 +152,12 @@ pub fn generate(workload: &Workload, batch: u32) -> Vec<Body> {
         let time = (workload.start + i64::from(step) * i64::from(workload.interval)) * 1_000_000_000;
         for host in &mut hosts {
             for value in &mut host.fields {
-                *value = (*value + random.normal()).clamp(0.0, 100.0);
+                let next = *value + random.normal();
+                *value = match workload.kind {
+                    // Reflect at the bounds, because clamping would produce short, repeated values.
+                    Kind::CpuFloat => next.abs().min(200.0 - next),
+                    _ => next.clamp(0.0, 100.0),
+                };
             }
             write_step(workload, host, time, step, &mut body, &mut |body| {
                 if body.lines >= batch {
@@ -207,6 +216,14 @@ fn write_step(
         line_done(body);
         return;
     }
+    if workload.kind == Kind::CpuFloat {
+        let (tags, user, system) = (&host.tags, host.fields[0], host.fields[1]);
+        let _ = writeln!(body.bytes, "cpu_float,{tags} usage_user={user},usage_system={system} {time}");
+        body.lines += 1;
+        body.values += 2;
+        line_done(body);
+        return;
+    }
     let _ = write!(body.bytes, "cpu,{} ", host.tags);
     for (at, (name, value)) in CPU_FIELDS.iter().zip(&host.fields).enumerate() {
         let comma = if at == 0 { "" } else { "," };
@@ -255,7 +272,7 @@ mod tests {
 
     #[test]
     fn workload_is_deterministic_and_counts_all_values() {
-        for kind in [Kind::CpuOnly, Kind::Devops, Kind::Cardinality] {
+        for kind in [Kind::CpuOnly, Kind::CpuFloat, Kind::Devops, Kind::Cardinality] {
             let workload = small_workload(kind);
             let bodies = generate(&workload, 5);
             let values = u64::from(workload.hosts) * u64::from(workload.steps) * workload.values_per_step();
