@@ -2,13 +2,16 @@
 //!
 //! Floats may differ by a few units in the last place, because servers sum in different orders. InfluxDB 1.6
 //! leaves `"partial": true` on a complete series of more than 10,000 rows (1.8 and Tidemark do not), so such
-//! responses are counted separately. Every other difference is reported.
+//! responses are counted separately. Random rows, and optionally ties, are normalized first; see
+//! [`normalize`]. Every other difference is reported.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::Value;
+
+use crate::functions::{self, Varies};
 
 #[derive(Args)]
 pub struct Options {
@@ -19,6 +22,12 @@ pub struct Options {
     /// Maximum difference between two floats, in units in the last place.
     #[arg(long, default_value_t = 16)]
     ulp: u64,
+    /// Ignores the order of points with equal timestamps, which differs from InfluxDB's above 1,000 series.
+    #[arg(long)]
+    ignore_ties: bool,
+    /// Ignores responses that only the second directory has.
+    #[arg(long)]
+    subset: bool,
 }
 
 pub fn run(options: &Options) -> Result<(), String> {
@@ -26,13 +35,20 @@ pub fn run(options: &Options) -> Result<(), String> {
     if names.is_empty() {
         return Err(format!("{}: no saved responses", options.left.display()));
     }
-    if let Some(name) = names_in(&options.right)?.iter().find(|name| names.binary_search(name).is_err()) {
+    if !options.subset
+        && let Some(name) = names_in(&options.right)?.iter().find(|name| names.binary_search(name).is_err())
+    {
         return Err(format!("{}: missing from the other directory", options.right.join(name).display()));
     }
     let (mut different_count, mut stale_flags) = (0, 0);
+    let templates = functions::templates();
     for name in &names {
         let (mut left, mut right) = (read(&options.left.join(name))?, read(&options.right.join(name))?);
         stale_flags += u32::from(remove_stale_partial_flags(&mut left, &mut right));
+        let template = templates.iter().find(|template| *name == *format!("{}-0.json", template.name));
+        for response in [&mut left, &mut right] {
+            normalize(response, template.map_or(Varies::Never, |it| it.varies), options.ignore_ties);
+        }
         if let Some(description) = difference(&left, &right, options.ulp, "") {
             different_count += 1;
             println!("{}: {description}", name.to_string_lossy());
@@ -61,6 +77,34 @@ fn read(path: &Path) -> Result<Value, String> {
         .map_err(|error| format!("failed to parse {} as JSON: {error}", path.display()))
 }
 
+fn series(response: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
+    fn items<'a>(value: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut Value> {
+        value.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten()
+    }
+    items(response, "results").flat_map(|result| items(result, "series")).filter_map(Value::as_object_mut)
+}
+
+/// Removes the parts of a response in which correct servers may differ. If the choice of rows varies, only
+/// their number remains. Otherwise, `ignore_ties` sorts each run of rows with equal timestamps.
+fn normalize(response: &mut Value, varies: Varies, ignore_ties: bool) {
+    if varies == Varies::SeriesOrder
+        && let Some(Value::Array(series)) = response.pointer_mut("/results/0/series")
+    {
+        series.sort_by_cached_key(|series| series["tags"].to_string());
+    }
+    for rows in series(response).filter_map(|series| series.get_mut("values")?.as_array_mut()) {
+        match (varies, ignore_ties) {
+            (Varies::Always, _) | (Varies::Ties, true) => rows.fill(Value::Null),
+            (_, true) => {
+                for ties in rows.chunk_by_mut(|a, b| a[0] == b[0]) {
+                    ties.sort_by_cached_key(Value::to_string);
+                }
+            }
+            (_, false) => {}
+        }
+    }
+}
+
 /// The number of rows in a server's internal result chunk. InfluxDB 1.6 concatenates the chunks but keeps the
 /// first one's `partial` flag.
 const CHUNK_ROWS: usize = 10_000;
@@ -68,12 +112,6 @@ const CHUNK_ROWS: usize = 10_000;
 /// Removes the `partial` flag from each series that is longer than one chunk and has the flag in only one
 /// response. Returns whether any flag was removed.
 fn remove_stale_partial_flags(left: &mut Value, right: &mut Value) -> bool {
-    fn series(response: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
-        fn items<'a>(value: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut Value> {
-            value.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten()
-        }
-        items(response, "results").flat_map(|result| items(result, "series")).filter_map(Value::as_object_mut)
-    }
     let mut removed_any = false;
     for (left, right) in series(left).zip(series(right)) {
         let (marked, other) = if left.contains_key("partial") { (left, right) } else { (right, left) };
@@ -184,7 +222,13 @@ mod tests {
                 std::fs::write(dir.join(side).join(name), text).expect("failed to write the response file");
             }
         }
-        let options = Options { left: dir.join("left"), right: dir.join("right"), ulp: 16 };
+        let options = Options {
+            left: dir.join("left"),
+            right: dir.join("right"),
+            ulp: 16,
+            ignore_ties: false,
+            subset: false,
+        };
         let result = run(&options);
         std::fs::remove_dir_all(dir).expect("failed to remove the directory");
         result
@@ -205,6 +249,24 @@ mod tests {
         );
         assert!(compare_dirs(&[], &[]).is_err_and(|error| error.ends_with("left: no saved responses")));
         assert!(compare_dirs(&[("a", "no JSON")], &[one]).is_err());
+    }
+
+    #[test]
+    fn only_ties_and_random_rows_are_normalized() {
+        let agrees = |rows: Value, varies, ignore_ties| {
+            let [left, right] = [json!([[1, 5], [1, 6], [2, 7]]), rows].map(|rows| {
+                let mut response = json!({"results": [{"series": [{"values": rows}]}]});
+                normalize(&mut response, varies, ignore_ties);
+                response
+            });
+            left == right
+        };
+        assert!(agrees(json!([[1, 6], [1, 5], [2, 7]]), Varies::Never, true));
+        assert!(!agrees(json!([[1, 6], [1, 5], [2, 7]]), Varies::Ties, false));
+        assert!(!agrees(json!([[2, 7], [1, 5], [1, 6]]), Varies::Never, true));
+        assert!(agrees(json!([[1, 0], [1, 0], [2, 0]]), Varies::Ties, true));
+        assert!(agrees(json!([[3, 0], [4, 0], [5, 0]]), Varies::Always, false));
+        assert!(!agrees(json!([[1, 5]]), Varies::Always, false));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod client;
 mod compare;
+mod functions;
 mod host;
 mod hostile;
 mod influxdb;
@@ -31,7 +32,7 @@ struct Cli {
 enum Command {
     /// Writes a synthetic workload and reports throughput, latency, CPU, memory and disk usage.
     Ingest(ingest::Options),
-    /// Runs the TSBS queries on data written by `ingest` and reports latency.
+    /// Runs a set of queries on data written by `ingest` and reports latency.
     Query(query::Options),
     /// Runs queries and writes concurrently and reports how they affect each other.
     Mixed(mixed::Options),
