@@ -4,13 +4,19 @@
 README, between the BEGIN and END markers.
 """
 
-import datetime
 import json
 import os
 import platform
 import re
 import subprocess
 import sys
+import time
+from pathlib import Path
+from typing import Any
+
+Result = dict[str, Any]
+# Results by workload, query and server.
+QueryResults = dict[str, dict[str, dict[str, Result]]]
 
 # Result key and column heading.
 COLUMNS = {
@@ -48,32 +54,33 @@ SERVERS = {"tidemark": "Tidemark", "victoria": "VictoriaMetrics", "influxd": "in
 BEGIN, END = "<!-- scripts/compare writes what follows -->\n", "<!-- to here -->\n"
 
 
-def machine():
-    processor = dict(re.findall(r"(.*?)\s*: (.*)", open("/proc/cpuinfo", encoding="utf-8").read()))
-    meminfo = open("/proc/meminfo", encoding="utf-8").read()
-    memory = int(re.search(r"MemTotal:\s*(\d+)", meminfo).group(1)) / 2**20
+def machine() -> str:
+    processor = dict(re.findall(r"(.*?)\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8")))
+    meminfo = Path("/proc/meminfo").read_text("utf-8")
+    memory = int(re.findall(r"MemTotal:\s*(\d+)", meminfo)[0]) / 2**20
     git = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
     commit = git.stdout.strip()
     return (
         f"{processor.get('model name')} "
         f"(family {processor.get('cpu family')}, model {processor.get('model')}), "
         f"{os.cpu_count()} processors, {memory:.0f} GiB, "
-        f"Linux {platform.release()}; {datetime.date.today()}, commit {commit}."
+        f"Linux {platform.release()}; {time.strftime('%Y-%m-%d')}, commit {commit}."
     )
 
 
-def row(*cells):
+def row(*cells: object) -> str:
     return "| " + " | ".join(str(cell) for cell in cells) + " |\n"
 
 
-def head(*cells):
+def head(*cells: object) -> str:
     return row(*cells) + "|---" * len(cells) + "|\n"
 
 
-def read(path):
+def read(path: str) -> tuple[list[Result], QueryResults]:
     """Returns the ingest results in order, and the query results by workload, query and server."""
-    loads, queries = [], {}
-    for line in open(path, encoding="utf-8"):
+    loads: list[Result] = []
+    queries: QueryResults = {}
+    for line in Path(path).read_text("utf-8").splitlines():
         data = json.loads(line)
         if isinstance(data, dict):
             loads.append(data)
@@ -84,33 +91,33 @@ def read(path):
     return loads, queries
 
 
-def full_report(loads, queries):
+def full_report(loads: list[Result], queries: QueryResults) -> str:
     text = f"{REPORT_INTRO}\n{machine()}\n"
     if loads:
         text += f"\n{INGEST_INTRO}\n" + head("workload", "server", *COLUMNS.values())
         for load in loads:
             text += row(load["load"], load["server"], *(load.get(name, "") for name in COLUMNS))
-    for load, by_query in queries.items():
+    for workload, by_query in queries.items():
         servers = list(dict.fromkeys(server for by_server in by_query.values() for server in by_server))
-        text += f"\n## Queries on {load}\n\n{QUERY_INTRO}\n" + head("query", *servers)
+        text += f"\n## Queries on {workload}\n\n{QUERY_INTRO}\n" + head("query", *servers)
         for query, by_server in by_query.items():
-            cells = (by_server.get(server) for server in servers)
-            cells = (f"{c['p50_ms']} / {c['p99_ms']} ({c['server_cpu_ms']})" if c else "–" for c in cells)
+            found = (by_server.get(server) for server in servers)
+            cells = (f"{c['p50_ms']} / {c['p99_ms']} ({c['server_cpu_ms']})" if c else "–" for c in found)
             text += row(query, *cells)
     return text
 
 
-def short(metric):
+def short(metric: float) -> str:
     return f"{metric:.2g}" if metric < 100 else f"{metric:,.0f}"
 
 
-def speedup_goal(query, influxd_ms):
+def speedup_goal(query: str, influxd_ms: float) -> int | str:
     """Returns the target speedup over influxd."""
     named = {"double-groupby-all": 20, "max-all-hosts": 10, "mean-1-1-12": 3}
     return named.get(query, 5 if influxd_ms > 2 else "–")
 
 
-def with_goals(loads, queries):
+def with_goals(loads: list[Result], queries: QueryResults) -> str:
     text = machine() + "\n\n" + head("CPU seconds per million values", "goal", *SERVERS.values())
     for title, name, which, metric, goal in LOADS:
         runs = {
@@ -118,13 +125,13 @@ def with_goals(loads, queries):
             for server in SERVERS
         }
         text += row(title, goal, *(short(runs[server][which][metric]) for server in SERVERS))
-    for load, by_query in queries.items():
-        hosts = f"{int(load.split()[1]):,}"
+    for workload, by_query in queries.items():
+        hosts = f"{int(workload.split()[1]):,}"
         text += "\n" + head(
             f"query, {hosts} hosts, p50 ms", "target speedup over influxd", "measured", *SERVERS.values()
         )
         for query, by_server in by_query.items():
-            ms = {server: by_server[server]["p50_ms"] if server in by_server else None for server in SERVERS}
+            ms = {server: by_server[server]["p50_ms"] if server in by_server else 0 for server in SERVERS}
             text += row(
                 f"`{query}`", speedup_goal(query, ms["influxd"]), short(ms["influxd"] / ms["tidemark"]),
                 *(short(value) if value else "–" for value in ms.values()),
@@ -132,15 +139,18 @@ def with_goals(loads, queries):
     return text
 
 
-def main():
+def replace_section(page: Path, begin: str, text: str) -> None:
+    """Replaces the text between the marker `begin` and the next END marker."""
+    before, rest = page.read_text("utf-8").split(begin)
+    page.write_text(before + begin + text + END + rest.split(END, 1)[1], "utf-8")
+
+
+def main() -> None:
     loads, queries = read(sys.argv[1])
     print(full_report(loads, queries), end="")
     if len(sys.argv) > 2:
-        page = open(sys.argv[2], encoding="utf-8").read()
-        before, rest = page.split(BEGIN)
-        after = rest.split(END)[1]
-        with open(sys.argv[2], "w", encoding="utf-8") as file:
-            file.write(before + BEGIN + with_goals(loads, queries) + END + after)
+        replace_section(Path(sys.argv[2]), BEGIN, with_goals(loads, queries))
 
 
-main()
+if __name__ == "__main__":
+    main()
