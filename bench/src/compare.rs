@@ -22,7 +22,7 @@ pub struct Options {
     /// Maximum difference between two floats, in units in the last place.
     #[arg(long, default_value_t = 16)]
     ulp: u64,
-    /// Ignores the order of points with equal timestamps, which differs from InfluxDB's above 1,000 series.
+    /// Ignores the order of points with equal timestamps, which can differ from InfluxDB's.
     #[arg(long)]
     ignore_ties: bool,
     /// Ignores responses that only the second directory has.
