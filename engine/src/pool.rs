@@ -134,6 +134,10 @@ impl Reservation {
         self.pool.free()
     }
 
+    pub(crate) fn pool_max(&self) -> u64 {
+        self.pool.max()
+    }
+
     /// Reserves `bytes` more. On `Error::Full` the reservation is unchanged.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<()> {
         let mut more = self.pool.reserve(bytes)?;

@@ -95,8 +95,15 @@ impl<D: Disk> PartialAggregator<'_, D> {
         } else {
             self.add_all_blocks(state, matched_series, &series).await?;
         }
+        self.reserve(state)
+    }
+
+    fn reserve(&self, state: &mut AggregationState) -> Result<()> {
         let bytes = state.table.bytes() as u64;
-        self.budget.resize(&mut state.reserved_bytes, bytes)
+        match state.table.has_summaries() {
+            true => self.budget.resize_optional(&mut state.reserved_bytes, bytes),
+            false => self.budget.resize(&mut state.reserved_bytes, bytes),
+        }
     }
 
     /// Aggregates a whole series in ascending time order.
@@ -119,8 +126,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
                         .await?;
                 }
             }
-            let bytes = state.table.bytes() as u64;
-            self.budget.resize(&mut state.reserved_bytes, bytes)?;
+            self.reserve(state)?;
         }
         for (call, candidate) in candidates.into_iter().enumerate() {
             if let Some(candidate) = candidate {

@@ -5,6 +5,9 @@ use std::cell::{Cell, RefCell};
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
 
+/// Optional state up to this size is always allowed, because reading rows would not need less.
+const OPTIONAL_BYTES_MIN: u64 = 256 << 10;
+
 /// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
 /// Dropping the budget releases everything.
 pub(crate) struct Budget {
@@ -58,6 +61,21 @@ impl Budget {
         Ok(())
     }
 
+    /// Works like [`resize`](Self::resize), for state that the query can do without by reading rows. Such
+    /// state leaves half of the core's pool to the queries that have no alternative.
+    pub(crate) fn resize_optional(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+        if let Some(reservation) = &self.reservation
+            && new_size > OPTIONAL_BYTES_MIN.max(*reserved)
+        {
+            let reservation = reservation.borrow();
+            let max = *reserved + reservation.pool_free().saturating_sub(reservation.pool_max() / 2);
+            if new_size > max {
+                return Err(Error::Budget { requested: new_size, max });
+            }
+        }
+        self.resize(reserved, new_size)
+    }
+
     #[cfg(test)]
     pub(crate) fn used(&self) -> u64 {
         self.used.get()
@@ -71,5 +89,20 @@ impl Budget {
     /// Returns the bytes left under the scan's own limit. The core's pool may have less available.
     pub(crate) fn free(&self) -> u64 {
         self.max - self.used.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pool::Pool;
+
+    #[test]
+    fn optional_state_of_all_scans_leaves_half_of_the_pool() {
+        let pool = Pool::new("query", 16 << 20);
+        let [first, second] = [(); 2].map(|()| Budget::new(8 << 20, pool.reserve(0).ok()));
+        assert_eq!(first.resize_optional(&mut 0, 6 << 20), Ok(()));
+        assert!(matches!(second.resize_optional(&mut 0, 3 << 20), Err(Error::Budget { .. })));
+        assert_eq!(second.reserve(8 << 20), Ok(()));
     }
 }

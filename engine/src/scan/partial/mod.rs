@@ -81,6 +81,10 @@ impl PartialTable {
             + self.summaries.iter().map(|summary| summary.bytes).sum::<usize>()
     }
 
+    pub(crate) fn has_summaries(&self) -> bool {
+        !self.summaries.is_empty()
+    }
+
     /// Aggregates rows of one series, which must be in ascending time order.
     pub fn add_rows(&mut self, times: &[i64], columns: &[Column]) {
         let mut runs = runs(self.window, self.range_start, times);
