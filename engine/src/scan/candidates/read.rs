@@ -1,10 +1,11 @@
 //! Reads a series into a [`CandidateTable`], skipping the blocks whose statistics rule out a candidate.
 
+use super::window::Rank;
 use super::{CANDIDATE_NS, CandidateTable};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::rows_max;
-use crate::scan::cursor::{Cursor, CursorItem};
+use crate::scan::cursor::{Cursor, CursorItem, UnreadBlock};
 use crate::scan::order_key::value_for_comparison;
 use crate::scan::request::Ranking;
 use crate::scan::rows::ReadContext;
@@ -18,6 +19,9 @@ const VALUE_NS: u64 = 4;
 /// A block that spans more windows than this is read without a look at its statistics.
 const CHECKED_WINDOWS_MAX: usize = 8;
 
+/// The most blocks that are sorted by their statistics before they are read.
+const SORTED_BLOCKS_MAX: usize = 128;
+
 /// Adds a series to the table. `reserved_bytes` is the table's share of the scan's budget.
 pub(crate) async fn read_series<D: Disk>(
     context: &ReadContext<'_, D>,
@@ -29,8 +33,29 @@ pub(crate) async fn read_series<D: Disk>(
     let Some(series) = projection.for_series(&matched.key) else { return Ok(()) };
     table.begin_series();
     let mut cursor = Cursor::new(sources, matched.locations, time, table.prefers_late_rows(), usize::MAX);
-    while let Some(item) = cursor.next(sources, &matched.key, &projection.fields).await? {
+    // Blocks with a known best rank, the most promising one last. In time order, each block of a counter
+    // would beat the one before it, and none could be skipped.
+    let mut waiting: Vec<(Rank, UnreadBlock)> = Vec::new();
+    let mut is_collecting = true;
+    loop {
         sources.yield_budget.consume(BLOCK_NS).await;
+        is_collecting = waiting.is_empty() || (is_collecting && waiting.len() < SORTED_BLOCKS_MAX);
+        let next =
+            if is_collecting { cursor.next(sources, &matched.key, &projection.fields).await? } else { None };
+        let item = match next {
+            Some(CursorItem::Unread(unread)) if let Some(rank) = table.best_rank(context, &unread.block) => {
+                if table.windows.get(&0).is_none_or(|window| rank <= window.cutoff(table.series)) {
+                    waiting.insert(waiting.partition_point(|(other, _)| *other > rank), (rank, unread));
+                }
+                continue;
+            }
+            Some(item) => item,
+            None => {
+                is_collecting = false;
+                let Some((_, unread)) = waiting.pop() else { break };
+                CursorItem::Unread(unread)
+            }
+        };
         let rows = match item {
             CursorItem::Rows(rows) => rows,
             CursorItem::Unread(unread) => {
@@ -45,7 +70,7 @@ pub(crate) async fn read_series<D: Disk>(
             let cells = (rows.len() * projection.width()) as u64;
             let rows = projection.project_and_derive(&series, rows)?;
             let added = table.add_rows(&matched.key, &rows.times, &rows.columns)?;
-            budget.resize(reserved_bytes, table.bytes())?;
+            budget.resize_optional(reserved_bytes, table.bytes())?;
             sources.yield_budget.consume(VALUE_NS * cells + CANDIDATE_NS * added as u64).await;
         }
     }
@@ -56,6 +81,16 @@ impl CandidateTable {
     fn prefers_late_rows(&self) -> bool {
         self.selection.ranking == Ranking::Latest
             || (self.selection.ranking == Ranking::Distinct && self.descending)
+    }
+
+    /// Returns a lower bound on the ranks in a block, if there is one window and the ranking is by value.
+    fn best_rank<D: Disk>(&self, context: &ReadContext<'_, D>, block: &Block) -> Option<Rank> {
+        let key = match (self.selection.ranking, self.selection.window) {
+            (Ranking::Largest, None) => self.key_bounds(context, block)?.1,
+            (Ranking::Smallest, None) => self.key_bounds(context, block)?.0,
+            _ => return None,
+        };
+        Some(self.ranker(&[]).rank(block.time_min, key))
     }
 
     /// Returns false only if no row of the block can become a candidate.
