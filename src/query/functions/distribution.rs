@@ -56,7 +56,8 @@ pub(crate) async fn contains(parts: &[ValueCounts], wanted: u64, context: &Query
     Ok(is_found)
 }
 
-/// Returns the keys at two positions in sorted order, which must be equal or adjacent, and less than the total.
+/// Returns the keys at two positions in sorted order, which must be equal or adjacent, and less than the
+/// total.
 pub(crate) async fn select(
     parts: &[ValueCounts],
     positions: [u64; 2],

@@ -1,8 +1,8 @@
 //! InfluxQL functions, evaluated over one series at a time.
 //!
 //! * [`reduce`]: aggregates and selectors, evaluated per window;
-//! * [`statistics`] and [`distribution`]: the functions that need all values of a window, from rows and from the
-//!   cores' summaries;
+//! * [`statistics`] and [`distribution`]: the functions that need all values of a window, from rows and from
+//!   the cores' summaries;
 //! * [`transform`]: stateful point-by-point transformations;
 //! * [`technical`]: moving averages and oscillators for technical analysis;
 //! * `holt_winters`: forecasting;

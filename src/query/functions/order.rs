@@ -20,8 +20,8 @@ const SWAPS_MAX: usize = 12;
 /// Maximum number of adjacent out-of-order pairs that a partial insertion sort fixes.
 const PARTIAL_INSERTION_STEPS_MAX: usize = 5;
 
-/// Sorts pairs of value and row by value, but only as far as needed to put the right pairs at `positions`. For
-/// one position, that takes linear time.
+/// Sorts pairs of value and row by value, but only as far as needed to put the right pairs at `positions`.
+/// For one position, that takes linear time.
 pub(crate) fn sort_range<T: PartialOrd>(rows: &mut [(T, usize)], positions: Range<usize>) {
     let length = rows.len();
     Sorter { rows, positions }.sort(0, length, usize::BITS - length.leading_zeros());

@@ -12,6 +12,9 @@ use super::distribution::{Frequencies, select_in_place};
 use super::order::sort_range;
 use crate::rows;
 
+/// `mode` sorts larger windows, because counting distinct values takes several times their memory.
+const COUNTED_ROWS_MAX: usize = 32 << 10;
+
 /// Returns the rows that InfluxDB's sort by value puts at `positions`.
 pub(super) fn sorted_rows(values: &Column, positions: Range<usize>) -> Vec<usize> {
     fn sort<T: Copy + PartialOrd>(values: impl Iterator<Item = T>, positions: Range<usize>) -> Vec<usize> {
@@ -31,7 +34,8 @@ pub(super) fn sorted_rows(values: &Column, positions: Range<usize>) -> Vec<usize
 }
 
 fn has_nan(values: &Column) -> bool {
-    matches!(&values.data, ColumnData::Float(floats) if floats.iter().fold(false, |found, value| found | value.is_nan()))
+    let ColumnData::Float(floats) = &values.data else { return false };
+    floats.iter().fold(false, |found, value| found | value.is_nan())
 }
 
 /// Returns the position of a percentile among `count` sorted values, or `None` if it is out of range.
@@ -45,11 +49,11 @@ pub(crate) fn median_positions(count: u64) -> [u64; 2] {
     [(count - 1) / 2, count / 2]
 }
 
-/// Returns the median, given the order keys of the middle values.
-pub(crate) fn median_of([low, high]: [u64; 2], field_type: FieldType) -> Option<Value> {
+/// Returns the median, given the order keys of the middle two of `count` values.
+pub(crate) fn median_of([low, high]: [u64; 2], count: u64, field_type: FieldType) -> Option<Value> {
     Some(Value::Float(
         match (order_key::to_value(low, field_type)?, order_key::to_value(high, field_type)?) {
-            (Value::Float(middle), _) if low == high => middle,
+            (Value::Float(middle), _) if count % 2 == 1 => middle,
             (Value::Float(low), Value::Float(high)) => low + (high - low) / 2.0,
             (Value::Integer(low), Value::Integer(high)) => low as f64 + high.wrapping_sub(low) as f64 / 2.0,
             (Value::Unsigned(low), Value::Unsigned(high)) => low as f64 + high.wrapping_sub(low) as f64 / 2.0,
@@ -62,7 +66,7 @@ pub(super) fn median(values: &Column) -> Option<Value> {
     let mut keys = Vec::new();
     order_key::extend(&mut keys, values, 0..values.len());
     let count @ 1.. = keys.len() as u64 else { return None };
-    median_of(select_in_place(&mut keys, median_positions(count)), values.field_type())
+    median_of(select_in_place(&mut keys, median_positions(count)), count, values.field_type())
 }
 
 /// Returns the row of the most frequent value.
@@ -111,12 +115,17 @@ fn mode_by_counts(values: &Column) -> Option<usize> {
     if values.field_type() == FieldType::Float && keys.contains(&order_key::from_float(-0.0)) {
         return None;
     }
-    let (mut counts, mut frequencies) =
-        (ValueCounts { singles: keys.clone(), counted: Vec::new() }, Frequencies::default());
-    counts.count();
-    counts.counted.into_iter().for_each(|(key, count)| frequencies.add(key, count));
-    let mode = frequencies.mode()?;
-    keys.iter().position(|key| *key == mode)
+    let mut frequencies = Frequencies::default();
+    if keys.len() <= COUNTED_ROWS_MAX {
+        let mut counts = ValueCounts { singles: keys, counted: Vec::new() };
+        counts.count();
+        counts.counted.into_iter().for_each(|(key, count)| frequencies.add(key, count));
+    } else {
+        keys.sort_unstable();
+        keys.chunk_by(|a, b| a == b).for_each(|run| frequencies.add(run[0], run.len() as u64));
+    }
+    let mode = Some(order_key::to_value(frequencies.mode()?, values.field_type())?);
+    (0..values.len()).find(|row| values.get(*row) == mode)
 }
 
 /// The standard deviation of one point is NaN, which propagates through calculations and is encoded as null.

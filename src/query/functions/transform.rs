@@ -122,8 +122,8 @@ pub(crate) struct Transformer {
 
 impl Transformer {
     pub(crate) fn new(transform: Transform, windows: Windows, ascending: bool, input: FieldType) -> Self {
-        // Without GROUP BY time(), InfluxDB stamps an integral with the start of the time range, except that it
-        // uses 0 for float fields.
+        // Without GROUP BY time(), InfluxDB stamps an integral with the start of the time range, except that
+        // it uses 0 for float fields.
         let start = if input == FieldType::Float || windows.start <= MIN_TIME { 0 } else { windows.start };
         let out = Points::empty(transform.output(input), &[]);
         Self {

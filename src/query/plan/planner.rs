@@ -44,7 +44,8 @@ pub(crate) async fn plan(
         Planner { resolved, outermost_dimension_count: count, context }.plan(dimensions, count, &[]).await?;
     push_down_limit(&mut plan, context.limits().windows_max());
     context.yield_if_due().await?;
-    push_down_functions(&mut plan, has_extended_scans);
+    // `max-select-point` counts the points that reach the coordinator.
+    push_down_functions(&mut plan, has_extended_scans && context.limits().points_max == 0);
     Ok(plan)
 }
 

@@ -42,7 +42,7 @@ pub(super) fn push_down_functions(plan: &mut Plan, is_extended: bool) {
     }
     // Reading rows stops at the LIMIT in this case, whereas the cores would reduce all windows.
     let stops_early =
-        plan.rows_needed() < u64::MAX && plan.has_one_series() && plan.windows.interval.is_some();
+        plan.rows_needed() < u64::MAX && plan.dimensions.is_empty() && plan.windows.interval.is_some();
     plan.pushdown = choose(plan).filter(|pushdown| !pushdown.may_fall_back || (is_extended && !stops_early));
 }
 
@@ -59,7 +59,10 @@ fn choose(plan: &Plan) -> Option<Pushdown> {
         Some(partials) => Reduction::Partials(partials),
         None => Reduction::Candidates(selection(plan, window)?),
     };
-    let has_fixed_size = matches!(&reduction, Reduction::Partials(partials) if partials.calls.iter().all(|call| !call.kind.has_summary()));
+    let has_fixed_size = match &reduction {
+        Reduction::Partials(partials) => partials.calls.iter().all(|call| !call.kind.has_summary()),
+        Reduction::Candidates(_) => false,
+    };
     let may_fall_back = !has_fixed_size || !derivations.is_empty() || plan.windows.zone.is_some();
     Some(Pushdown { reduction, window, derivations, may_fall_back })
 }

@@ -49,15 +49,18 @@ fn random_source(random: &mut Random) -> MemorySource {
 
 fn random_query(random: &mut Random) -> String {
     let calls = random.pick(
-        "median(X)|mode(X)|round(stddev(X) * 1000)|percentile(X, 90)|percentile(X, 5)|percentile(X, 5), count(X)|
-         count(distinct(X))|count(distinct(s))|distinct(X)|distinct(s)|distinct(b)|median(i), mode(f), last(X)|
+        "median(X)|mode(X)|round(stddev(X) * 1000)|percentile(X, 90)|percentile(X, 5)|
+         percentile(X, 5), count(X)|count(distinct(X))|count(distinct(s))|distinct(X)|distinct(s)|
+         distinct(b)|median(i), mode(f), last(X)|
          top(X, 3)|bottom(X, 4), h|top(X, 3), r|top(X, 2), s|top(X, r, 2)|bottom(X, h, r, 3), s|top(i, 3), f|
          max(X), h|min(X), s|first(X), h|last(s), h|last(b), i|max(b)|sum(X), count(s)|mean(X)|spread(X)|
          difference(median(X))|cumulative_sum(count(distinct(X)))|first(X)|min(X)",
     );
     let from = random.pick(
-        "m|m|m|m, n|(SELECT * FROM m)|(SELECT i * 2 AS i, i / 2 + f AS f, s, b FROM m WHERE i != 1 GROUP BY h, r)|
-         (SELECT i, abs(f) AS f, h FROM (SELECT i + 1 AS i, f, h FROM m WHERE time > 1616830000s) WHERE i > 0)|
+        "m|m|m|m, n|(SELECT * FROM m)|
+         (SELECT i * 2 AS i, i / 2 + f AS f, s, b FROM m WHERE i != 1 GROUP BY h, r)|
+         (SELECT i, abs(f) AS f, h FROM (SELECT i + 1 AS i, f, h FROM m WHERE time > 1616830000s)
+          WHERE i > 0)|
          (SELECT i, floor(sqrt(f)) AS f FROM m)",
     );
     format!(
@@ -66,7 +69,10 @@ fn random_query(random: &mut Random) -> String {
         START + random.below(9000),
         START + 170_000,
         random.pick("||AND i > 0|AND h != 'b'|AND (r = 'x' OR f < 0.5)"),
-        random.pick("|GROUP BY r|GROUP BY h|GROUP BY time(2h)|GROUP BY time(1d), r|GROUP BY time(7h, 1h), h fill(none)"),
+        random.pick(
+            "|GROUP BY r|GROUP BY h|GROUP BY time(2h)|GROUP BY time(1d), r|
+             GROUP BY time(7h, 1h), h fill(none)"
+        ),
         random.pick("|ORDER BY time DESC"),
         random.pick("|||LIMIT 4|LIMIT 5 OFFSET 1|SLIMIT 2"),
         random.pick("||tz('Europe/Berlin')|tz('Asia/Kolkata')"),
@@ -128,6 +134,21 @@ fn query_reads_rows_if_all_windows_together_exceed_the_budget() {
     let expected = run(&source, query, Limits::default(), 0).expect("query failed");
     let small = Limits { budget_bytes: 4000, ..Limits::default() };
     assert_eq!(run(&source, query, small, 0).expect("query failed"), expected);
+}
+
+#[test]
+fn point_limit_counts_the_input_of_expensive_functions() {
+    let result =
+        run(&many_points(), "SELECT median(v) FROM m", Limits { points_max: 1999, ..Limits::default() }, 0);
+    assert!(matches!(result, Err(crate::QueryError::TooManyPoints { .. })), "{result:?}");
+}
+
+#[test]
+fn limit_without_tags_stops_the_scan_of_each_measurement() {
+    let source = source(&(0..500).map(|at| format!("a v=1 {at}\nb v=1 {at}\n")).collect::<String>(), "");
+    let (_, points) =
+        query_chunks(&source, "SELECT median(v) FROM a, b WHERE time < 500s GROUP BY time(1s) LIMIT 1");
+    assert!(points < 50, "{points}");
 }
 
 #[test]

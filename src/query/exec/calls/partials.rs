@@ -16,8 +16,8 @@ use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
 use crate::window::result_time;
 
-/// Returns the results of an aggregate and its [holes](crate::functions::reduce::Reducer::holes), or `None` if
-/// the partial aggregates do not determine them.
+/// Returns the results of an aggregate and its [holes](crate::functions::reduce::Reducer::holes), or `None`
+/// if the partial aggregates do not determine them.
 pub(super) async fn from_partials(
     call: &CallPlan,
     plan: &Plan,

@@ -31,8 +31,8 @@ pub(super) async fn from_moments(
     Ok(points)
 }
 
-/// Returns the results and the [holes](crate::functions::reduce::Reducer::holes), or `None` if they depend on the
-/// order of the rows. [`Reduce::Count`] counts distinct values.
+/// Returns the results and the [holes](crate::functions::reduce::Reducer::holes), or `None` if they depend on
+/// the order of the rows. [`Reduce::Count`] counts distinct values.
 pub(super) async fn from_values(
     function: &Reduce,
     input: FieldType,
@@ -53,7 +53,7 @@ pub(super) async fn from_values(
         };
         let value = match function {
             Reduce::Median => {
-                median_of(distribution::select(parts, median_positions(total), context).await?, input)
+                median_of(distribution::select(parts, median_positions(total), context).await?, total, input)
             }
             Reduce::Percentile(percentile) => {
                 let Some(position) = percentile_position(total, *percentile) else {
