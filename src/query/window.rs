@@ -107,8 +107,8 @@ impl Windows {
     }
 
     /// Returns fixed-width windows that cross no boundary of these windows in the inclusive `range`. They are
-    /// narrower only if the time zone's offset changes. Returns `None` if there is no interval, or if the range
-    /// is too long to search for such changes.
+    /// narrower only if the time zone's offset changes. Returns `None` if there is no interval, or if the
+    /// range is too long to search for such changes.
     pub(crate) fn fixed_subdivision(&self, range: (i64, i64)) -> Option<Window> {
         let (Some(Interval { every, offset }), Some(_)) = (self.interval, self.zone) else {
             return self.fixed_window();

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-/// Returns its smallest item first. Series with a common interval take turns, so most new items are larger than
-/// all others. Those take constant time, and only the rest goes through a heap.
+/// Returns its smallest item first. Series with a common interval take turns, so most new items are larger
+/// than all others. Those take constant time, and only the rest goes through a heap.
 pub struct MergeQueue<T> {
     ascending: VecDeque<T>,
     others: BinaryHeap<Reverse<T>>,

@@ -1,6 +1,6 @@
-//! Merges all series of a tag set by time and series key, and starts reading each one when the merge reaches its
-//! first row. If their blocks do not all fit in the budget, each series buffers part of its block and reads the
-//! block again later.
+//! Merges all series of a tag set by time and series key, and starts reading each one when the merge reaches
+//! its first row. If their blocks do not all fit in the budget, each series buffers part of its block and
+//! reads the block again later.
 //!
 //! In *lookahead mode*, each row is sorted by the timestamp of the previous row of its series instead of its
 //! own; see [`super::request::ScanOutput::Rows`]. [`super::rows`] defines the other terms.
@@ -161,7 +161,8 @@ impl SeriesMerger {
             let input = &mut self.series[series_index as usize];
             let Some(chunk) = &input.chunk else {
                 if let Some(time) = self.load(context, series_index).await? {
-                    // The queued time was only a lower bound, so requeue the series with the row's actual time.
+                    // The queued time was only a lower bound, so requeue the series with the row's actual
+                    // time.
                     self.queue.push((if self.lookahead { bound } else { time }, series_index));
                 }
                 continue;

@@ -3,8 +3,8 @@
 //! All types are plain owned values, because they are sent between cores and between nodes. There are two
 //! kinds of request:
 //!
-//! * A [`ScanRequest`] returns a stream of [`ScanChunk`]s: for each tag set, either its rows in time order, the
-//!   rows that a selector may return, or partial aggregates per window.
+//! * A [`ScanRequest`] returns a stream of [`ScanChunk`]s: for each tag set, either its rows in time order,
+//!   the rows that a selector may return, or partial aggregates per window.
 //! * A [`SchemaQuery`] returns one [`SchemaQueryReply`], which lists measurements, fields, tags or series, or
 //!   holds the counts for `EXPLAIN`.
 //!
@@ -123,8 +123,8 @@ pub enum ScanOutput {
     /// Partial aggregates per `GROUP BY time` window. If `window` is `None`, the whole time range is one
     /// window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
-    /// The rows that a selector may return, by time and series key. A descending scan reverses both. Fails with
-    /// `Error::Limit` if a window has too many; see [`super::candidates`].
+    /// The rows that a selector may return, by time and series key. A descending scan reverses both. Fails
+    /// with `Error::Limit` if a window has too many; see [`super::candidates`].
     Candidates(Selection),
 }
 
@@ -138,7 +138,8 @@ pub struct Selection {
     pub ranking: Ranking,
     /// The number of rows per window, from 1 to [`Self::COUNT_MAX`]. [`Ranking::Distinct`] ignores it.
     pub count: u32,
-    /// Indexes of tag columns. If there are any, only the best row of each combination of their values counts.
+    /// Indexes of tag columns. If there are any, only the best row of each combination of their values
+    /// counts.
     pub best_per_tags: Vec<u32>,
     /// The seed of [`Ranking::Random`].
     pub seed: u64,

@@ -1,5 +1,5 @@
-//! Builds the tag columns of a chunk of rows from its series keys. Doing this last means that tags are neither
-//! buffered nor copied while series are merged, and are never looked up for series that are skipped.
+//! Builds the tag columns of a chunk of rows from its series keys. Doing this last means that tags are
+//! neither buffered nor copied while series are merged, and are never looked up for series that are skipped.
 
 use super::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use crate::model::{Bitmap, Column, ColumnData, StringColumn, TagNames};

@@ -5,8 +5,8 @@ use crate::dispatch;
 /// The number of independent sums, which hides the latency of addition.
 const LANES: usize = 16;
 
-/// A window with at most this many points keeps them. Its result is then the same, to the last bit, however its
-/// series are spread over cores.
+/// A window with at most this many points keeps them. Its result is then the same, to the last bit, however
+/// its series are spread over cores.
 const POINTS_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Default)]

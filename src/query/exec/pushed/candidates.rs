@@ -129,7 +129,8 @@ async fn tie_rule<D: DataSource>(
     }
     let time = time_range(plan.read_range.0, plan.read_range.1);
     let keys = series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
-    // InfluxDB's comparison ends at a null, so one series without the tag can disturb the order of all others.
+    // InfluxDB's comparison ends at a null, so one series without the tag can disturb the order of all
+    // others.
     let is_in_every_series = |input: &usize| {
         let input = &plan.inputs[*input];
         input.kind == Type::Tag

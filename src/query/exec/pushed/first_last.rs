@@ -2,8 +2,8 @@
 //! tie). Applies to queries without `GROUP BY time` whose aggregation is pushed down to the cores.
 //!
 //! The cores choose the largest value among all tied rows. InfluxDB builds a heap of each series' first row
-//! and compares only the top two (see [`crate::exec::read_mode`]). If the cores report a tie, a second scan reads
-//! each series' first row to reproduce that choice.
+//! and compares only the top two (see [`crate::exec::read_mode`]). If the cores report a tie, a second scan
+//! reads each series' first row to reproduce that choice.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;

@@ -112,8 +112,8 @@ fn find_window(plan: &Plan, windows: &[i64], start: i64) -> Option<usize> {
     windows.binary_search_by(|other| if plan.ascending { other.cmp(&start) } else { start.cmp(other) }).ok()
 }
 
-/// Returns the start of the query's window for each of `times`. Returns `None` unless those windows are disjoint
-/// and contain their times, because the windows of rows would then depend on the rows before them.
+/// Returns the start of the query's window for each of `times`. Returns `None` unless those windows are
+/// disjoint and contain their times, because the windows of rows would then depend on the rows before them.
 async fn enclosing_windows(plan: &Plan, times: &[i64], context: &QueryContext) -> Result<Option<Vec<i64>>> {
     let (mut starts, mut previous) = (Vec::with_capacity(times.len()), None);
     for &time in times {
