@@ -77,7 +77,7 @@ impl ScanRequest {
     }
 }
 
-/// Computes each row anew, as a subquery without function calls does for its outer query. The expressions
+/// Computes new columns, as a subquery without function calls does for its outer query. The expressions
 /// refer to columns with [`Expr::column`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Derivation {

@@ -8,10 +8,11 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 use std::rc::Rc;
 
+use super::input_batch::InputBatch;
 use super::pushed::{Pushed, PushedSource};
 use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use super::selector_columns;
-use super::sources::{InputBatch, SourceMerger};
+use super::sources::SourceMerger;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::{Plan, PlannedSource};

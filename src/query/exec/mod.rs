@@ -21,6 +21,7 @@
 pub(crate) mod call_streams;
 pub(crate) mod calls;
 pub(crate) mod go_heap;
+mod input_batch;
 pub(crate) mod merge;
 mod project;
 mod pushed;

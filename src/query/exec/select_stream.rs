@@ -14,9 +14,9 @@ use tidemark_influxql::ast::Fill;
 
 use super::call_streams::CallStreams;
 use super::calls::{CallState, EarlyTermination, join};
+use super::input_batch::InputBatch;
 use super::project::project;
 use super::regroup::{self, Regrouper};
-use super::sources::InputBatch;
 use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::fill;

@@ -4,9 +4,8 @@
 //! repeated measurement, or subqueries), their rows are merged with the same heap as in InfluxDB, so that
 //! ties have the same order.
 //!
-//! Ties are rows with equal timestamps. A partial aggregate is one core's result for a window, such as its
-//! sum and count for a mean. Auxiliary columns are the fields and tags that are selected outside any function
-//! call, such as `host` in `SELECT max(v), host`.
+//! Ties are rows with equal timestamps. Auxiliary columns are the fields and tags that are selected outside
+//! any function call, such as `host` in `SELECT max(v), host`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -15,10 +14,9 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::filter::selected_rows;
-use tidemark_engine::scan::request::ScanGroup;
 
+use super::input_batch::{INPUT_NS, InputBatch, series_id};
 use super::merge::{MergedChunk, MergedScan};
-use super::pushed::MergedPartials;
 use super::read_mode::ReadMode;
 use super::scan::open_scan;
 use super::series_limit::TopInputLimit;
@@ -32,8 +30,6 @@ use crate::source::DataSource;
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
 const MERGE_ROW_NS: u64 = 100;
-/// Estimated cost of converting one column of a scanned batch, in nanoseconds.
-pub(super) const INPUT_NS: u64 = 200;
 /// Estimated cost of closing an unfinished source, in nanoseconds.
 const CLOSE_NS: u64 = 6_000;
 
@@ -255,44 +251,6 @@ enum SourceState<'a, D: DataSource> {
     },
 }
 
-/// A batch from a source: rows whose columns are the plan's inputs, or partial aggregates.
-pub(crate) enum InputBatch {
-    Rows(RowBatch),
-    Partials {
-        series: Rc<SeriesId>,
-        partials: MergedPartials,
-    },
-    /// The subquery stopped this series early, because filling all its windows would exceed the query's
-    /// limits. The query fails if it needs more rows. `windows` is the number of windows that fill() would
-    /// generate for the complete series.
-    Truncated {
-        series: Rc<SeriesId>,
-        windows: u64,
-    },
-}
-
-impl InputBatch {
-    #[inline]
-    pub(crate) fn series(&self) -> &Rc<SeriesId> {
-        match self {
-            Self::Rows(batch) => &batch.series,
-            Self::Partials { series, .. } | Self::Truncated { series, .. } => series,
-        }
-    }
-
-    #[inline]
-    fn time(&self, row: usize) -> i64 {
-        let Self::Rows(batch) = self else { return 0 };
-        batch.times.get(row).copied().unwrap_or(0)
-    }
-
-    #[inline]
-    fn text(&self, column: usize, row: usize) -> Option<&[u8]> {
-        let Self::Rows(batch) = self else { return None };
-        rows::text(batch.columns.get(column)?, row)
-    }
-}
-
 impl<D: DataSource> SourceStream<'_, D> {
     /// Returns the number of rows in `head`.
     fn head_len(&self) -> usize {
@@ -373,10 +331,6 @@ impl<D: DataSource> SourceStream<'_, D> {
         }
         Ok(())
     }
-}
-
-pub(super) fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
-    Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
 }
 
 /// Rearranges the columns of a scan into the plan's inputs. An input that the measurement lacks is null.

@@ -3,7 +3,7 @@
 use tidemark_influxql::ast::Fill;
 
 use super::Pushed;
-use crate::exec::sources::InputBatch;
+use crate::exec::input_batch::InputBatch;
 use crate::plan::{CallInput, CallNode, Plan};
 use crate::window::{MAX_TIME, MIN_TIME};
 
