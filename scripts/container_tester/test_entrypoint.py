@@ -231,6 +231,17 @@ class Volumes(unittest.TestCase):
         node.run("influxd", "restore", "-host", f"127.0.0.1:{node.port}", INFLUXDB, status=1)
         self.assertRegex(node.log(), "TMPDIR.*-work")
 
+    def test_new_data_directory_does_not_use_the_old_volumes_metadata(self) -> None:
+        node = Container(self, INFLUXDB_DB="old")
+        node.run("/init-influxdb.sh")
+        node.mount(INFLUXDB)
+        node.variables.update(INFLUXDB_DB="new", INFLUXDB_DATA_DIR=node.localize(f"{INFLUXDB}/mine"))
+        node.run("/init-influxdb.sh", message=f"The data in {DATA} is not used")
+        shutil.rmtree(node.path(DATA))
+        node.mount(DATA)
+        node.serve()
+        self.assertIn('[["new"]]', node.query("SHOW DATABASES"))
+
     def test_data_in_both_volumes_prevents_startup(self) -> None:
         node = Container(self)
         node.write(f"{DATA}/node", "")

@@ -93,6 +93,11 @@ check_volume() {
             "\`tidemarkd import-influxdb\` if you have not, and then remove the mount."
     [[ $data_dir != "$tidemark_volume" || $meta_dir == "$data_dir"/* ]] ||
         log "warning: only the metadata is in $meta_dir. Make sure that $data_dir is persistent too."
+    [[ $meta_dir != "$tidemark_volume"/* || $data_dir/ == "$tidemark_volume"/* ]] ||
+        log "warning: the metadata is in $meta_dir, apart from the data. Make sure that it is persistent."
+    if [[ ! -e $data_dir/node && -e $(default_directory)/node ]]; then
+        log "warning: starting empty. The data in $(default_directory) is not used."
+    fi
     log "the data directory is $data_dir"
 }
 

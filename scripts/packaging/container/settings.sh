@@ -102,7 +102,7 @@ choose_directories() {
         redirect data.dir "$tidemark_volume" "$home"
         data=${settings[data.dir]}
         # New metadata goes with the data, because the default volume may be anonymous.
-        [[ -e $home/meta/journal && ! -e $data/meta/journal ]] || home=$data
+        [[ -e $data/node && -e $home/meta/journal && ! -e $data/meta/journal ]] || home=$data
         redirect meta.dir "$tidemark_volume/meta" "$home/meta"
         redirect data.wal-dir '' "$data/wal"
         redirect hinted-handoff.dir '' "$data"
