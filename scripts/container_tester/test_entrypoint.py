@@ -242,6 +242,20 @@ class Volumes(unittest.TestCase):
         node.serve()
         self.assertIn('[["new"]]', node.query("SHOW DATABASES"))
 
+    def test_backup_inside_the_volume_is_restored_to_that_volume(self) -> None:
+        source = Container(self, INFLUXDB_DB="d")
+        source.write(f"{INIT}/1.iql", INSERT)
+        source.write(f"{INIT}/2.sh", f"influxd backup -host 127.0.0.1:{source.port} {INFLUXDB}/backup")
+        source.mount(INFLUXDB)
+        source.run("/init-influxdb.sh")
+        node = Container(self)
+        node.mount(INFLUXDB)
+        source.path(f"{INFLUXDB}/backup").rename(node.path(f"{INFLUXDB}/backup"))
+        node.run("influxd", "restore", "-work", INFLUXDB, f"{INFLUXDB}/backup")
+        self.assertEqual(os.listdir(node.path(DATA)), [])
+        node.serve()
+        self.assertIn(ONE_ROW, node.query(COUNT))
+
     def test_data_in_both_volumes_prevents_startup(self) -> None:
         node = Container(self)
         node.write(f"{DATA}/node", "")

@@ -113,6 +113,7 @@ choose_temporary_directory() {
 # Returns whether a tool adds data to a stopped server's directories. Arguments: its command line.
 writes_offline() {
     [[ $1 =~ ^(import-influxdb|restore)$ && -z $(flag_value host "$@") ]] || return 1
+    [[ ! " $* " =~ \ --?dry-run\  ]] || return 1
     [[ ! " $* " =~ \ --?(portable|online)(=true)?\  || -n $(flag_value config "$@") ]]
 }
 
@@ -120,6 +121,7 @@ writes_offline() {
 prepare_for_tool() {
     writes_offline "$@" || return 0
     reject_ambiguous_data
+    log "the data directory is $data_dir"
     [[ -e $progress_file ]] || return 0
     ! is_in_use "$meta_dir" "$data_dir" ||
         fail "initialization is incomplete, and would resume on the new data. Start the container to" \

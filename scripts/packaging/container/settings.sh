@@ -56,6 +56,24 @@ has_influxdb_data() {
     [[ -e $influxdb_volume/meta || -e $influxdb_volume/data || -e $influxdb_volume/wal ]]
 }
 
+# Returns whether InfluxDB's mount point is a source of data, which must not change. A backup in one of its
+# subdirectories does not make it one. Arguments: a tool's command line.
+is_source_volume() {
+    local argument
+    ! has_influxdb_data || return 0
+    [[ $* == *"$influxdb_volume"* ]] || return 1
+    [[ $1 == restore && -w $influxdb_volume ]] || return 0
+    while shift && (($#)); do
+        argument=$1
+        if [[ $argument =~ ^--?work$ ]]; then
+            shift
+        elif [[ $argument -ef $influxdb_volume ]]; then
+            return 0
+        fi
+    done
+    return 1
+}
+
 # Prints the data directory to use unless the operator has chosen one. Arguments: a tool's command line.
 default_directory() {
     local dir nested=$influxdb_volume/tidemark
@@ -68,8 +86,7 @@ default_directory() {
         echo "$tidemark_volume"
     elif [[ -d $nested ]]; then
         echo "$nested"
-    elif has_influxdb_data || [[ $* == *"$influxdb_volume"* ]]; then
-        # The volume is a source of data, and must not change.
+    elif is_source_volume "$@"; then
         echo "$tidemark_volume"
     elif mountpoint --quiet "$influxdb_volume"; then
         # The operator expects this volume to persist. The other one may be anonymous.
