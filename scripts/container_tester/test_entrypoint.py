@@ -130,6 +130,13 @@ class Initialization(unittest.TestCase):
         for name in ["INFLUXDB_ADMIN_PASSWORD", "INFLUXDB_READ_USER_PASSWORD"]:
             Container(self, **{name: "x"}).run("/init-influxdb.sh", message=f"ignoring {name}")
 
+    def test_administrator_is_never_skipped_silently(self) -> None:
+        node = Container(self, **(ADMIN | {"INFLUXDB_ADMIN_USER": ""}))
+        node.run("/init-influxdb.sh", status=1, message="requires INFLUXDB_ADMIN_USER")
+        node.variables.update(ADMIN)
+        node.run("/init-influxdb.sh", message="creating administrator")
+        node.run("/init-influxdb.sh", message="INFLUXDB_ADMIN_USER creates no user")
+
     def test_failed_use_stops_the_file_before_it_writes(self) -> None:
         node = Container(self, INFLUXDB_DB="d")
         for command in ["USE nope", "USE d.nope", "precision nope"]:

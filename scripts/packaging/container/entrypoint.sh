@@ -162,6 +162,8 @@ check_volume
 choose_temporary_directory
 warn_about_unused_passwords
 if ! needs_initialization; then
+    [[ -z ${INFLUXDB_ADMIN_USER:-} ]] ||
+        log "INFLUXDB_ADMIN_USER creates no user now, because the volume is already in use"
     if $init_only; then log "nothing to initialize"; fi
 elif [[ -z ${settings[join]} ]]; then
     initialize_standalone "$@"

@@ -15,6 +15,8 @@ has_ordinary_users() { [[ -n ${INFLUXDB_USER:-}${INFLUXDB_WRITE_USER:-}${INFLUXD
 has_steps() {
     [[ ! -e $init_dir || (-d $init_dir && -r $init_dir && -x $init_dir) ]] ||
         fail "$init_dir must be a directory that user $EUID can read"
+    # The operator expects an administrator, so `check_steps` must see this.
+    [[ ${settings[http.auth-enabled]} == false || -z ${INFLUXDB_ADMIN_PASSWORD:-} ]] || return 0
     [[ -n ${INFLUXDB_DB:-}${INFLUXDB_ADMIN_USER:-} ]] || has_ordinary_users ||
         compgen -G "$init_dir/*" >/dev/null
 }

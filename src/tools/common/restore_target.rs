@@ -66,6 +66,10 @@ pub(crate) fn with_target(
     }
     let config_path = config_file(args.config.as_ref());
     let config = load_config(config_path.as_deref())?;
+    // Starting the server turns an empty directory into a node, so an unusable `-work` must fail first.
+    if args.work.is_some() {
+        temp_dir(args, None)?;
+    }
     let server_dir = WorkDir::open(&config.data.dir.join("restore"))?;
     let (server, connection) = match OfflineServer::start(config_path.as_deref(), &config, server_dir.path())
     {
