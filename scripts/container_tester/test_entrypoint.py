@@ -120,11 +120,27 @@ class Initialization(unittest.TestCase):
         node.run(status=1, message="1.sh failed")
         script.unlink()
         node.variables.update(INFLUXDB_ADMIN_PASSWORD="new", INFLUXDB_USER_PASSWORD="new")
-        node.run("/init-influxdb.sh", status=1, message="failed to apply the new INFLUXDB_ADMIN_PASSWORD")
+        node.run("/init-influxdb.sh", status=1, message="Restore their first values")
         node.variables.update(ADMIN)
         node.serve()
         self.assertNotIn("error", node.query("SHOW DATABASES", "u", "new"))
         self.assertIn("authorization failed", node.query("SHOW DATABASES", "u", "old"))
+
+    def test_existing_user_may_become_the_administrator_on_resuming(self) -> None:
+        node = Container(self)
+        script = node.write(f"{INIT}/1.iql", "CREATE USER u WITH PASSWORD 'old'\nDROP USER nobody")
+        node.run(status=1, message="1.iql failed")
+        script.unlink()
+        node.variables.update(INFLUXDB_ADMIN_USER="u")
+        node.serve()
+        self.assertIn('["u",true]', node.query("SHOW USERS"))
+
+    def test_failed_first_start_is_not_mistaken_for_influxdb(self) -> None:
+        node = Container(self, INFLUXDB_DB="d")
+        node.mount(INFLUXDB)
+        node.variables["INFLUXDB_DATA_DIR"] = node.localize(f"{INFLUXDB}/data/mine")
+        node.run("-mistyped", status=1, message="resumes at the next start")
+        node.run("/init-influxdb.sh", message="initialization is complete")
 
     def test_password_without_a_user_is_reported(self) -> None:
         for name in ["INFLUXDB_ADMIN_PASSWORD", "INFLUXDB_READ_USER_PASSWORD"]:

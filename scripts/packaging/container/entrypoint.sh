@@ -20,6 +20,9 @@ reject_influxdb_data() {
         fail "$meta_dir belongs to InfluxDB. Give Tidemark directories of its own, and import the data" \
             "with \`tidemarkd import-influxdb\`."
     has_influxdb_data || return 0
+    # A failed first start has passed this check, and then created its own directory there.
+    [[ ! -e $progress_file || $data_dir != "$influxdb_volume"/* || -e $influxdb_volume/meta/meta.db ]] ||
+        return 0
     fail "$influxdb_volume has InfluxDB's directories, which Tidemark cannot use in place.
 Nothing was changed. Stop InfluxDB, and import its volume (OLD) into a new volume with this image (IMAGE):
 

@@ -1,7 +1,7 @@
 # The initialization steps: the administrator, the database, the other users, and the init files.
 #
-# $progress_file has a line for each completed step, generated password and password digest. An interrupted
-# step runs again from its start. Passwords from variables never appear on a command line.
+# $progress_file has a line for each completed step and generated password. An interrupted step runs again
+# from its start. Passwords from variables never appear on a command line.
 # shellcheck shell=bash disable=SC2154
 
 init_dir=/docker-entrypoint-initdb.d
@@ -97,23 +97,23 @@ prepare_client() {
     export INFLUX_USERNAME=$INFLUXDB_ADMIN_USER INFLUX_PASSWORD=$INFLUXDB_ADMIN_PASSWORD
 }
 
-# Creates a user, or changes the password if an earlier start had another. Arguments: the kind of user, the
-# name, the variable with the password, and optionally the end of the statement.
+# Creates a user, or updates one that an earlier start or init file has created. Arguments: the kind of user,
+# the name, the variable with the password.
 ensure_user() {
-    local name password create key digest previous
+    local name password create update error
     name=$(quote \" "$2") password=$(quote \' "${!3}")
     # This also succeeds if the user exists with the same password.
-    create="CREATE USER $name WITH PASSWORD $password${4:-}"
-    key="password $(printf %s "$2" | base64 --wrap=0)"
-    digest=$(printf %s "$create" | sha256sum)
-    previous=$(sed --quiet "s|^$key ||p" "$progress_file" | tail --lines=1)
-    if [[ -n $previous && $previous != "$digest" ]]; then
-        log "changing the password of $2"
-        execute "$create" &>/dev/null || execute "SET PASSWORD FOR $name = $password" ||
-            fail "failed to apply the new $3. Restore its previous value until initialization is complete."
+    create="CREATE USER $name WITH PASSWORD $password" update="SET PASSWORD FOR $name = $password"
+    [[ $1 != administrator ]] || create+=' WITH ALL PRIVILEGES' update+="; GRANT ALL PRIVILEGES TO $name"
+    if ! error=$(execute "$create" 2>&1); then
+        [[ $error != *"authorization failed"* ]] ||
+            fail "the server rejects INFLUXDB_ADMIN_USER and INFLUXDB_ADMIN_PASSWORD." \
+                "Restore their first values until initialization is complete."
+        [[ $error == *"already exists"* ]] || fail "creating $1 $2 failed: $error"
+        log "updating $1 $2"
+        execute "$update" || fail "updating $1 $2 failed; see the error above"
     fi
-    [[ $previous == "$digest" ]] || record "$key $digest"
-    step "creating $1 $2" execute "$create"
+    step "creating $1 $2" true
 }
 
 # The InfluxDB image does not quote the name, so its users put the quotes into the variable.
@@ -170,7 +170,7 @@ run_file() {
 run_admin_step() {
     [[ -n ${INFLUXDB_ADMIN_USER:-} ]] || return 0
     defined_users[$INFLUXDB_ADMIN_USER]=INFLUXDB_ADMIN_USER
-    ensure_user administrator "$INFLUXDB_ADMIN_USER" INFLUXDB_ADMIN_PASSWORD ' WITH ALL PRIVILEGES'
+    ensure_user administrator "$INFLUXDB_ADMIN_USER" INFLUXDB_ADMIN_PASSWORD
 }
 
 run_remaining_steps() {
