@@ -17,6 +17,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::system::AcceptedConnection;
+use tidemark_query::encode::parallel::{EncodeJob, WORKERS_MAX};
 use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
 use super::admission::Admission;
@@ -397,6 +398,15 @@ impl Cores {
             streams.iter_mut().for_each(ScanStream::expect_soon);
         }
         Ok(streams)
+    }
+
+    /// Lets the next few cores take `jobs` until the channel closes.
+    pub(crate) fn start_encoders(&self, jobs: &flume::Receiver<EncodeJob>) {
+        for distance in (1..self.count()).take(WORKERS_MAX) {
+            let message = Message::Encode { jobs: jobs.clone(), is_long: self.runtime().is_long_query() };
+            // The caller runs the jobs that no other core takes.
+            let _ = self.0.mailboxes[(self.this() + distance) % self.count()].send(message);
+        }
     }
 
     /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other

@@ -3,6 +3,7 @@
 use tidemark_engine::Result;
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_net::socket::system::AcceptedConnection;
+use tidemark_query::encode::parallel::EncodeJob;
 
 use super::request::{CoreReply, CoreRequest};
 use super::scans::ScanBatch;
@@ -23,6 +24,8 @@ pub(super) enum Message {
         /// A message on this channel, or its closing, cancels the scan.
         cancel: flume::Receiver<()>,
     },
+    /// Rows of a large response to encode.
+    Encode { jobs: flume::Receiver<EncodeJob>, is_long: bool },
     /// A scan is likely to follow. See [`super::Cores::prewake_scan_cores`].
     WakeForScan,
     /// A connection for this core to serve.

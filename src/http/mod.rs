@@ -15,6 +15,7 @@ mod continuous_query;
 mod credentials;
 mod debug;
 mod decommission;
+mod encode_sink;
 mod head;
 mod node_stats;
 mod origin;

@@ -20,11 +20,12 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use tidemark_influxql::{Parameter, Query, ResolvedStatement, parse_query};
 use tidemark_net::http1::{Cancellation, RequestBody, ResponseBody};
-use tidemark_query::encode::{Encoder, Epoch, Options};
-use tidemark_query::error::{QueryError, Result as QueryResult};
-use tidemark_query::result::{DiscardSink, ResultSink, Series};
+use tidemark_query::encode::{Epoch, Options};
+use tidemark_query::error::QueryError;
+use tidemark_query::result::DiscardSink;
 use tidemark_runtime::{Priority, Runtime};
 
+use super::encode_sink::{EncodeSink, ResponseChunk};
 use super::parameters::SafetyParameter;
 use super::{Head, Http, Parameters, reply};
 use crate::auth::privilege;
@@ -34,9 +35,6 @@ use crate::statement::executor::{Executor, RequestContext, is_mutation};
 
 /// The default `chunk_size`.
 const CHUNK_ROWS: usize = 10_000;
-
-/// Streaming starts once this many encoded bytes are ready.
-const BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum response chunks queued for the connection.
 const QUEUED_CHUNKS_MAX: usize = 2;
@@ -57,11 +55,6 @@ const PARAMETERS_MAX: usize = 10_000;
 const TOO_MANY_LARGE_QUERIES: &str = "too many large queries are being parsed; retry later";
 
 type BoundParameters = tidemark_influxql::Parameters;
-
-enum ResponseChunk {
-    More(Bytes),
-    Last(Bytes),
-}
 
 /// Returns the text to parse. A query sent from a file may start with a byte order mark. Whitespace is
 /// trimmed so that error positions match InfluxDB's.
@@ -207,12 +200,7 @@ impl Http {
         let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));
         let query = async move {
-            let sink = EncodeSink {
-                encoder: Encoder::new(options),
-                chunks,
-                is_chunked: options.chunk_size.is_some(),
-                http: Rc::clone(&http),
-            };
+            let sink = EncodeSink::new(options, chunks, http.cores.clone(), executor.query_bytes_max());
             let run = run_statements(&executor, &statements, &context, sink, cancellation);
             let cancelled = async {
                 let _ = cancelled.recv_async().await;
@@ -370,14 +358,16 @@ async fn run_statements(
             cancellation.allow();
         }
         if id == SHORT_STATEMENTS_MAX {
-            sink.http.cores.runtime().mark_long_query().await;
+            sink.cores.runtime().mark_long_query().await;
         }
         sink.encoder.begin_statement(id as u64);
         if is_failed {
             sink.encoder.end_statement(Some("not executed"));
             continue;
         }
-        match executor.execute(statement, context, &mut sink).await {
+        let outcome = executor.execute(statement, context, &mut sink).await;
+        // The queued rows come before the statement's error.
+        match sink.drain().await.and(outcome) {
             Ok(()) => sink.encoder.end_statement(None),
             // `max-row-limit` was reached, so later results would not be sent.
             Err(QueryError::Aborted) if sink.encoder.is_full() => {
@@ -391,14 +381,11 @@ async fn run_statements(
                 sink.encoder.end_statement(Some(&error.to_string()));
             }
         }
-        if sink.flush(sink.is_chunked).await.is_err() {
+        if sink.flush().await.is_err() {
             return;
         }
     }
-    sink.encoder.finish();
-    let rest = sink.encoder.take();
-    sink.record_response_bytes(rest.len());
-    let _ = sink.chunks.send_async(ResponseChunk::Last(rest.into())).await;
+    sink.finish().await;
 }
 
 /// Runs statements for `async=true`. Results are discarded and errors are logged.
@@ -416,48 +403,6 @@ async fn run_detached(
             tracing::info!(%error, "error while running an async query");
             return;
         }
-    }
-}
-
-/// Encodes results and sends the bytes to the connection.
-struct EncodeSink {
-    encoder: Encoder,
-    chunks: flume::Sender<ResponseChunk>,
-    is_chunked: bool,
-    http: Rc<Http>,
-}
-
-impl EncodeSink {
-    /// Sends the encoded bytes if the buffer is full or `force` is set.
-    async fn flush(&mut self, force: bool) -> QueryResult<()> {
-        let ready = self.encoder.ready_bytes();
-        if ready == 0 || (ready < BUFFER_BYTES && !force) {
-            return Ok(());
-        }
-        let bytes = self.encoder.take();
-        self.record_response_bytes(bytes.len());
-        self.chunks.send_async(ResponseChunk::More(bytes.into())).await.map_err(|_| QueryError::Aborted)
-    }
-
-    fn record_response_bytes(&self, bytes: usize) {
-        counters::add(&self.http.cores.counters().query_response_bytes, bytes as u64);
-    }
-}
-
-impl ResultSink for EncodeSink {
-    async fn series(&mut self, series: Series) -> QueryResult<()> {
-        self.encoder.series(&series);
-        let (requested, max) = (self.encoder.pending_bytes(), self.http.executor.query_bytes_max());
-        if requested > max {
-            return Err(QueryError::MemoryLimitExceeded { requested, max });
-        }
-        self.flush(self.is_chunked).await?;
-        if self.encoder.is_full() { Err(QueryError::Aborted) } else { Ok(()) }
-    }
-
-    async fn message(&mut self, level: &str, text: &str) -> QueryResult<()> {
-        self.encoder.message(level, text);
-        Ok(())
     }
 }
 

@@ -27,6 +27,7 @@ use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_meta::MetaUpdate;
 use tidemark_net::socket::system::AcceptedConnection;
+use tidemark_query::encode::parallel::run_worker;
 use tidemark_runtime::Runtime;
 
 use super::calls::serve_call;
@@ -57,6 +58,7 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
             Message::Scan { request, is_long, batches, cancel } => {
                 runtime.spawn_query(is_long, server.send_scan(request, batches, cancel));
             }
+            Message::Encode { jobs, is_long } => runtime.spawn_query(is_long, run_worker(jobs)),
             Message::WakeForScan => runtime.spin_briefly(),
             Message::Connection(connection) => {
                 let _ = connections.send(connection);

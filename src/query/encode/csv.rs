@@ -12,6 +12,7 @@ use tidemark_engine::model::{Column, ColumnData};
 use tidemark_influxql::time_zone::Zone;
 
 use super::Options;
+use super::encoded_rows::EncodedRows;
 use super::json::put_go_float;
 use super::time::put_local_time;
 use crate::result::{Cell, Cells, Series};
@@ -36,7 +37,7 @@ impl CsvEncoder {
         self.columns = None;
     }
 
-    pub(crate) fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         if self.columns.as_ref() != Some(&series.columns) {
             if self.has_output {
                 self.out.push(b'\n');
@@ -65,44 +66,10 @@ impl CsvEncoder {
         put_text(&mut row_prefix, &escape_for_spreadsheet(self.options, &tags));
         for row in 0..series.rows() {
             self.out.extend_from_slice(&row_prefix);
-            for cells in &series.values {
-                self.out.push(b',');
-                match cells {
-                    Cells::Times(times) => self.write_time(times[row], series.zone),
-                    Cells::Typed(column) => match &column.data {
-                        ColumnData::String(values) if column.is_present(row) => {
-                            put_text(&mut self.out, &escape_for_spreadsheet(self.options, values.get(row)));
-                        }
-                        _ => put_value(&mut self.out, column, row),
-                    },
-                    Cells::Mixed(cells) => self.write_cell(&cells[row], series.zone),
-                }
+            match encoded {
+                Some(encoded) => self.out.extend_from_slice(encoded.get(row..row + 1)),
+                None => put_row(&mut self.out, self.options, &series.values, series.zone, row),
             }
-            self.out.push(b'\n');
-        }
-    }
-
-    fn write_time(&mut self, time: i64, zone: Option<Zone>) {
-        if self.options.is_for_spreadsheet && self.options.epoch.is_none() {
-            put_local_time(&mut self.out, time, zone, b' ');
-            return;
-        }
-        let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit_ns);
-        self.out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
-    }
-
-    fn write_cell(&mut self, cell: &Cell, zone: Option<Zone>) {
-        match cell {
-            Cell::Null | Cell::List(_) => {}
-            Cell::Time(time) => self.write_time(*time, zone),
-            Cell::Float(value) if value.is_finite() => put_go_float(&mut self.out, *value, false),
-            Cell::Float(_) => {}
-            Cell::Integer(value) => self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
-            Cell::Unsigned(value) => {
-                self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes())
-            }
-            Cell::Boolean(value) => self.out.extend_from_slice(if *value { b"true" } else { b"false" }),
-            Cell::String(text) => put_text(&mut self.out, &escape_for_spreadsheet(self.options, text)),
         }
     }
 
@@ -116,6 +83,46 @@ impl CsvEncoder {
             put_text(&mut self.out, error.as_bytes());
             self.out.push(b'\n');
         }
+    }
+}
+
+/// Appends the part of a line that follows the name and tags.
+pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zone: Option<Zone>, row: usize) {
+    for cells in values {
+        out.push(b',');
+        match cells {
+            Cells::Times(times) => put_time(out, options, times[row], zone),
+            Cells::Typed(column) => match &column.data {
+                ColumnData::String(values) if column.is_present(row) => {
+                    put_text(out, &escape_for_spreadsheet(options, values.get(row)));
+                }
+                _ => put_value(out, column, row),
+            },
+            Cells::Mixed(cells) => put_cell(out, options, &cells[row], zone),
+        }
+    }
+    out.push(b'\n');
+}
+
+fn put_time(out: &mut Vec<u8>, options: Options, time: i64, zone: Option<Zone>) {
+    if options.is_for_spreadsheet && options.epoch.is_none() {
+        put_local_time(out, time, zone, b' ');
+        return;
+    }
+    let time = options.epoch.map_or(time, |epoch| time / epoch.unit_ns);
+    out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
+}
+
+fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>) {
+    match cell {
+        Cell::Null | Cell::List(_) => {}
+        Cell::Time(time) => put_time(out, options, *time, zone),
+        Cell::Float(value) if value.is_finite() => put_go_float(out, *value, false),
+        Cell::Float(_) => {}
+        Cell::Integer(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        Cell::Unsigned(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        Cell::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),
+        Cell::String(text) => put_text(out, &escape_for_spreadsheet(options, text)),
     }
 }
 

@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use super::Options;
+use super::encoded_rows::EncodedRows;
 use super::json_rows::RowWriter;
 use crate::result::{ChunkSplit, Series};
 
@@ -115,7 +116,7 @@ impl JsonEncoder {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub(crate) fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         let Some(id) = self.statement_id else { return };
         let mut at = 0;
         let rows = series.rows();
@@ -146,7 +147,12 @@ impl JsonEncoder {
                 row_count = row_count.min(size.max(1) - rows_written);
             }
             self.out.extend_from_slice(if rows_written > 0 { b"," } else { b",\"values\":[" });
-            self.rows.write(&mut self.out, series, at, at + row_count);
+            match encoded {
+                Some(encoded) => self.out.extend_from_slice(encoded.get(at..at + row_count)),
+                None => self.rows.write(&mut self.out, &series.values, series.zone, at..at + row_count, drop),
+            }
+            // Remove the last row's comma.
+            self.out.pop();
             if let Some(open) = &mut self.current_series {
                 open.rows += row_count;
             }

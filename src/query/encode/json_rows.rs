@@ -1,12 +1,14 @@
 //! Encodes the rows of a series as JSON. Whatever is the same for a whole column is decided once.
 
+use std::ops::Range;
+
 use tidemark_engine::model::{Column, ColumnData, StringColumn};
 use tidemark_influxql::time_zone::Zone;
 
 use super::Epoch;
 use super::json::{is_plain, put_float, put_integer, put_string, put_unsigned};
 use super::time::TimeFormatter;
-use crate::result::{Cell, Cells, Series};
+use crate::result::{Cell, Cells};
 
 /// A column, with a variant for each common case that has no nulls.
 enum ColumnView<'a> {
@@ -49,15 +51,23 @@ impl RowWriter {
         Self { epoch, times: TimeFormatter::default() }
     }
 
-    /// Appends the rows `from..to` as arrays, separated by commas. There must be at least one.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>, series: &Series, from: usize, to: usize) {
-        let columns: Vec<_> = series.values.iter().map(|cells| ColumnView::new(cells, from, to)).collect();
-        for row in from..to {
+    /// Appends at least one row, each as an array followed by a comma. Reports where each ends in `out`.
+    pub(super) fn write(
+        &mut self,
+        out: &mut Vec<u8>,
+        values: &[Cells],
+        zone: Option<Zone>,
+        rows: Range<usize>,
+        mut on_row_end: impl FnMut(usize),
+    ) {
+        let columns: Vec<_> =
+            values.iter().map(|cells| ColumnView::new(cells, rows.start, rows.end)).collect();
+        for row in rows {
             let mut separator = b'[';
             for column in &columns {
                 out.push(std::mem::replace(&mut separator, b','));
                 match *column {
-                    ColumnView::Times(times) => self.write_time(out, times[row], series.zone),
+                    ColumnView::Times(times) => self.write_time(out, times[row], zone),
                     ColumnView::Integers(values) => put_integer(out, values[row]),
                     ColumnView::Floats(values) => put_float(out, values[row]),
                     ColumnView::Plain(values) => {
@@ -66,15 +76,15 @@ impl RowWriter {
                         out.push(b'"');
                     }
                     ColumnView::Typed(column) => put_value(out, column, row),
-                    ColumnView::Mixed(cells) => self.write_cell(out, &cells[row], series.zone),
+                    ColumnView::Mixed(cells) => self.write_cell(out, &cells[row], zone),
                 }
             }
             out.extend_from_slice(b"],");
+            on_row_end(out.len());
         }
-        out.pop();
     }
 
-    #[inline]
+    #[inline(always)]
     fn write_time(&mut self, out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
         match self.epoch {
             Some(epoch) => put_integer(out, time / epoch.unit_ns),

@@ -5,14 +5,17 @@
 //! `partial` if more follow.
 
 pub(crate) mod csv;
+mod encoded_rows;
 pub(crate) mod json;
 mod json_rows;
 pub(crate) mod msgpack;
 mod options;
+pub mod parallel;
 pub(crate) mod time;
 
 use crate::result::Series;
 
+pub use encoded_rows::EncodedRows;
 pub use options::{Epoch, Format, Options};
 
 /// Encodes the body of an error response.
@@ -75,18 +78,23 @@ impl Encoder {
     /// Encodes rows of a series. If they exceed [`Options::row_max`], the excess is dropped and the series is
     /// marked partial.
     pub fn series(&mut self, series: &Series) {
+        self.series_with_rows(series, None);
+    }
+
+    /// Like [`series`](Self::series), but copies the rows if they are already `encoded`, with the same options.
+    pub fn series_with_rows(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         if self.is_full() || series.rows() == 0 && series.columns.is_empty() {
             return;
         }
-        let Some(left) = &mut self.rows_left else { return self.writer.series(series) };
+        let Some(left) = &mut self.rows_left else { return self.writer.series(series, encoded) };
         let is_truncated = series.rows() > *left;
         if is_truncated {
-            self.writer.series(&series.first_rows(*left));
+            self.writer.series(&series.first_rows(*left), encoded);
             self.writer.mark_truncated();
             *left = 0;
         } else {
             *left -= series.rows();
-            self.writer.series(series);
+            self.writer.series(series, encoded);
         }
     }
 
@@ -149,11 +157,11 @@ impl Encoder {
 }
 
 impl Writer {
-    fn series(&mut self, series: &Series) {
+    fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         match self {
-            Self::Json(encoder) => encoder.series(series),
-            Self::Csv(encoder) => encoder.series(series),
-            Self::MessagePack(encoder) => encoder.series(series),
+            Self::Json(encoder) => encoder.series(series, encoded),
+            Self::Csv(encoder) => encoder.series(series, encoded),
+            Self::MessagePack(encoder) => encoder.series(series, encoded),
         }
     }
 

@@ -8,6 +8,7 @@
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
+use super::encoded_rows::EncodedRows;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// The MessagePack implementation of [`super::Encoder`].
@@ -66,7 +67,7 @@ impl MessagePackEncoder {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub(crate) fn series(&mut self, series: &Series) {
+    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         let chunk_size = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
         for row in 0..series.rows().max(1) {
             let is_same_series =
@@ -96,17 +97,12 @@ impl MessagePackEncoder {
             if row >= series.rows() {
                 break;
             }
-            let epoch_unit_ns = self.options.epoch.map(|epoch_unit_ns| epoch_unit_ns.unit_ns);
             if let Some(pending) = self.series.last_mut() {
                 pending.rows += 1;
                 let before = pending.bytes.len();
-                put_array(&mut pending.bytes, series.values.len() as u32);
-                for cells in &series.values {
-                    match cells {
-                        Cells::Times(times) => put_time(&mut pending.bytes, times[row], epoch_unit_ns),
-                        Cells::Typed(column) => put_value(&mut pending.bytes, column, row),
-                        Cells::Mixed(cells) => put_cell(&mut pending.bytes, &cells[row], epoch_unit_ns),
-                    }
+                match encoded {
+                    Some(encoded) => pending.bytes.extend_from_slice(encoded.get(row..row + 1)),
+                    None => put_row(&mut pending.bytes, self.options, &series.values, row),
                 }
                 self.pending_bytes += (pending.bytes.len() - before) as u64;
             }
@@ -185,6 +181,18 @@ impl MessagePackEncoder {
         put_array(&mut self.out, results.len() as u32);
         for result in results {
             self.out.extend_from_slice(&result);
+        }
+    }
+}
+
+pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], row: usize) {
+    let epoch_unit_ns = options.epoch.map(|epoch| epoch.unit_ns);
+    put_array(out, values.len() as u32);
+    for cells in values {
+        match cells {
+            Cells::Times(times) => put_time(out, times[row], epoch_unit_ns),
+            Cells::Typed(column) => put_value(out, column, row),
+            Cells::Mixed(cells) => put_cell(out, &cells[row], epoch_unit_ns),
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Tests that compare the response formats.
 
+use futures_lite::future::block_on;
 use serde_json::{Value as Json, json};
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
+use super::parallel::{EncodeQueue, run_worker};
 use super::{Encoder, Epoch, Format, Options};
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
@@ -410,5 +412,54 @@ fn csv_omits_tags_without_a_value() {
             encoder.finish();
         });
         assert_eq!(String::from_utf8_lossy(&csv), format!("name,tags,v\n{expected}\n"));
+    }
+}
+
+/// Encodes series through a queue. Returns the highest number of them that it held.
+fn encode_in_parallel(encoder: &mut Encoder, options: Options, all: &[Series], workers: usize) -> usize {
+    std::thread::scope(|scope| {
+        let (mut queue, mut written, mut queued_max) = (EncodeQueue::new(options), 0, 0);
+        for jobs in std::iter::repeat_n(queue.jobs(), workers) {
+            scope.spawn(|| block_on(run_worker(jobs)));
+        }
+        for (pushed, series) in (1..).zip(all) {
+            let refused = queue.push(series.clone());
+            let is_draining = refused.is_some() || pushed == all.len();
+            while let Some(ready) = block_on(queue.pop(is_draining)).expect("a job was lost") {
+                written += ready.len();
+                ready.iter().for_each(|(series, rows)| encoder.series_with_rows(series, Some(rows)));
+            }
+            if let Some(series) = refused {
+                written += 1;
+                encoder.series(&series);
+            }
+            queued_max = queued_max.max(pushed - written);
+        }
+        queued_max
+    })
+}
+
+#[test]
+fn parallel_encoding_gives_the_same_bytes_with_a_bounded_queue() {
+    let times: Vec<i64> = (0..100).collect();
+    let mut all: Vec<_> = (0..100).map(|at| series(&(at / 3).to_string(), &times[..at * 37 % 100])).collect();
+    all.insert(90, mixed_series());
+    for format in FORMATS {
+        for (chunk_size, row_max, workers) in [(None, 0, 0), (Some(7), 0, 2), (None, 1_234, 1)] {
+            let options = Options { format, chunk_size, row_max, ..Options::default() };
+            let response = |write: &dyn Fn(&mut Encoder)| {
+                encode(options, |encoder| {
+                    encoder.begin_statement(0);
+                    write(encoder);
+                    encoder.end_statement(None);
+                    encoder.finish();
+                })
+            };
+            let expected = response(&|encoder| all.iter().for_each(|series| encoder.series(series)));
+            let parallel = response(&|encoder| {
+                assert!((1..60).contains(&encode_in_parallel(encoder, options, &all, workers)));
+            });
+            assert!(parallel == expected, "{options:?}");
+        }
     }
 }
