@@ -5,6 +5,7 @@
 //! | [`rpc`] | Carries requests and responses between nodes | |
 //! | [`meta`] | Connects the metadata store to the network | `rpc` |
 //! | [`replication`] | Applies remote writes and tracks each replica's progress | `rpc` |
+//! | [`schema_lease`] | Obtains and revokes the leases that let queries skip nodes | `rpc` |
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
 //! | [`placement`] | Chooses the owners of shards | `rpc`, `repair` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
@@ -22,6 +23,7 @@ pub(crate) mod placement;
 pub(crate) mod repair;
 pub mod replication;
 pub(crate) mod rpc;
+pub mod schema_lease;
 
 pub use repair::anti_entropy::on_demand as repair_command;
 pub use rpc::admission::Admission;

@@ -182,6 +182,17 @@ impl Cores {
         self.0.gauges.schema_changes.set(self.0.index, self.0.schema_change_base + changes);
     }
 
+    /// Returns a counter that grows whenever `grantor` revokes this node's schema leases.
+    pub(crate) fn schema_revocations(&self, grantor: NodeId) -> u64 {
+        let slots = &self.0.gauges.schema_revocations;
+        slots.get(grantor.0 as usize % slots.len())
+    }
+
+    pub(crate) fn record_schema_revocation(&self, grantor: NodeId) {
+        let slots = &self.0.gauges.schema_revocations;
+        slots.add(grantor.0 as usize % slots.len(), 1);
+    }
+
     /// Returns the number of running queries on each core.
     pub(crate) fn query_counts(&self) -> &SharedAtomics {
         &self.0.gauges.queries

@@ -8,6 +8,9 @@ use super::admission::Admission;
 use super::clock::SharedClock;
 use super::message::Message;
 
+/// Nodes that share a slot also end each other's leases, which is safe.
+const REVOCATION_SLOTS: usize = 64;
+
 /// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]
 pub(super) struct SharedGauges {
@@ -15,6 +18,8 @@ pub(super) struct SharedGauges {
     pub idle_connections: SharedAtomics,
     /// Schema change counters.
     pub schema_changes: SharedAtomics,
+    /// How often other nodes have revoked schema leases, by node id modulo the number of slots.
+    pub schema_revocations: SharedAtomics,
     /// Running queries.
     pub queries: SharedAtomics,
     /// Records of replicas that lack an acknowledged write.
@@ -49,6 +54,7 @@ impl MeshEndpoint {
             connections: SharedAtomics::new(cores),
             idle_connections: SharedAtomics::new(cores),
             schema_changes: SharedAtomics::new(cores),
+            schema_revocations: SharedAtomics::new(REVOCATION_SLOTS),
             queries: SharedAtomics::new(cores),
             lagging_replicas: SharedAtomics::new(cores),
             clock: SharedClock::new(cores),

@@ -31,6 +31,7 @@ mod replica_check;
 mod report;
 pub(crate) mod request;
 mod scans;
+pub(crate) mod schema_grants;
 pub mod serve;
 pub mod start;
 

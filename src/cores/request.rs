@@ -51,6 +51,13 @@ pub enum CoreRequest {
         measurement: Vec<u8>,
     },
     SchemaQuery(SchemaQuery),
+    /// Returns the schema version if another node gets a lease on it. Core 0 only.
+    GrantSchemaLease {
+        holder: NodeId,
+        meta_index: u64,
+    },
+    /// Waits until no node has a lease on an earlier schema version. Core 0 only.
+    RevokeSchemaLeases,
     /// Proposes a metadata change. Core 0 only.
     Propose(Command),
     /// Returns the metadata leader. Core 0 only.
@@ -258,6 +265,7 @@ pub enum CoreReply {
     Fields(Result<Vec<FieldDefinition>, Error>),
     Done(Result<(), Error>),
     Schema(Result<SchemaQueryReply, Error>),
+    SchemaLease(Option<u64>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
     ClusterActivity(RaftStatus, Vec<CopyProgress>),
@@ -290,6 +298,8 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::ForgetMeasurement { .. }
+            | Self::GrantSchemaLease { .. }
+            | Self::RevokeSchemaLeases
             | Self::Propose(_)
             | Self::Leader
             | Self::ClusterActivity
@@ -316,6 +326,18 @@ impl CoreRequest {
             Self::StoreRejects(_) => Priority::Background,
             Self::Rejects { .. } => Priority::Query,
         }
+    }
+
+    /// Returns whether the reply may acknowledge a change to series, fields or tag keys.
+    pub(crate) fn may_change_schema(&self) -> bool {
+        matches!(
+            self,
+            Self::Write { .. }
+                | Self::Delete(_)
+                | Self::DropShards(_)
+                | Self::ForgetMeasurement { .. }
+                | Self::File(_)
+        )
     }
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.

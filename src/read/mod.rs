@@ -6,7 +6,7 @@
 //!
 //! As in InfluxDB, a schema query covers whole shards, even if its time range only partly overlaps them.
 //! Replies are cached in a [`SchemaCache`], which also lets a query skip cores that have no matching series.
-//! Each node prunes only its own cores, because only that node learns of its new series immediately.
+//! Each node prunes its own cores, and the coordinator prunes whole nodes ([`node_pruning`]).
 //!
 //! A replica's *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it may be
 //! missing any, for example just after a start. A replica that lacks a write that this node has acknowledged
@@ -23,12 +23,15 @@
 
 pub(crate) mod core_pruning;
 mod freshness;
+mod held_leases;
 pub(crate) mod messages;
+mod node_pruning;
 mod own_writes;
 pub(crate) mod remote;
 mod remote_service;
 pub(crate) mod replica_selection;
 pub(crate) mod schema_cache;
+mod tag_values;
 pub(crate) mod tracker;
 
 use std::cell::{Cell, RefCell};
@@ -55,6 +58,7 @@ use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
+use held_leases::HeldLeases;
 use own_writes::OwnWrites;
 use remote::{Peers, RemoteShards, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
@@ -105,6 +109,9 @@ pub(crate) struct FanOut {
     cache: Rc<RefCell<SchemaCache>>,
     /// The earliest time for the next [`TagCoreIndex`] build, or `u64::MAX` while one is running.
     next_index_build_ns: Rc<Cell<u64>>,
+    /// The same for listing the tag values of another node.
+    next_tag_list_ns: Rc<Cell<u64>>,
+    leases: Rc<HeldLeases>,
     /// For looking up the shards that other nodes request.
     groups: Rc<RefCell<GroupIndex>>,
     /// The time range in which the current statement's results may be missing writes.
@@ -124,6 +131,8 @@ impl FanOut {
             peers,
             cache,
             next_index_build_ns,
+            next_tag_list_ns: Rc::default(),
+            leases: Rc::default(),
             groups,
             stale_range,
             assumptions,
@@ -372,8 +381,9 @@ impl FanOut {
         request: &SchemaQuery,
         selector: &ReplicaSelector,
     ) -> EngineResult<Vec<SchemaQueryReply>> {
+        let known = |node, shards: &[RemoteShard]| self.leased(node, shards)?.known_replies(request);
         let remote =
-            self.peers.query_schema(shards.remote, request, &self.cache, &self.assumptions, selector);
+            self.peers.query_schema(shards.remote, request, &self.cache, &self.assumptions, selector, known);
         // The remote requests are sent before the local cores start.
         let (remote, local) = zip(remote, self.query_local_schema(shards.local, request)).await;
         let mut replies = local?;
@@ -389,10 +399,15 @@ impl FanOut {
         selector: &ReplicaSelector,
     ) -> EngineResult<Vec<ScanStream>> {
         let is_long = self.cores.runtime().is_long_query();
-        let mut remote = pin!(self.peers.scan(remote, request, is_long, selector));
+        let lacks_series = |node, shards: &[RemoteShard]| {
+            self.leased(node, shards)
+                .is_some_and(|leased| leased.lacks_series(&request.measurement, request.series.as_ref()))
+        };
+        let mut remote = pin!(self.peers.scan(remote, request, is_long, selector, lacks_series));
         // Polls once to send the remote requests before the local cores start.
         let first_poll = poll_once(remote.as_mut()).await;
-        let mut streams = self.cores.scan(local, false).await?;
+        let is_local_only = matches!(&first_poll, Some(Ok(remote)) if remote.is_empty());
+        let mut streams = self.cores.scan(local, is_local_only).await?;
         streams.extend(match first_poll {
             Some(remote) => remote?,
             None => remote.await?,

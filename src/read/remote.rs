@@ -51,6 +51,8 @@ const ROUNDS_MAX: usize = 2;
 #[derive(Default)]
 pub(crate) struct SchemaAssumptions {
     is_enabled: Cell<bool>,
+    /// Stays set after the validation, because a lease needs none.
+    may_use_leases: Cell<bool>,
     /// The validations in flight. Each resolves to whether its assumption was correct.
     pending: RefCell<Vec<LocalFuture<bool>>>,
 }
@@ -58,6 +60,11 @@ pub(crate) struct SchemaAssumptions {
 impl SchemaAssumptions {
     pub(crate) fn enable(&self) {
         self.is_enabled.set(true);
+        self.may_use_leases.set(true);
+    }
+
+    pub(super) fn may_use_leases(&self) -> bool {
+        self.may_use_leases.get()
     }
 
     /// Waits for the validations and returns whether all succeeded. Disables further assumptions.
@@ -158,19 +165,25 @@ impl Peers {
     }
 
     /// Scans remote shards. Returns one stream per remote core, after each has delivered its first chunks.
+    /// Skips a node if `lacks_series` is true for it and its shards.
     pub(crate) async fn scan(
         &self,
         shards: RemoteShards,
         request: &ScanRequest,
         is_long: bool,
         selector: &ReplicaSelector,
+        lacks_series: impl Fn(NodeId, &[RemoteShard]) -> bool,
     ) -> Result<Vec<ScanStream>> {
         let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
-        let send = |node, shards, limits| self.scan_node(node, shards, Rc::clone(&request), is_long, limits);
+        let send = async |node, shards: Vec<_>, limits| match lacks_series(node, &shards) {
+            true => Ok(Default::default()),
+            false => self.scan_node(node, shards, Rc::clone(&request), is_long, limits).await,
+        };
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
     /// Runs a schema query on remote shards. Reuses a node's cached reply if its schema has not changed.
+    /// Skips a node if `known_replies` has its replies.
     pub(crate) async fn query_schema(
         &self,
         shards: RemoteShards,
@@ -178,9 +191,12 @@ impl Peers {
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
         selector: &ReplicaSelector,
+        known_replies: impl Fn(NodeId, &[RemoteShard]) -> Option<Vec<SchemaQueryReply>>,
     ) -> Result<Vec<SchemaQueryReply>> {
-        let send =
-            |node, shards, limits| self.query_node_schema(node, shards, request, limits, cache, assumptions);
+        let send = async |node, shards: Vec<_>, limits| match known_replies(node, &shards) {
+            Some(replies) => Ok((replies, ShardStaleness::default())),
+            None => self.query_node_schema(node, shards, request, limits, cache, assumptions).await,
+        };
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
@@ -197,15 +213,12 @@ impl Peers {
 
     /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
     /// node, its shards and their limits. Returns one response per successful request.
-    async fn send_with_failover<T, F>(
+    async fn send_with_failover<T>(
         &self,
         RemoteShards { mut shards, meta_index, mut steady }: RemoteShards,
         selector: &ReplicaSelector,
-        send: impl Fn(NodeId, Vec<RemoteShard>, ReadLimits) -> F,
-    ) -> Result<Vec<T>>
-    where
-        F: Future<Output = Served<T>>,
-    {
+        send: impl AsyncFn(NodeId, Vec<RemoteShard>, ReadLimits) -> Served<T>,
+    ) -> Result<Vec<T>> {
         let mut responses = Vec::new();
         while !shards.is_empty() {
             let by_node = self.assign_replicas(std::mem::take(&mut shards), selector)?;
@@ -360,6 +373,15 @@ impl Peers {
         Ok((replies.unwrap_or_else(|| vec![cached]), stale))
     }
 
+    pub(super) async fn fetch_schema(
+        &self,
+        node: NodeId,
+        rpc: &RemoteSchemaRequest,
+    ) -> Result<RemoteSchemaResponse, RemoteError> {
+        let mut stream = self.stream(node, RpcMethod::Schema, encode(rpc)).await?;
+        Ok(decode_exact(&read_parts(&mut *stream, rpc.request.budget_bytes).await?)?)
+    }
+
     /// Fetches and caches a node's schema reply. Returns `None` if the cached reply is still valid.
     async fn fetch_schema_if_changed(
         self,
@@ -368,9 +390,7 @@ impl Peers {
         cache_key: Option<SchemaCacheKey>,
         cache: Rc<RefCell<SchemaCache>>,
     ) -> Served<Option<Vec<SchemaQueryReply>>> {
-        let bytes_max = rpc.request.budget_bytes;
-        let mut stream = self.stream(node, RpcMethod::Schema, encode(&rpc)).await?;
-        let response: RemoteSchemaResponse = decode_exact(&read_parts(&mut *stream, bytes_max).await?)?;
+        let response = self.fetch_schema(node, &rpc).await?;
         if let (Some(cache_key), Some([reply])) = (cache_key, response.replies.as_deref()) {
             cache.borrow_mut().insert(cache_key, response.schema_version, CachedValue::Reply(reply.clone()));
         }

@@ -2,8 +2,8 @@
 //!
 //! An entry is valid until any core of that node changes a series, field or tag key. A query on cached
 //! measurements can therefore scan without a schema lookup. The cache also holds each [`TagCoreIndex`], which
-//! lets a query on few series contact only the cores that have them. Entries from a remote node are always
-//! revalidated, because only that node knows of its changes. If nothing has changed, its response is only a
+//! lets a query on few series contact only the cores that have them. Entries from a remote node are
+//! revalidated unless that node has granted a schema lease. If nothing has changed, its response is only a
 //! few bytes.
 
 use std::rc::Rc;
@@ -14,6 +14,7 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 
 use super::core_pruning::TagCoreIndex;
+use super::tag_values::TagValueSet;
 
 /// The approximate cache capacity per core. The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 4 << 20;
@@ -46,12 +47,15 @@ pub(crate) enum LookupKind {
     /// Series keys that match a filter, with the limit and the encoded filter.
     FilteredSeries(u64, Vec<u8>),
     TagIndex,
+    /// The values of this tag key.
+    TagValues(Vec<u8>),
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum CachedValue {
     Reply(SchemaQueryReply),
     TagIndex(Rc<TagCoreIndex>),
+    TagValues(Rc<TagValueSet>),
 }
 
 /// The schema cache of one core.
@@ -102,8 +106,10 @@ impl SchemaCacheKey {
     }
 
     fn bytes(&self) -> usize {
-        let condition =
-            if let LookupKind::FilteredSeries(_, condition) = &self.kind { condition.len() } else { 0 };
+        let condition = match &self.kind {
+            LookupKind::FilteredSeries(_, bytes) | LookupKind::TagValues(bytes) => bytes.len(),
+            _ => 0,
+        };
         self.measurement.len() + 8 * self.shards.len() + condition + 4 * NAME_OVERHEAD_BYTES
     }
 }
@@ -124,6 +130,7 @@ impl CachedValue {
             }
             Self::Reply(_) => return None,
             Self::TagIndex(index) => (index.bytes(), TAG_INDEX_BYTES_MAX),
+            Self::TagValues(values) => (values.bytes(), TAG_INDEX_BYTES_MAX),
         };
         (bytes <= max).then_some(bytes)
     }

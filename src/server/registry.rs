@@ -14,7 +14,7 @@ use tidemark_runtime::LocalFuture;
 use super::inputs::ListenerStats;
 use super::process::recent_logs::RecentWarnings;
 use super::services::Services;
-use crate::cluster::{Nodes, Peers};
+use crate::cluster::{Nodes, Peers, schema_lease};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
@@ -66,6 +66,10 @@ impl NodeServices for ServiceRegistry {
             stats.body_pool_limit = services.bodies.limit();
             services.writer.backend().add_hint_counters(&mut stats.counters);
         }
+    }
+
+    fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool> {
+        schema_lease::revoke(self.services.get().and_then(|services| services.executor.nodes()), holder)
     }
 
     fn queries(&self) -> Vec<QueryInfo> {

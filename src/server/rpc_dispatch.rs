@@ -18,7 +18,7 @@ use crate::cluster::placement::usage;
 use crate::cluster::repair::{anti_entropy, backup_source, confirmation, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
-use crate::cluster::{Responder, RpcError, RpcMethod, Service, admin};
+use crate::cluster::{Responder, RpcError, RpcMethod, Service, admin, schema_lease};
 use crate::cores::Cores;
 use crate::statement::executor::Executor;
 
@@ -134,6 +134,8 @@ impl RpcDispatcher {
             RpcMethod::ImportFiles => backup_source::serve(&data()?.cores, &body).await,
 
             // Statements. The handlers that take the responder stream their responses.
+            RpcMethod::SchemaLease => schema_lease::serve_request(&data()?.cores, from, &body).await,
+            RpcMethod::RevokeSchemaLease => Some(schema_lease::serve_revocation(&data()?.cores, from)),
             RpcMethod::Core => data()?.executor.serve_node_request(&body).await,
             RpcMethod::Delete => return Ok(data()?.executor.serve_delete(&body, responder).await?),
             RpcMethod::Scan => return Ok(data()?.executor.fan_out().serve_scan(&body, responder).await?),

@@ -16,6 +16,7 @@ mod lagging;
 mod lease;
 mod moves;
 mod node;
+mod node_pruning;
 #[path = "../oracle/mod.rs"]
 mod oracle;
 mod outages;

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark::cluster::replication::remote_write::ReplicaService;
-use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
+use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth, schema_lease};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
@@ -129,6 +129,10 @@ const REQUEST_BYTES: u64 = 32 << 20;
 
 impl NodeServices for CoreServices {
     fn fill_stats(&self, _: &mut CoreStats) {}
+
+    fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool> {
+        schema_lease::revoke(self.executor.get().and_then(Executor::nodes), holder)
+    }
 
     fn queries(&self) -> Vec<QueryInfo> {
         self.executor.get().map_or_else(Vec::new, |executor| executor.tracker().list(0))

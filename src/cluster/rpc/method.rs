@@ -63,10 +63,14 @@ pub enum RpcMethod {
     DiskUsage,
     /// Verifies a part of a replica or returns a part of its digest, for `cluster repair`.
     CheckReplica,
+    /// Asks the node to notify the caller before it acknowledges a change to its schema.
+    SchemaLease,
+    /// Ends the schema leases that the caller has granted to the node.
+    RevokeSchemaLease,
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 28] = [
+    pub(crate) const ALL: [Self; 30] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -95,6 +99,8 @@ impl RpcMethod {
         Self::DrainReport,
         Self::DiskUsage,
         Self::CheckReplica,
+        Self::SchemaLease,
+        Self::RevokeSchemaLease,
     ];
 
     pub fn number(self) -> u16 {
@@ -127,6 +133,8 @@ impl RpcMethod {
             Self::DrainReport => 0x206,
             Self::DiskUsage => 0x205,
             Self::CheckReplica => 0x207,
+            Self::SchemaLease => 0x208,
+            Self::RevokeSchemaLease => 0x209,
         }
     }
 
@@ -156,6 +164,8 @@ impl RpcMethod {
             | Self::DrainReport
             | Self::NodeReport
             | Self::DiskUsage
+            | Self::SchemaLease
+            | Self::RevokeSchemaLease
             | Self::Core => Priority::Control,
             Self::Write | Self::Delete | Self::ImportFiles => Priority::Ingest,
             Self::ShardFiles | Self::Scan | Self::Schema | Self::CheckReplica => Priority::Query,

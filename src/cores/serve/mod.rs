@@ -16,6 +16,7 @@ pub(crate) mod observer;
 mod opening_reads;
 mod replica_check;
 mod replication;
+mod schema_leases;
 mod server;
 mod services;
 

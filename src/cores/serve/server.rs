@@ -22,6 +22,7 @@ use super::digest::DigestThrottle;
 use super::opening_reads::OpeningReads;
 use super::replica_check::CheckState;
 use super::replication::ReportState;
+use super::schema_leases::SchemaLeases;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
@@ -55,6 +56,7 @@ pub(crate) struct Server<D: Disk> {
     pub(super) verifying: RefCell<BTreeSet<ShardId>>,
     pub(super) reports: ReportState,
     pub(super) moved: MovedShards,
+    schema_leases: SchemaLeases,
 }
 
 impl<D: Disk> RequestHandler for Rc<Server<D>> {
@@ -94,7 +96,19 @@ impl<D: Disk> Server<D> {
         services: Rc<dyn NodeServices>,
     ) -> Self {
         let (digest_throttle, checks, verifying, reports, moved) = Default::default();
-        Self { store, cores, meta_store: meta, services, digest_throttle, checks, verifying, reports, moved }
+        let schema_leases = SchemaLeases::new(cores.clone());
+        Self {
+            store,
+            cores,
+            meta_store: meta,
+            services,
+            digest_throttle,
+            checks,
+            verifying,
+            reports,
+            moved,
+            schema_leases,
+        }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -102,9 +116,15 @@ impl<D: Disk> Server<D> {
     }
 
     async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+        let may_change_schema = request.may_change_schema();
         let reply = self.dispatch(request).await;
+        let changes = self.store.schema_changes();
         // Publish before replying, so that a caller that sees the reply also sees the new counter.
-        self.cores.publish_schema_changes(self.store.schema_changes());
+        self.cores.publish_schema_changes(changes);
+        // This includes the changes of other requests, since two writes may have the same new series.
+        if may_change_schema && !self.schema_leases.is_announced(changes) {
+            Box::pin(self.schema_leases.announce(changes)).await;
+        }
         reply
     }
 
@@ -123,6 +143,13 @@ impl<D: Disk> Server<D> {
                 CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
             }
             CoreRequest::SchemaQuery(request) => CoreReply::Schema(self.query_schema(request).await),
+            CoreRequest::GrantSchemaLease { holder, meta_index } => {
+                CoreReply::SchemaLease(self.schema_leases.grant(holder, meta_index))
+            }
+            CoreRequest::RevokeSchemaLeases => {
+                self.schema_leases.revoke_outdated(&*self.services).await;
+                CoreReply::Done(Ok(()))
+            }
             CoreRequest::Propose(command) => CoreReply::Proposed(self.propose(command).await),
             CoreRequest::Leader => {
                 let local_node = NodeId(self.cores.node());

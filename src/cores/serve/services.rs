@@ -21,6 +21,8 @@ pub trait NodeServices: 'static {
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
+    /// Asks a node to give up its leases on this node's schema. Resolves to whether it has confirmed that.
+    fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool>;
     /// Sets the time ranges to watch for late points, which make continuous queries recompute past windows.
     /// Returns the core's unacknowledged report of such points, if it has one.
     fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport>;
