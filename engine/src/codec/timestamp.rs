@@ -126,8 +126,11 @@ pub fn decode(
     last: i64,
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
+    if bytes.is_empty() && count > 0 {
+        return decode_regular(count, first, last, out);
+    }
     let start = out.len();
-    dispatch!(|cpu| decode_unvalidated(cpu, bytes, count, first, last, out))?;
+    dispatch!(|cpu| decode_unvalidated(cpu, bytes, count, first, out))?;
     let times = &out[start..];
     // Readers rely on the order. Checksums already detect disk corruption, so this guards against encoder
     // bugs.
@@ -139,13 +142,34 @@ pub fn decode(
     Ok(())
 }
 
+/// Appends at least one evenly spaced timestamp. The order follows from the step, so no row is checked.
+fn decode_regular(count: usize, first: i64, last: i64, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+    let (span, steps) = (last.abs_diff(first), count as u64 - 1);
+    let step = span.checked_div(steps).unwrap_or(0);
+    if last < first || span < steps || step * steps != span {
+        return Err(DecodeError("timestamps are out of order"));
+    }
+    let start = out.len();
+    out.reserve(count);
+    let slots = &mut out.spare_capacity_mut()[..count];
+    dispatch!(|| {
+        let (mut time, step) = (first, step as i64);
+        for slot in slots {
+            slot.write(time);
+            time = time.wrapping_add(step);
+        }
+    });
+    // SAFETY: capacity for `count` more values was reserved, and the loop initialized all of them.
+    unsafe { out.set_len(start + count) };
+    Ok(())
+}
+
 #[inline(always)]
 fn decode_unvalidated(
     cpu: impl Simd,
     mut bytes: &[u8],
     count: usize,
     first: i64,
-    last: i64,
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     if count == 0 {
@@ -156,19 +180,6 @@ fn decode_unvalidated(
         };
     }
     let start = out.len();
-    if bytes.is_empty() {
-        let step = match count {
-            1 => 0,
-            _ => (last.wrapping_sub(first) as u64 / (count as u64 - 1)) as i64,
-        };
-        let mut next = first;
-        out.extend((0..count).map(|_| {
-            let time = next;
-            next = next.wrapping_add(step);
-            time
-        }));
-        return Ok(());
-    }
     let bytes = &mut bytes;
     let encoding = take_byte(bytes)?;
     let unit = take_scaled(bytes)? as i64;
@@ -256,6 +267,13 @@ mod tests {
         let bytes = check(&jitter);
         assert!(bytes.len() < 1024, "encoded size is {} bytes", bytes.len());
         assert_eq!(bytes[0], LINEAR);
+    }
+
+    #[test]
+    fn regular_timestamps_must_ascend_and_end_at_the_last() {
+        for (count, first, last) in [(1, 0, 1), (2, 5, 5), (2, 5, 4), (3, 0, 5), (4, 0, 2)] {
+            assert!(decode(&[], count, first, last, &mut Vec::new()).is_err(), "{count} {first} {last}");
+        }
     }
 
     #[test]
