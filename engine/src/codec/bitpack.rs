@@ -181,8 +181,9 @@ const fn load_span(width: usize) -> usize {
 /// Unpacks four values of a group, starting at index `FIRST` (0 or 4). All offsets and shifts are constants.
 #[inline(always)]
 fn unpack_four<S: Simd, const W: usize, const FIRST: usize>(cpu: S, group: &[u8]) -> S::Lanes {
-    let start = FIRST * W / 8;
-    let bits = each(|at| FIRST * W % 8 + at * W);
+    // If the whole group fits in one word, both halves can share one broadcast.
+    let start = if W <= 8 && !S::BROADCASTS_FROM_MEMORY { 0 } else { FIRST * W / 8 };
+    let bits = each(|at| (FIRST + at) * W - 8 * start);
     let (words, shifts) = match const { load_strategy(W, FIRST) } {
         LoadStrategy::Word => {
             let word = group[start..start + 8].try_into().expect("BUG: slice is not 8 bytes long");

@@ -1,4 +1,4 @@
-//! [`Lanes`] in an array. The compiler uses SSE2 or NEON where they help.
+//! [`Lanes`] in an array, for processors other than x86-64. The compiler uses NEON where it helps.
 
 use std::mem::MaybeUninit;
 
@@ -14,24 +14,6 @@ impl Simd for Baseline {
     #[inline(always)]
     fn lanes(self, values: [i64; 4]) -> Array {
         Array(values)
-    }
-
-    #[inline(always)]
-    fn all(self, value: i64) -> Array {
-        Array([value; 4])
-    }
-
-    #[inline(always)]
-    fn words(self, bytes: &[u8], at: [usize; 4]) -> Array {
-        Array(each(|lane| {
-            let word = bytes[at[lane]..at[lane] + 8].try_into();
-            i64::from_le_bytes(word.expect("BUG: slice is not 8 bytes long"))
-        }))
-    }
-
-    #[inline(always)]
-    fn halves(self, bytes: &[u8; 32], at: [usize; 4]) -> Array {
-        self.words(bytes, each(|lane| at[lane] * 4))
     }
 }
 

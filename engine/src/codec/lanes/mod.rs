@@ -5,7 +5,10 @@
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
+#[cfg(not(target_arch = "x86_64"))]
 mod baseline;
+#[cfg(target_arch = "x86_64")]
+mod sse2;
 
 use std::mem::MaybeUninit;
 
@@ -19,19 +22,34 @@ pub(crate) const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 pub(crate) trait Simd: InstructionSet {
     type Lanes: Lanes;
 
+    /// Whether loading a word into all lanes is as cheap as a plain load.
+    const BROADCASTS_FROM_MEMORY: bool = true;
+
     fn lanes(self, values: [i64; 4]) -> Self::Lanes;
 
-    fn all(self, value: i64) -> Self::Lanes;
+    #[inline(always)]
+    fn all(self, value: i64) -> Self::Lanes {
+        self.lanes([value; 4])
+    }
 
     /// Loads eight bytes from each offset in `at`.
     ///
     /// `at[1] - at[0]` and `at[3] - at[2]` must be at most 8, and 16 bytes must be readable at `at[0]`
     /// and at `at[2]`.
-    fn words(self, bytes: &[u8], at: [usize; 4]) -> Self::Lanes;
+    #[inline(always)]
+    fn words(self, bytes: &[u8], at: [usize; 4]) -> Self::Lanes {
+        self.lanes(each(|lane| {
+            let word = bytes[at[lane]..at[lane] + 8].try_into();
+            i64::from_le_bytes(word.expect("BUG: slice is not 8 bytes long"))
+        }))
+    }
 
     /// Loads eight bytes from each offset in `at`. Offsets are in units of four bytes and must be at
     /// most 6.
-    fn halves(self, bytes: &[u8; 32], at: [usize; 4]) -> Self::Lanes;
+    #[inline(always)]
+    fn halves(self, bytes: &[u8; 32], at: [usize; 4]) -> Self::Lanes {
+        self.words(bytes, each(|lane| at[lane] * 4))
+    }
 }
 
 /// Four 64-bit values. Code that uses them must be inlined into [`InstructionSet::run`], or every operation
