@@ -225,6 +225,12 @@ pub trait Scalar: Copy + PartialOrd {
     /// Whether the type is totally ordered. The compiler vectorizes a plain loop over such types, whereas
     /// floats need explicit lanes.
     const IS_TOTALLY_ORDERED: bool;
+
+    /// Returns the best value without comparing integers, if the type and the values allow it.
+    #[inline(always)]
+    fn best_as_floats(_slice: &[Self], _better: &impl Fn(Self, Self) -> bool) -> Option<Self> {
+        None
+    }
 }
 
 impl Scalar for f64 {
@@ -233,6 +239,11 @@ impl Scalar for f64 {
 
 impl Scalar for i64 {
     const IS_TOTALLY_ORDERED: bool = true;
+
+    #[inline(always)]
+    fn best_as_floats(slice: &[i64], better: &impl Fn(i64, i64) -> bool) -> Option<i64> {
+        if better(1, 0) { best_as_floats(slice, |a, b| a > b) } else { best_as_floats(slice, |a, b| a < b) }
+    }
 }
 
 impl Scalar for u64 {
@@ -299,6 +310,9 @@ fn best_value<C: InstructionSet, T: Scalar>(
     if T::IS_TOTALLY_ORDERED && (C::COMPARES_WIDE_INTEGERS || slice.len() < LANES) {
         return Some(slice.iter().fold(best, |best, value| if better(*value, best) { *value } else { best }));
     }
+    if let Some(best) = T::best_as_floats(slice, better) {
+        return Some(best);
+    }
     let (chunks, tail) = slice.as_chunks::<LANES>();
     let mut lanes = [best; LANES];
     for chunk in chunks {
@@ -310,6 +324,27 @@ fn best_value<C: InstructionSet, T: Scalar>(
         best = if better(*value, best) { *value } else { best };
     }
     Some(best)
+}
+
+/// Returns the best integer using float comparisons, which SSE2 has. Bit patterns below 2^62 have the same
+/// order as integers and as floats. Returns `None` if the slice is short or a value is outside ±2^61.
+#[inline(always)]
+fn best_as_floats(slice: &[i64], better: impl Fn(f64, f64) -> bool) -> Option<i64> {
+    const BIAS: i64 = 1 << 61;
+    const WIDTH: usize = 8;
+    let biased = |value: i64| value.wrapping_add(BIAS) as u64;
+    let pick = |a, b| if better(a, b) { a } else { b };
+    // Starting from the last values covers the incomplete chunk at the end.
+    let mut bits = slice.last_chunk::<WIDTH>()?.map(biased);
+    let mut lanes = bits.map(f64::from_bits);
+    for chunk in slice.as_chunks::<WIDTH>().0 {
+        for at in 0..WIDTH {
+            bits[at] |= biased(chunk[at]);
+            lanes[at] = pick(lanes[at], f64::from_bits(biased(chunk[at])));
+        }
+    }
+    let best = lanes.into_iter().reduce(pick)?.to_bits() as i64;
+    (bits.into_iter().fold(0, |all, bits| all | bits) >> 62 == 0).then(|| best - BIAS)
 }
 
 /// Returns the first position of `target`, testing a whole chunk at a time.
@@ -389,6 +424,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn baseline_finds_extreme_integers_of_any_size(
+            values in prop::collection::vec(any::<i64>(), 0..70),
+            shift in prop::sample::select(&[0, 1, 2, 3, 60][..]),
+            offset in prop::sample::select(&[0, 8 - (1 << 61), -1 << 61, 1 << 61][..]),
+        ) {
+            let values: Vec<i64> = values.iter().map(|value| (value >> shift).wrapping_add(offset)).collect();
+            let cpu = crate::cpu::Baseline;
+            prop_assert_eq!(best_value(cpu, &values, &|a, b| a > b), values.iter().copied().max());
+            prop_assert_eq!(best_value(cpu, &values, &|a, b| a < b), values.iter().copied().min());
+        }
+
         #[test]
         fn kernels_match_scalar_loops(
             rows in prop::collection::vec((-4i64..4, any::<bool>()), 0..1_200),
