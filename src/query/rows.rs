@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType};
+use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
 
 /// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -44,6 +44,21 @@ pub(crate) fn column_bytes(column: &Column) -> u64 {
         ColumnData::String(values) => values.bytes.len() + values.ends.len() * 4,
     };
     data as u64 + column.present.as_ref().map_or(0, |bits| bits.words.len() as u64 * 8)
+}
+
+/// Returns an empty column with capacity for `rows` values like those of `column`.
+pub(crate) fn with_capacity(column: &Column, rows: usize) -> Column {
+    let data = match &column.data {
+        ColumnData::Float(_) => ColumnData::Float(Vec::with_capacity(rows)),
+        ColumnData::Integer(_) => ColumnData::Integer(Vec::with_capacity(rows)),
+        ColumnData::Unsigned(_) => ColumnData::Unsigned(Vec::with_capacity(rows)),
+        ColumnData::Boolean(_) => ColumnData::Boolean(Vec::with_capacity(rows)),
+        ColumnData::String(strings) => ColumnData::String(StringColumn {
+            ends: Vec::with_capacity(rows),
+            bytes: Vec::with_capacity(rows * (strings.bytes.len() / column.len().max(1) + 1)),
+        }),
+    };
+    Column { data, present: None }
 }
 
 /// Copies a range of rows.

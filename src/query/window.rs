@@ -1,7 +1,5 @@
 //! `GROUP BY time` windows, with optional time zone support.
 
-use std::ops::Range;
-
 use tidemark_engine::model::Window;
 use tidemark_influxql::time_zone::Zone;
 
@@ -140,21 +138,12 @@ impl Windows {
         after
     }
 
-    /// Calls `visit(start, end, rows)` for each run of rows in the same window. `times` may ascend or
-    /// descend.
-    pub(crate) fn runs(&self, times: &[i64], mut visit: impl FnMut(i64, i64, Range<usize>)) {
-        let mut at = 0;
-        while at < times.len() {
-            let (start, end) = self.bounds(times[at]);
-            let first = at;
-            at += 1;
-            if self.interval.is_none() {
-                at = times.len();
-            }
-            while at < times.len() && start <= times[at] && times[at] < end {
-                at += 1;
-            }
-            visit(start, end, first..at);
+    /// Returns the number of leading `times` that are in the window `[start, end)`.
+    #[inline]
+    pub(crate) fn run_length(&self, times: &[i64], (start, end): (i64, i64)) -> usize {
+        match self.interval {
+            None => times.len(),
+            Some(_) => times.iter().take_while(|time| (start..end).contains(*time)).count(),
         }
     }
 }

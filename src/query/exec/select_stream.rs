@@ -163,23 +163,21 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 if plan.calls.is_empty() {
                     return self.emit_raw(batch).await;
                 }
-                self.context
-                    .consume_cpu_budget(CALL_NS * (batch.times.len() * call_indexes.len()) as u64)
-                    .await?;
+                self.context.consume_cpu_budget(CALL_SETUP_NS * call_indexes.len() as u64).await?;
                 for &at in call_indexes {
                     let (call, termination) = (&mut state.calls[at], &mut self.terminations[at]);
                     if termination.is_ended || call.has_enough_results(plan) {
                         continue;
                     }
                     match call.first_row_outside_range(plan, &batch.times, &batch.columns) {
-                        None => call.push(plan, &batch.times, &batch.columns, &plan.aux),
+                        None => call.push(plan, &batch.times, &batch.columns, &self.context).await?,
                         Some(row) => {
                             // A subquery's window may begin before the time range. InfluxDB ends the call's
                             // output there.
                             termination.is_ended = true;
                             let mut before = batch.clone();
                             before.retain_range(0..row);
-                            call.push(plan, &before.times, &before.columns, &plan.aux);
+                            call.push(plan, &before.times, &before.columns, &self.context).await?;
                         }
                     }
                 }

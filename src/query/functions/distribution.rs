@@ -4,6 +4,7 @@
 //! the query yields between parts.
 
 use std::hash::BuildHasher;
+use std::ops::Range;
 
 use hashbrown::{DefaultHashBuilder, HashMap};
 use tidemark_engine::scan::summary::ValueCounts;
@@ -141,10 +142,11 @@ pub(crate) fn select_in_place(keys: &mut [u64], [low, high]: [u64; 2]) -> [u64; 
 #[derive(Default)]
 pub(crate) struct Frequencies {
     pub distinct: u64,
-    /// The highest count, the number of values that have it, and the smallest of them.
+    /// The highest count, the number of values that have it, and the smallest and largest of them.
     count_max: u64,
     values_at_max: u64,
     smallest_at_max: u64,
+    largest_at_max: u64,
 }
 
 impl Frequencies {
@@ -190,10 +192,26 @@ impl Frequencies {
         self.distinct += 1;
         if count > self.count_max {
             (self.count_max, self.values_at_max, self.smallest_at_max) = (count, 1, key);
+            self.largest_at_max = key;
         } else if count == self.count_max {
             self.values_at_max += 1;
             self.smallest_at_max = self.smallest_at_max.min(key);
+            self.largest_at_max = self.largest_at_max.max(key);
         }
+    }
+
+    /// Returns the sorted positions from the first to the last occurrence of any most frequent value.
+    pub(crate) async fn mode_positions(
+        &self,
+        parts: &[ValueCounts],
+        context: &QueryContext,
+    ) -> Result<Range<usize>> {
+        let mut positions = 0..0;
+        let count = |key, count| {
+            positions.start += if key < self.smallest_at_max { count as usize } else { 0 };
+            positions.end += if key <= self.largest_at_max { count as usize } else { 0 };
+        };
+        for_each(parts, context, count).await.map(|()| positions)
     }
 
     /// Returns the result of `mode`, or `None` if InfluxDB's choice depends on the order of the rows.

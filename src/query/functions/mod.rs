@@ -7,7 +7,8 @@
 //! * [`technical`]: moving averages and oscillators for technical analysis;
 //! * `holt_winters`: forecasting;
 //! * [`fill`]: values for empty windows;
-//! * [`order`]: sorting rows by value as InfluxDB does.
+//! * [`order`]: sorting rows by value as InfluxDB does;
+//! * [`steps`]: loops that yield.
 //!
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
@@ -18,12 +19,23 @@ pub(crate) mod holt_winters;
 pub(crate) mod order;
 pub(crate) mod reduce;
 pub(crate) mod statistics;
+pub(crate) mod steps;
 pub(crate) mod technical;
 pub(crate) mod transform;
 
+use std::ops::Range;
+
 use tidemark_engine::model::{Column, FieldType, Value};
 
+use self::steps::{PASS_NS, STEP_ROWS, in_steps, steps};
 use super::rows;
+use crate::context::QueryContext;
+use crate::error::Result;
+
+/// The most points that a reallocation may copy without yielding: 256 KiB per numeric column.
+const REALLOCATED_POINTS_MAX: usize = 32 << 10;
+/// Estimated cost of copying one value from a random position, in nanoseconds.
+const PICK_NS: u64 = 20;
 
 /// The results of one function call for one series: timestamps, nullable values and auxiliary columns.
 #[derive(Debug, Clone)]
@@ -60,8 +72,66 @@ impl Points {
         }
     }
 
+    /// Appends a range of rows.
+    pub(crate) fn append<'a>(
+        &mut self,
+        times: &[i64],
+        values: &Column,
+        aux: impl IntoIterator<Item = &'a Column>,
+        rows: Range<usize>,
+    ) {
+        self.times.extend_from_slice(&times[rows.clone()]);
+        rows::append(&mut self.values, values, rows.clone());
+        self.aux.iter_mut().zip(aux).for_each(|(to, from)| rows::append(to, from, rows.clone()));
+    }
+
+    /// Appends the listed points of `from`. If `time` is set, it replaces their timestamps.
+    pub(crate) async fn append_picked(
+        &mut self,
+        from: &Self,
+        points: &[usize],
+        time: Option<i64>,
+        context: &QueryContext,
+    ) -> Result<()> {
+        for step in steps(0..points.len()) {
+            self.reserve_step(context).await?;
+            for &point in &points[step.clone()] {
+                self.push_row(time.unwrap_or(from.times[point]), &from.values, &from.aux, point);
+            }
+            context.consume_cpu_budget(PICK_NS * (step.len() * (1 + self.aux.len())) as u64).await?;
+        }
+        Ok(())
+    }
+
+    /// Ensures that appending [`STEP_ROWS`] points does not copy many points without yielding.
+    #[inline]
+    pub(crate) async fn reserve_step(&mut self, context: &QueryContext) -> Result<()> {
+        if self.times.len() > REALLOCATED_POINTS_MAX && self.times.len() + STEP_ROWS > self.times.capacity() {
+            Box::pin(self.grow(context)).await?;
+        }
+        Ok(())
+    }
+
+    async fn grow(&mut self, context: &QueryContext) -> Result<()> {
+        let (length, point_ns) = (self.times.len(), PASS_NS * (1 + self.aux.len() as u64));
+        let mut grown = self.with_same_types(2 * length);
+        in_steps(length, point_ns, context, |rows| grown.append(&self.times, &self.values, &self.aux, rows))
+            .await?;
+        *self = grown;
+        Ok(())
+    }
+
+    /// Returns an empty list with the same column types.
+    pub(crate) fn with_same_types(&self, capacity: usize) -> Self {
+        Self {
+            times: Vec::with_capacity(capacity),
+            values: rows::with_capacity(&self.values, capacity),
+            aux: self.aux.iter().map(|column| rows::with_capacity(column, capacity)).collect(),
+        }
+    }
+
     /// Retains only the points whose indexes are in `points`.
-    pub(crate) fn retain_range(&mut self, points: std::ops::Range<usize>) {
+    pub(crate) fn retain_range(&mut self, points: Range<usize>) {
         if points == (0..self.times.len()) {
             return;
         }
@@ -72,8 +142,7 @@ impl Points {
 
     /// Takes all points, leaving `self` empty.
     pub(crate) fn drain(&mut self) -> Self {
-        let types: Vec<FieldType> = self.aux.iter().map(Column::field_type).collect();
-        let empty = Self::empty(self.values.field_type(), &types);
+        let empty = self.with_same_types(0);
         std::mem::replace(self, empty)
     }
 

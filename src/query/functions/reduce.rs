@@ -12,6 +12,9 @@ use super::Points;
 use super::statistics::{
     best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
 };
+use super::steps::{PASS_NS, STEP_ROWS};
+use crate::context::QueryContext;
+use crate::error::Result;
 use crate::rows;
 use crate::window::{Windows, result_time};
 
@@ -58,9 +61,11 @@ impl Reduce {
 
 /// The number of rows that a selector buffers before discarding all but the best.
 const SELECTOR_ROWS: usize = 4096;
+/// Estimated fixed cost of a run of rows in one window, in nanoseconds.
+const RUN_NS: u64 = 50;
 
 /// Evaluates one aggregate or selector over one series.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Reducer {
     function: Reduce,
     windows: Windows,
@@ -69,10 +74,8 @@ pub(crate) struct Reducer {
     /// The bounds of the window being accumulated, if any.
     window: Option<(i64, i64)>,
     accumulator: Accumulator,
-    /// `times`, `values` and `aux` buffer the window's rows for functions that do not use `accumulator`.
-    times: Vec<i64>,
-    values: Column,
-    aux: Vec<Column>,
+    /// The window's rows, for functions that do not use `accumulator`.
+    buffer: Points,
     rng_state: u64,
     /// One entry for each window that had points but no result, which happens when a `percentile` rank is out
     /// of range. The entry is the number of results in `out` before that window.
@@ -107,38 +110,51 @@ impl Reducer {
             uses_window_time,
             window: None,
             accumulator: Accumulator::default(),
-            times: Vec::new(),
-            values: Column::empty(input),
-            aux: aux.iter().map(|field_type| Column::empty(*field_type)).collect(),
+            buffer: Points::empty(input, aux),
             rng_state: seed | 1,
             holes: Vec::new(),
         }
     }
 
-    /// Consumes rows in order, skipping nulls.
-    pub(crate) fn push(&mut self, times: &[i64], values: &Column, aux: &[&Column]) {
-        let windows = self.windows;
-        windows.runs(times, |start, end, rows| {
+    /// Consumes `rows` in order, skipping nulls.
+    pub(crate) async fn push(
+        &mut self,
+        times: &[i64],
+        values: &Column,
+        aux: &[&Column],
+        mut rows: Range<usize>,
+        context: &QueryContext,
+    ) -> Result<()> {
+        let mut window = (0, 0);
+        while let Some(first) = rows.next() {
+            if !(window.0..window.1).contains(&times[first]) {
+                window = self.windows.bounds(times[first]);
+            }
+            rows.start +=
+                self.windows.run_length(&times[rows.start..rows.end.min(first + STEP_ROWS)], window);
+            let run = first..rows.start;
+            context.consume_cpu_budget(RUN_NS + PASS_NS * (run.len() * (1 + aux.len())) as u64).await?;
             // A subquery's rows are not always in time order, so a window's rows may be interleaved with rows
             // of other windows. If those rows are all null, they must not close the current window.
-            if values.present.is_some() && !rows.clone().any(|row| values.is_present(row)) {
-                return;
+            if !run.clone().any(|row| values.is_present(row)) {
+                continue;
             }
-            if self.window != Some((start, end)) {
-                self.close_window();
-                self.window = Some((start, end));
+            if self.window != Some(window) {
+                self.close_window(context).await?;
+                self.window = Some(window);
             }
-            self.accumulate(times, values, aux, rows);
-        });
-    }
-
-    /// Closes the last window of the series.
-    pub(crate) fn finish(&mut self) {
-        self.close_window();
+            self.buffer.reserve_step(context).await?;
+            self.accumulate(times, values, aux, run);
+            if self.has_many_unselected() {
+                Box::pin(self.discard_unselected(context)).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        (self.times.len() + self.holes.len()) as u64 * 8 + rows::column_bytes(&self.values) + self.out.bytes()
+        let Points { times, values, .. } = &self.buffer;
+        (times.len() + self.holes.len()) as u64 * 8 + rows::column_bytes(values) + self.out.bytes()
     }
 
     fn accumulate(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
@@ -151,125 +167,107 @@ impl Reducer {
             }
             Reduce::Sum | Reduce::Mean => self.accumulator.add(values, rows),
             Reduce::Spread => self.accumulator.update_min_max(values, rows),
+            _ if values.present.is_none() => self.buffer.append(times, values, aux.iter().copied(), rows),
             _ => {
-                if values.present.is_none() {
-                    self.buffer(times, values, aux, rows);
-                } else {
-                    rows.filter(|row| values.is_present(*row))
-                        .for_each(|row| self.buffer(times, values, aux, row..row + 1));
-                    self.values.present = None;
-                }
-                if self.times.len() > SELECTOR_ROWS {
-                    self.discard_unselected();
+                // The buffer has no nulls. A bitmap would be rebuilt for all of its rows.
+                let present: Vec<usize> = rows.filter(|row| values.is_present(*row)).collect();
+                self.buffer.times.extend(present.iter().map(|row| times[*row]));
+                rows::append(&mut self.buffer.values, &rows::take(values, &present), 0..present.len());
+                for (to, from) in self.buffer.aux.iter_mut().zip(aux) {
+                    present.iter().for_each(|row| rows::append(to, from, *row..*row + 1));
                 }
             }
         }
     }
 
-    fn buffer(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
-        self.times.extend_from_slice(&times[rows.clone()]);
-        rows::append(&mut self.values, values, rows.clone());
-        for (to, from) in self.aux.iter_mut().zip(aux) {
-            rows::append(to, from, rows.clone());
-        }
+    fn has_many_unselected(&self) -> bool {
+        let selected = match self.function {
+            Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => 1,
+            Reduce::Top(n) | Reduce::Bottom(n) => n,
+            _ => return false,
+        };
+        self.buffer.times.len() > SELECTOR_ROWS.max(selected.saturating_mul(2))
     }
 
     /// Discards the buffered rows that a selector can no longer return.
-    fn discard_unselected(&mut self) {
-        let kept = match self.function {
-            Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => vec![self.best()],
-            Reduce::Top(n) if self.times.len() > 2 * n => best_rows(&self.times, &self.values, n, true),
-            Reduce::Bottom(n) if self.times.len() > 2 * n => best_rows(&self.times, &self.values, n, false),
-            _ => return,
-        };
-        self.times = kept.iter().map(|row| self.times[*row]).collect();
-        self.values = rows::take(&self.values, &kept);
-        self.aux = self.aux.iter().map(|column| rows::take(column, &kept)).collect();
+    async fn discard_unselected(&mut self, context: &QueryContext) -> Result<()> {
+        let selected = self.select(context).await?;
+        let all = self.buffer.drain();
+        self.buffer.append_picked(&all, &selected, None, context).await
     }
 
-    /// Closes the current window and appends its results to `out`.
-    fn close_window(&mut self) {
-        let Some((start, _)) = self.window.take() else { return };
+    /// Appends the results of the current window to `out`. Call it at the end of the series.
+    pub(crate) async fn close_window(&mut self, context: &QueryContext) -> Result<()> {
+        let Some((start, _)) = self.window.take() else { return Ok(()) };
+        self.out.reserve_step(context).await?;
         let start = result_time(start);
-        let accumulator = std::mem::take(&mut self.accumulator);
-        let input = self.values.field_type();
+        let input = self.buffer.values.field_type();
         match self.function {
-            Reduce::Count => {
-                if accumulator.count > 0 {
-                    self.out.push(start, Some(Value::Integer(accumulator.count)));
-                }
-                return;
-            }
-            Reduce::Sum | Reduce::Mean | Reduce::Spread => {
-                if accumulator.count > 0 {
-                    let value = match self.function {
-                        Reduce::Sum => accumulator.sum(input),
-                        Reduce::Mean => accumulator.mean(input),
-                        _ => accumulator.spread(),
-                    };
-                    self.out.push(start, value);
-                }
-                return;
-            }
-            _ => {}
-        }
-        if self.times.is_empty() {
-            return;
-        }
-        let time_of = |row: usize| if self.uses_window_time { start } else { self.times[row] };
-        match &self.function {
+            Reduce::Count | Reduce::Sum | Reduce::Mean | Reduce::Spread if self.accumulator.count == 0 => {}
+            Reduce::Count => self.out.push(start, Some(Value::Integer(self.accumulator.count))),
+            Reduce::Sum => self.out.push(start, self.accumulator.sum(input)),
+            Reduce::Mean => self.out.push(start, self.accumulator.mean(input)),
+            Reduce::Spread => self.out.push(start, self.accumulator.spread()),
+            _ if self.buffer.times.is_empty() => {}
             Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
                 let best = self.best();
-                let time = time_of(best);
-                self.out.push_row(time, &self.values, &self.aux, best);
+                let time = if self.uses_window_time { start } else { self.buffer.times[best] };
+                self.out.push_row(time, &self.buffer.values, &self.buffer.aux, best);
             }
-            Reduce::Median => self.out.push(start, median(&self.values)),
-            Reduce::Mode => {
-                let row = mode(&self.times, &self.values);
-                self.out.push_row(start, &self.values, &self.aux, row);
-            }
-            Reduce::Stddev => self.out.push(start, Some(Value::Float(stddev(&self.values)))),
-            Reduce::Percentile(percentile) => {
-                if let Some(position) = percentile_position(self.times.len() as u64, *percentile) {
-                    let row = sorted_rows(&self.values, position as usize..position as usize + 1)[0];
-                    let time = time_of(row);
-                    self.out.push_row(time, &self.values, &self.aux, row);
-                } else {
-                    self.holes.push(self.out.times.len());
-                }
-            }
-            Reduce::Distinct => {
-                for row in distinct(&self.times, &self.values) {
-                    let time = time_of(row);
-                    self.out.push_row(time, &self.values, &self.aux, row);
-                }
-            }
-            Reduce::Sample(size) => {
-                for row in sample(self.times.len(), *size, &mut self.rng_state) {
-                    let time = self.times[row];
-                    self.out.push_row(time, &self.values, &self.aux, row);
-                }
-            }
-            Reduce::Top(n) | Reduce::Bottom(n) => {
-                let top = matches!(self.function, Reduce::Top(_));
-                for row in best_rows(&self.times, &self.values, *n, top) {
-                    let time = self.times[row];
-                    self.out.push_row(time, &self.values, &self.aux, row);
-                }
-            }
-            Reduce::Count | Reduce::Sum | Reduce::Mean | Reduce::Spread => {}
+            // Boxed, so that the other functions do not carry this large future.
+            _ => Box::pin(self.reduce_buffer(start, context)).await?,
         }
-        self.times.clear();
-        self.values.clear();
-        self.aux.iter_mut().for_each(Column::clear);
+        self.accumulator = Accumulator::default();
+        self.buffer.times.clear();
+        self.buffer.values.clear();
+        self.buffer.aux.iter_mut().for_each(Column::clear);
+        Ok(())
     }
 
-    /// Returns the buffered row that the selector picks.
+    /// Appends the results of a function whose buffer can have any size. `start` is the window's timestamp.
+    async fn reduce_buffer(&mut self, start: i64, context: &QueryContext) -> Result<()> {
+        let values = &self.buffer.values;
+        let uses_window_time = match self.function {
+            Reduce::Median => return median(values, context).await.map(|value| self.out.push(start, value)),
+            Reduce::Stddev => {
+                return stddev(values, context)
+                    .await
+                    .map(|value| self.out.push(start, Some(Value::Float(value))));
+            }
+            Reduce::Mode => true,
+            Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_) => false,
+            _ => self.uses_window_time,
+        };
+        let selected = self.select(context).await?;
+        if selected.is_empty() && matches!(self.function, Reduce::Percentile(_)) {
+            self.holes.push(self.out.times.len());
+        }
+        self.out.append_picked(&self.buffer, &selected, uses_window_time.then_some(start), context).await
+    }
+
+    /// Returns the buffered rows that the function picks.
+    async fn select(&mut self, context: &QueryContext) -> Result<Vec<usize>> {
+        let Points { times, values, .. } = &self.buffer;
+        match self.function {
+            Reduce::Mode => Ok(vec![mode(times, values, context).await?]),
+            Reduce::Percentile(percentile) => match percentile_position(times.len() as u64, percentile) {
+                Some(at) => sorted_rows(values, at as usize..at as usize + 1, context).await,
+                None => Ok(Vec::new()),
+            },
+            Reduce::Distinct => distinct(times, values, context).await,
+            Reduce::Sample(size) => sample(times.len(), size, &mut self.rng_state, context).await,
+            Reduce::Top(n) => best_rows(times, values, n, true, context).await,
+            Reduce::Bottom(n) => best_rows(times, values, n, false, context).await,
+            _ => Ok(vec![self.best()]),
+        }
+    }
+
+    /// Returns the buffered row that `min`, `max`, `first` or `last` picks.
     fn best(&self) -> usize {
-        let mut best = 0;
-        for row in 1..self.times.len() {
-            let by_value = rows::compare(&self.values, row, &self.values, best);
-            let by_time = self.times[row].cmp(&self.times[best]);
+        let (Points { times, values, .. }, mut best) = (&self.buffer, 0);
+        for row in 1..times.len() {
+            let by_value = rows::compare(values, row, values, best);
+            let by_time = times[row].cmp(&times[best]);
             let better = match self.function {
                 Reduce::Min => by_value.then(by_time).is_lt(),
                 Reduce::Max => by_value.reverse().then(by_time).is_lt(),
@@ -285,7 +283,7 @@ impl Reducer {
 
     /// Breaks a timestamp tie in favor of the larger value, except that `first` prefers `false` for booleans.
     fn prefer_on_tie(&self, by_value: Ordering, first: bool) -> Ordering {
-        let is_boolean = matches!(self.values.data, ColumnData::Boolean(_));
+        let is_boolean = matches!(self.buffer.values.data, ColumnData::Boolean(_));
         if is_boolean && first { by_value } else { by_value.reverse() }
     }
 }

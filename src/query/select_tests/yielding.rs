@@ -3,6 +3,7 @@
 use std::pin::{Pin, pin};
 
 use futures_lite::future::{or, poll_once};
+use tidemark_engine::task::yield_budget::set_preemption_check;
 
 use super::*;
 use crate::context::CancelReason;
@@ -92,4 +93,40 @@ fn canceled_query_closes_its_sources_incrementally() {
         assert_eq!(result.err(), Some(QueryError::Killed));
         assert!(steps > 20, "{steps} steps, waiting: {is_waiting}");
     }
+}
+
+#[test]
+fn functions_yield_while_they_finish_a_large_window() {
+    const ROWS: usize = 50_000;
+    let source = source(&format!("m v=0 0\nm v=9000 20000\nm v=0 {ROWS}"), "");
+    let polls = |call: &str| {
+        let query = format!(
+            "SELECT {call} FROM (SELECT floor(mean(v)) AS x FROM m GROUP BY time(1s) fill(linear)) \
+             WHERE time >= 0 AND time <= {ROWS}s LIMIT {ROWS} OFFSET {ROWS}"
+        );
+        let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
+        let context =
+            StatementContext { now: ROWS as i64 * SECOND, query: QueryContext::new(Limits::default()) };
+        // The offset removes all output, which would also yield.
+        let mut sink = CollectingSink::default();
+        let (polls, result) = poll_to_completion(pin!(select(&source, &statement, &context, &mut sink)));
+        assert_eq!((result, context.query.points() > ROWS as u64), (Ok(()), true), "{query}");
+        polls
+    };
+    // Yield at every opportunity. `sum` has no work left at the end of a window.
+    set_preemption_check(|| true);
+    let polls_min = polls("sum(x)") + ROWS / 4096;
+    let mut blocking = vec![
+        "median(x)",
+        "percentile(x, 90)",
+        "mode(x)",
+        "stddev(x)",
+        "distinct(x)",
+        "sample(x, 5)",
+        "top(x, 30000)",
+        "bottom(x, 30000)",
+    ];
+    blocking.retain(|call| polls(call) < polls_min);
+    set_preemption_check(|| false);
+    assert!(blocking.is_empty(), "{blocking:?}");
 }

@@ -23,9 +23,9 @@ pub(crate) async fn join(
     let same_times =
         calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
     let has_duplicates =
-        calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
+        || calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
     let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
-    if calls.len() == 1 || (same_times && !has_duplicates && !is_delayed) {
+    if calls.len() == 1 || (same_times && !has_duplicates() && !is_delayed) {
         let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
         let mut columns = Vec::with_capacity(calls.len());
         for call in calls {

@@ -4,18 +4,19 @@
 //! columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+mod best_per_tags;
 mod early_termination;
 mod join;
 mod partials;
 mod summaries;
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
+use self::best_per_tags::BestPerTags;
 pub(crate) use self::early_termination::EarlyTermination;
 pub(crate) use self::join::join;
 use self::partials::from_partials;
@@ -25,10 +26,10 @@ use crate::exec::pushed::MergedPartials;
 use crate::functions::fill::WindowFiller;
 use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::{Reduce, Reducer};
+use crate::functions::steps::steps;
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
-use crate::rows;
 use crate::window::Windows;
 
 /// The state of one call for one series.
@@ -44,12 +45,9 @@ enum Stage<'a> {
     /// An aggregate or selector, which reduces the points of each window.
     Reduce {
         column: Option<usize>,
-        /// One reducer per tag combination for `top` and `bottom` with tag arguments, otherwise a single
-        /// reducer.
-        reducers: BTreeMap<Vec<Vec<u8>>, Reducer>,
-        aux_types: Vec<FieldType>,
-        /// Seeds the random choices of `sample()`.
-        seed: u64,
+        reducer: Reducer,
+        /// For `top` and `bottom` with tag arguments, the stage before `reducer`.
+        best_per_tags: Option<Box<BestPerTags<'a>>>,
     },
     /// A function of consecutive points, such as `derivative`.
     Transform {
@@ -68,19 +66,14 @@ enum Stage<'a> {
 impl<'a> CallState<'a> {
     pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
         let (stage, call_input) = match &call.node {
-            CallNode::Reduce { input: call_input, .. } => (
-                Stage::Reduce {
-                    column: input_column(call_input),
-                    reducers: BTreeMap::new(),
-                    aux_types: if input_column(call_input).is_some() {
-                        aux_types.to_vec()
-                    } else {
-                        Vec::new()
-                    },
-                    seed,
-                },
-                call_input,
-            ),
+            CallNode::Reduce { function, input: call_input, windows, uses_window_time, group_by, .. } => {
+                let (column, input) = (input_column(call_input), input_type(call_input, plan));
+                let (aux, seed) = if column.is_some() { (aux_types, seed) } else { (&[][..], 1) };
+                let reducer = Reducer::new(function.clone(), *windows, *uses_window_time, input, aux, seed);
+                let best_per_tags = (!group_by.is_empty())
+                    .then(|| Box::new(BestPerTags::new(function, group_by, *windows, input, aux)));
+                (Stage::Reduce { column, reducer, best_per_tags }, call_input)
+            }
             CallNode::Transform { transform, input: call_input, windows } => {
                 let input = input_type(call_input, plan);
                 let transformer = Transformer::new(transform.clone(), *windows, plan.ascending, input);
@@ -99,22 +92,39 @@ impl<'a> CallState<'a> {
         Self { call, ascending: plan.ascending, stage }
     }
 
-    /// Consumes rows of the series in order. `aux` holds the indexes of the auxiliary columns in `columns`.
-    pub(crate) fn push(&mut self, plan: &Plan, times: &[i64], columns: &[Column], aux: &[usize]) {
-        match &mut self.stage {
-            Stage::Nested(inner, _) => inner.push(plan, times, columns, aux),
-            stage => {
-                let windows = node_windows(&self.call.node);
-                // Rows outside this call's time range occur only if another call, such as `derivative`, needs
-                // an extra window.
-                let rows = match windows {
-                    Some(windows) if (windows.start, windows.end) != plan.read_range => {
-                        rows_in_range(times, windows, self.ascending)
-                    }
-                    _ => 0..times.len(),
-                };
-                push_stage(stage, self.call, plan, times, columns, aux, rows);
+    /// Consumes rows of the series in order. `columns` holds the plan's inputs.
+    pub(crate) async fn push(
+        &mut self,
+        plan: &Plan,
+        times: &[i64],
+        columns: &[Column],
+        context: &QueryContext,
+    ) -> Result<()> {
+        let (mut call, mut stage) = (self.call, &mut self.stage);
+        while let Stage::Nested(inner, _) = stage {
+            (call, stage) = (inner.call, &mut inner.stage);
+        }
+        // Rows outside this call's time range occur only if another call, such as `derivative`, needs an
+        // extra window.
+        let rows = match node_windows(&call.node) {
+            Some(windows) if (windows.start, windows.end) != plan.read_range => {
+                rows_in_range(times, windows, self.ascending)
             }
+            _ => 0..times.len(),
+        };
+        match stage {
+            Stage::Reduce { column: Some(column), reducer, best_per_tags } => {
+                let aux: Vec<&Column> = plan.aux.iter().map(|at| &columns[*at]).collect();
+                let values = &columns[*column];
+                match best_per_tags {
+                    Some(best) => Box::pin(best.push(times, values, &aux, columns, rows, context)).await,
+                    None => reducer.push(times, values, &aux, rows, context).await,
+                }
+            }
+            Stage::Transform { column: Some(column), transformer } => {
+                transform_rows(transformer, times, &columns[*column], rows, context).await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -160,9 +170,7 @@ impl<'a> CallState<'a> {
             // In InfluxDB, windows with too few points for a percentile can cut off the next series, so all
             // windows must be read; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) if !plan.has_one_series() => None,
-            (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by, .. }) if group_by.is_empty() => {
-                reducers.values().next().map(|reducer| &reducer.out)
-            }
+            (Stage::Reduce { reducer, best_per_tags: None, .. }, _) => Some(&reducer.out),
             _ => None,
         };
         results.is_some_and(|results| results.times.len() as u64 >= plan.rows_needed())
@@ -172,7 +180,8 @@ impl<'a> CallState<'a> {
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         match &self.stage {
-            Stage::Reduce { reducers, .. } => reducers.values().map(Reducer::bytes).sum(),
+            Stage::Reduce { best_per_tags: Some(best), .. } => best.bytes,
+            Stage::Reduce { reducer, .. } => reducer.bytes(),
             Stage::Transform { transformer, .. } => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
             Stage::HoltWinters { .. } => 0,
@@ -262,7 +271,7 @@ impl<'a> CallState<'a> {
     ) -> Result<Points> {
         let Self { call, ascending, stage } = self;
         let (mut points, holes) =
-            finish_stage(stage, call, ascending, rows_needed, windows_max, termination, context).await?;
+            finish_stage(stage, ascending, rows_needed, windows_max, termination, context).await?;
         if let CallNode::Reduce { fill, windows, .. } = &call.node {
             let windows = (apply_fill && fill.is_some()).then_some(windows);
             if termination.has_other_calls && !termination.is_argument {
@@ -278,18 +287,24 @@ impl<'a> CallState<'a> {
 /// The number of points that are processed between checks whether the query must yield the core.
 const POINTS_PER_YIELD: usize = 1024;
 /// Estimated cost of one point in a function, in nanoseconds.
-const POINT_NS: u64 = 50;
+const POINT_NS: u64 = 30;
 
-/// Passes `points` to `push` in batches, yielding between them.
-async fn push_in_batches(
-    points: &Points,
+/// Passes `rows` to `transformer` in steps.
+async fn transform_rows(
+    transformer: &mut Transformer,
+    times: &[i64],
+    values: &Column,
+    rows: Range<usize>,
     context: &QueryContext,
-    mut push: impl FnMut(&[i64], &Column),
 ) -> Result<()> {
-    for start in (0..points.times.len()).step_by(POINTS_PER_YIELD) {
-        let end = (start + POINTS_PER_YIELD).min(points.times.len());
-        push(&points.times[start..end], &points.values.slice(start, end));
-        context.consume_cpu_budget((end - start) as u64 * POINT_NS).await?;
+    for step in steps(rows) {
+        transformer.out.reserve_step(context).await?;
+        if step.len() == times.len() {
+            transformer.push(times, values);
+        } else {
+            transformer.push(&times[step.clone()], &values.slice(step.start, step.end));
+        }
+        context.consume_cpu_budget(step.len() as u64 * POINT_NS).await?;
     }
     Ok(())
 }
@@ -326,76 +341,10 @@ fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usi
     }
 }
 
-/// Passes the given `rows` of a batch to a function that reads an input column.
-fn push_stage(
-    stage: &mut Stage<'_>,
-    call: &CallPlan,
-    plan: &Plan,
-    times: &[i64],
-    columns: &[Column],
-    aux: &[usize],
-    rows: Range<usize>,
-) {
-    match stage {
-        Stage::Reduce { column: Some(column), reducers, aux_types, seed } => {
-            let is_full_batch = rows == (0..times.len());
-            let aux_columns: Vec<&Column> = aux.iter().map(|at| &columns[*at]).collect();
-            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &call.node else {
-                return;
-            };
-            let input = plan.inputs[*column].kind.field_type().unwrap_or(FieldType::Float);
-            let new_reducer =
-                || Reducer::new(function.clone(), *windows, *uses_window_time, input, aux_types, *seed);
-            if group_by.is_empty() {
-                let reducer = reducers.entry(Vec::new()).or_insert_with(new_reducer);
-                if is_full_batch {
-                    reducer.push(times, &columns[*column], &aux_columns);
-                } else {
-                    let values = rows::slice(&columns[*column], rows.clone());
-                    let aux_columns: Vec<Column> =
-                        aux_columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
-                    reducer.push(&times[rows], &values, &aux_columns.iter().collect::<Vec<_>>());
-                }
-                return;
-            }
-            // Keep the best point per tag combination and window. `finish_stage` selects among them.
-            let best = if matches!(function, Reduce::Top(_)) { Reduce::Max } else { Reduce::Min };
-            for row in rows {
-                let key: Vec<Vec<u8>> = group_by
-                    .iter()
-                    .map(|at| match columns[*at].get(row) {
-                        Some(Value::String(text)) => text,
-                        _ => Vec::new(),
-                    })
-                    .collect();
-                let reducer = reducers
-                    .entry(key)
-                    .or_insert_with(|| Reducer::new(best.clone(), *windows, false, input, aux_types, *seed));
-                let values = rows::slice(&columns[*column], row..row + 1);
-                if !values.is_present(0) {
-                    continue;
-                }
-                let aux_columns: Vec<Column> =
-                    aux_columns.iter().map(|column| rows::slice(column, row..row + 1)).collect();
-                reducer.push(&times[row..row + 1], &values, &aux_columns.iter().collect::<Vec<_>>());
-            }
-        }
-        Stage::Transform { column: Some(column), transformer } => {
-            if rows == (0..times.len()) {
-                transformer.push(times, &columns[*column]);
-            } else {
-                transformer.push(&times[rows.clone()], &rows::slice(&columns[*column], rows));
-            }
-        }
-        _ => {}
-    }
-}
-
 /// Returns a call's results before the fill, and an entry for each window that had points but no result. The
 /// entry is the number of results before that window.
 async fn finish_stage(
     stage: Stage<'_>,
-    call: &CallPlan,
     ascending: bool,
     rows_needed: u64,
     windows_max: u64,
@@ -404,44 +353,12 @@ async fn finish_stage(
 ) -> Result<(Points, Vec<usize>)> {
     let points = match stage {
         Stage::Precomputed(points, holes) => return Ok((points, holes)),
-        Stage::Reduce { reducers, aux_types, .. } => {
-            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &call.node else {
-                return Ok((Points::empty(call.output, &[]), Vec::new()));
-            };
-            if group_by.is_empty() {
-                let mut reducers = reducers;
-                return Ok(match reducers.pop_first() {
-                    None => (Points::empty(call.output, &aux_types), Vec::new()),
-                    Some((_, mut reducer)) => {
-                        reducer.finish();
-                        (reducer.out, reducer.holes)
-                    }
-                });
+        Stage::Reduce { mut reducer, best_per_tags, .. } => {
+            if let Some(best) = best_per_tags {
+                Box::pin(best.finish(&mut reducer, ascending, context)).await?;
             }
-            // Apply the function to the best points of all tag combinations, in time order.
-            let mut candidates = Points::empty(call.output, &aux_types);
-            for mut reducer in reducers.into_values() {
-                reducer.finish();
-                let rows = 0..reducer.out.times.len();
-                candidates.times.extend_from_slice(&reducer.out.times);
-                rows::append(&mut candidates.values, &reducer.out.values, rows.clone());
-                for (to, from) in candidates.aux.iter_mut().zip(&reducer.out.aux) {
-                    rows::append(to, from, rows.clone());
-                }
-            }
-            let mut order: Vec<usize> = (0..candidates.times.len()).collect();
-            order.sort_by(|a, b| {
-                let by_time = candidates.times[*a].cmp(&candidates.times[*b]);
-                if ascending { by_time } else { by_time.reverse() }
-            });
-            let times: Vec<i64> = order.iter().map(|row| candidates.times[*row]).collect();
-            let values = rows::take(&candidates.values, &order);
-            let aux: Vec<Column> = candidates.aux.iter().map(|column| rows::take(column, &order)).collect();
-            let mut reducer =
-                Reducer::new(function.clone(), *windows, *uses_window_time, call.output, &aux_types, 1);
-            reducer.push(&times, &values, &aux.iter().collect::<Vec<_>>());
-            reducer.finish();
-            reducer.out
+            reducer.close_window(context).await?;
+            return Ok((reducer.out, reducer.holes));
         }
         Stage::Transform { mut transformer, .. } => {
             transformer.finish();
@@ -473,23 +390,12 @@ async fn finish_stage(
                     }
                     out
                 }
-                Stage::Reduce { .. } => {
-                    let CallNode::Reduce { function, windows, uses_window_time, .. } = &call.node else {
-                        return Ok((points, Vec::new()));
-                    };
-                    let input = points.values.field_type();
-                    let mut reducer =
-                        Reducer::new(function.clone(), *windows, *uses_window_time, input, &[], 1);
-                    push_in_batches(&points, context, |times, values| reducer.push(times, values, &[]))
-                        .await?;
-                    reducer.finish();
+                Stage::Reduce { mut reducer, .. } => {
+                    reducer.push(&points.times, &points.values, &[], 0..points.times.len(), context).await?;
+                    reducer.close_window(context).await?;
                     reducer.out
                 }
-                other => {
-                    let other =
-                        finish_stage(other, call, ascending, rows_needed, windows_max, termination, context);
-                    Box::pin(other).await?.0
-                }
+                _ => points,
             }
         }
     };
@@ -522,13 +428,14 @@ async fn transform_call(
         let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), context).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
-            push_in_batches(&points, context, |times, values| transformer.push(times, values)).await?;
+            transform_rows(transformer, &points.times, &points.values, 0..points.times.len(), context)
+                .await?;
             if is_end {
                 transformer.finish();
             }
             points = transformer.out.drain();
         }
-        push_in_batches(&points, context, |times, values| outermost.push(times, values)).await?;
+        transform_rows(&mut outermost, &points.times, &points.values, 0..points.times.len(), context).await?;
         if is_end {
             outermost.finish();
             break;
