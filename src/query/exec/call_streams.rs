@@ -1,5 +1,6 @@
 //! Reads the sources of a SELECT once per [`ReadMode`] that its calls need, and merges those streams. If the
-//! calls are pushed down, the streams are opened only if that fails, and they skip the finished series.
+//! calls are pushed down, the streams are opened only if that fails, and they skip the finished series. If
+//! it fails for only a few long series, each of them gets its own streams (a *rescan*).
 //!
 //! A call is a function call in the select list, such as `mean(v)`. A source is a measurement or subquery in
 //! the FROM clause.
@@ -8,16 +9,23 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 use std::rc::Rc;
 
+use super::by_series::{self, BySeriesSource};
 use super::input_batch::InputBatch;
-use super::pushed::{Pushed, PushedSource};
-use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
+use super::pushed::{MergedPartials, Pushed, PushedSource};
+use super::read_mode::{ReadMode, SeriesOverlap, overlap_sample, series_overlap};
 use super::selector_columns;
 use super::sources::SourceMerger;
 use crate::context::QueryContext;
-use crate::error::Result;
+use crate::error::{QueryError, Result};
 use crate::plan::{Plan, PlannedSource};
 use crate::rows::SeriesId;
 use crate::source::DataSource;
+
+/// A shorter series is not worth a rescan, because starting a scan costs as much as thousands of rows.
+const RESCAN_VALUES_MIN: u64 = 4096;
+/// Rescans run one at a time, so a query gets only a few at first, and then one for every few series.
+const INITIAL_RESCANS: u64 = 3;
+const SERIES_PER_RESCAN: u64 = 8;
 
 /// The input streams of one SELECT, merged series by series.
 pub(crate) struct CallStreams<'a, D: DataSource> {
@@ -27,6 +35,14 @@ pub(crate) struct CallStreams<'a, D: DataSource> {
     /// Seeds the random choices of `sample()`.
     seed: u64,
     pushed: Option<PushedSource<'a, D>>,
+    /// The series that `streams` read while `pushed` waits.
+    rescan: Option<Rc<SeriesId>>,
+    /// Grows by one for each pushed series. A rescan costs [`SERIES_PER_RESCAN`].
+    rescan_credit: u64,
+    /// Replaces `streams` while it is set, with the series of its last batch.
+    by_series: Option<(Box<BySeriesSource<'a, D>>, Option<Rc<SeriesId>>)>,
+    /// The cached result of [`Self::needs_influxdb_tie_breaking`].
+    needs_tie_breaking: Option<bool>,
     /// The indexes of all calls.
     all_calls: Rc<[usize]>,
     /// The series at which `streams` take over from `pushed`.
@@ -56,16 +72,31 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             context: context.clone(),
             seed,
             pushed,
+            rescan: None,
+            rescan_credit: INITIAL_RESCANS * SERIES_PER_RESCAN,
+            by_series: None,
+            needs_tie_breaking: None,
             all_calls,
             first_series,
             streams: Vec::new(),
         }
     }
 
-    /// Returns rows instead of partial aggregates, starting again at `series`.
-    pub(crate) fn read_rows_from(&mut self, series: Rc<SeriesId>) {
-        self.skip_source();
-        (self.pushed, self.first_series) = (None, Bound::Included(series));
+    /// Returns `series` again as rows, because its `partials` do not determine the result. Later series may
+    /// come in either form.
+    pub(crate) fn read_rows_of(&mut self, series: Rc<SeriesId>, partials: &MergedPartials) {
+        let can_rescan = self.plan.only_scan().is_some() && !self.plan.dimensions.is_empty();
+        if can_rescan && self.rescan_credit >= SERIES_PER_RESCAN && partials.has_values(RESCAN_VALUES_MIN) {
+            self.rescan_credit -= SERIES_PER_RESCAN;
+            self.rescan = Some(series.clone());
+        } else {
+            self.end_pushdown();
+        }
+        self.first_series = Bound::Included(series);
+    }
+
+    fn end_pushdown(&mut self) {
+        self.pushed.take().iter_mut().for_each(PushedSource::skip_source);
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
@@ -85,6 +116,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Closes all sources, yielding between them. No rows follow.
     pub(crate) async fn close(&mut self) {
         self.pushed.iter_mut().for_each(PushedSource::close);
+        self.by_series = None;
         for stream in &mut self.streams {
             stream.sources.close().await;
         }
@@ -93,18 +125,28 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Returns the next batch and the indexes of the calls that consume it. Each series is complete before
     /// the next begins.
     pub(crate) async fn next(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
+        if self.rescan.is_some()
+            && let Some(next) = Box::pin(self.next_of_rescan()).await?
+        {
+            return Ok(Some(next));
+        }
         if let Some(pushed) = &mut self.pushed {
             match pushed.next().await? {
                 Pushed::Batch(batch) => {
+                    self.rescan_credit += 1;
                     self.first_series = Bound::Excluded(batch.series().clone());
                     return Ok(Some((self.all_calls.clone(), batch)));
                 }
                 Pushed::End => return Ok(None),
-                Pushed::NeedsRows => pushed.skip_source(),
+                Pushed::NeedsRows => self.end_pushdown(),
             }
-            self.pushed = None;
         }
         if self.streams.is_empty() {
+            match Box::pin(self.next_by_series()).await? {
+                Pushed::Batch(batch) => return Ok(Some((self.all_calls.clone(), batch))),
+                Pushed::End => return Ok(None),
+                Pushed::NeedsRows => {}
+            }
             Box::pin(self.open()).await?;
         }
         while let Some((calls, batch)) = self.next_rows().await? {
@@ -114,6 +156,61 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             self.context.yield_if_due().await?;
         }
         Ok(None)
+    }
+
+    /// Returns the next batch of the rescan, or ends it.
+    async fn next_of_rescan(&mut self) -> Result<Option<(Rc<[usize]>, InputBatch)>> {
+        let Some(series) = self.rescan.clone() else { return Ok(None) };
+        let is_first = self.streams.is_empty();
+        let next = async {
+            if is_first {
+                self.open().await?;
+                self.streams.iter_mut().for_each(|stream| stream.sources.restrict_to(&series.tags));
+            }
+            self.next_rows().await
+        };
+        match next.await {
+            Ok(None) => self.first_series = Bound::Excluded(series),
+            // The waiting scan may hold the memory that this one needs.
+            Err(QueryError::MemoryLimitExceeded { .. }) if is_first => self.end_pushdown(),
+            next => return next,
+        }
+        (self.rescan, self.streams) = (None, Vec::new());
+        Ok(None)
+    }
+
+    /// Reads the next batch [one series at a time](by_series), if that is possible.
+    async fn next_by_series(&mut self) -> Result<Pushed> {
+        let (plan, has_tie) = (self.plan, matches!(self.first_series, Bound::Included(_)));
+        if self.by_series.is_none()
+            && let Some(scan) = by_series::suitable_scan(plan, has_tie, &self.context)
+        {
+            let keys = Box::pin(overlap_sample(self.storage, scan, plan, self.context.limits().budget_bytes))
+                .await?;
+            self.needs_tie_breaking =
+                Some(SeriesOverlap::from_sample(&keys, plan) == SeriesOverlap::SharedTagSet);
+            let source =
+                Box::pin(BySeriesSource::start(plan, scan, &keys, self.storage, &self.context)).await?;
+            self.by_series = source.map(|source| (Box::new(source), None));
+        }
+        while let Some((source, last_series)) = &mut self.by_series {
+            match source.next().await? {
+                Pushed::Batch(batch) => {
+                    *last_series = Some(batch.series().clone());
+                    if !self.is_finished(batch.series()) {
+                        return Ok(Pushed::Batch(batch));
+                    }
+                }
+                Pushed::End => return Ok(Pushed::End),
+                Pushed::NeedsRows => {
+                    if let Some(series) = last_series.take().filter(|series| !self.is_finished(series)) {
+                        self.first_series = Bound::Excluded(series);
+                    }
+                    self.by_series = None;
+                }
+            }
+        }
+        Ok(Pushed::NeedsRows)
     }
 
     /// Returns whether the series precedes `first_series`.
@@ -162,7 +259,10 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             }
         }
         let is_shared = modes.iter().all(|(mode, _)| *mode == ReadMode::AllInputs);
-        if is_shared || !self.needs_influxdb_tie_breaking().await? {
+        if !is_shared && self.needs_tie_breaking.is_none() {
+            self.needs_tie_breaking = Some(self.needs_influxdb_tie_breaking().await?);
+        }
+        if is_shared || self.needs_tie_breaking == Some(false) {
             let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::AllInputs);
             modes = vec![(mode, (0..self.plan.calls.len()).collect())];
         }

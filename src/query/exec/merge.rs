@@ -70,6 +70,19 @@ impl<S: ChunkStream> StreamCursor<S> {
         Ok(())
     }
 
+    /// Takes the remaining rows of the current chunk.
+    fn take_rows(&mut self) -> Option<MergedChunk> {
+        let (group, mut times, mut columns) = match self.chunk.take()? {
+            ScanChunk::Rows { group, times, columns, .. } => (group, times, columns),
+            other => (other.group().clone(), Vec::new(), Vec::new()),
+        };
+        if self.at > 0 {
+            columns = columns.iter().map(|column| rows::slice(column, self.at..times.len())).collect();
+            times.drain(..self.at);
+        }
+        Some(MergedChunk { group, times, columns })
+    }
+
     #[inline]
     fn group(&self) -> Option<&ScanGroup> {
         self.chunk.as_ref().map(ScanChunk::group)
@@ -138,7 +151,12 @@ impl<S: ChunkStream> MergedScan<S> {
         }
         // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
-        let Some(group) = self.first_group(reverses_ties).await? else { return Ok(None) };
+        let Some(first) = self.first_cursor(reverses_ties).await? else { return Ok(None) };
+        let group = self.cursors[first].group();
+        if self.tie_order.is_none() && self.cursors[first + 1..].iter().all(|other| other.group() != group) {
+            return Ok(self.cursors[first].take_rows());
+        }
+        let Some(group) = group.cloned() else { return Ok(None) };
         if let Some(order) = &self.tie_order {
             self.tie_merger = Some((group, TieMerger::new(order.clone(), self.cursors.len())));
             return self.next_rows_in_tie_order().await;
@@ -152,13 +170,19 @@ impl<S: ChunkStream> MergedScan<S> {
         Ok(Some(self.merge_group_rows(group, &group_cursors)))
     }
 
-    /// Loads a chunk of every stream, and returns the group that comes first.
-    async fn first_group(&mut self, reverses_ties: bool) -> Result<Option<ScanGroup>> {
-        for cursor in &mut self.cursors {
+    /// Loads a chunk of every stream, and returns the index of the first cursor in the group that comes first.
+    async fn first_cursor(&mut self, reverses_ties: bool) -> Result<Option<usize>> {
+        for cursor in self.cursors.iter_mut().filter(|cursor| cursor.chunk.is_none()) {
             cursor.load_chunk(reverses_ties).await?;
         }
-        let groups = self.cursors.iter().filter_map(StreamCursor::group);
-        Ok(if self.descending { groups.max() } else { groups.min() }.cloned())
+        let groups = self.cursors.iter().enumerate().filter_map(|(at, cursor)| Some((at, cursor.group()?)));
+        let first = groups.min_by(|(_, a), (_, b)| if self.descending { b.cmp(a) } else { a.cmp(b) });
+        Ok(first.map(|(at, _)| at))
+    }
+
+    /// Returns the group that [`next_group`](Self::next_group) will return.
+    pub(crate) async fn peek_group(&mut self) -> Result<Option<&ScanGroup>> {
+        Ok(self.first_cursor(false).await?.and_then(|first| self.cursors[first].group()))
     }
 
     /// Returns the next rows of the current tag set, or `None` at its end.
@@ -193,14 +217,18 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Returns all chunks of the next group, without merging them. Do not mix with [`next`](Self::next).
+    /// The group is moved out of the first chunk.
     pub(crate) async fn next_group(
         &mut self,
         context: &QueryContext,
     ) -> Result<Option<(ScanGroup, Vec<ScanChunk>)>> {
-        let Some(group) = self.first_group(false).await? else { return Ok(None) };
-        let (mut chunks, mut bytes) = (Vec::new(), 0);
-        for cursor in &mut self.cursors {
-            while let Some(chunk) = cursor.chunk.take_if(|chunk| *chunk.group() == group) {
+        let Some(first) = self.first_cursor(false).await? else { return Ok(None) };
+        let (mut chunks, mut bytes) = (Vec::<ScanChunk>::new(), 0);
+        for cursor in &mut self.cursors[first..] {
+            while let Some(chunk) = cursor
+                .chunk
+                .take_if(|chunk| chunks.first().is_none_or(|first| first.group() == chunk.group()))
+            {
                 // Unlike partial aggregates, the other chunks grow with the data, and are copied once.
                 if !matches!(chunk, ScanChunk::Partials { .. }) {
                     bytes += 2 * chunk.bytes();
@@ -210,24 +238,15 @@ impl<S: ChunkStream> MergedScan<S> {
                 cursor.load_chunk(false).await?;
             }
         }
-        Ok(Some((group, chunks)))
+        let (ScanChunk::Rows { group, .. }
+        | ScanChunk::Partials { group, .. }
+        | ScanChunk::Summaries { group, .. }) = &mut chunks[0];
+        Ok(Some((ScanGroup { values: std::mem::take(&mut group.values) }, chunks)))
     }
 
     /// Merges the rows of a group until one core's chunk is exhausted. `group_cursors` holds the indexes of
     /// the cursors that are positioned in the group.
     fn merge_group_rows(&mut self, group: ScanGroup, group_cursors: &[usize]) -> MergedChunk {
-        if let [index] = group_cursors {
-            let cursor = &mut self.cursors[*index];
-            let at = cursor.at;
-            if let Some(ScanChunk::Rows { mut times, mut columns, .. }) = cursor.chunk.take() {
-                if at > 0 {
-                    columns = columns.iter().map(|column| rows::slice(column, at..times.len())).collect();
-                    times.drain(..at);
-                }
-                return MergedChunk { group, times, columns };
-            }
-            return MergedChunk { group, times: Vec::new(), columns: Vec::new() };
-        }
         let descending = self.descending;
         // Compute the row order first, then copy each column in one pass.
         let mut order: Vec<RowRef> = Vec::new();

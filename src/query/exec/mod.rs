@@ -11,6 +11,7 @@
 //! - [`call_streams`] opens one input stream for each way in which the calls need their rows read; see
 //!   `read_mode`.
 //! - `pushed` replaces those streams if the cores compute the functions.
+//! - `by_series` replaces them for a `percentile` or `mode` that depends on the order of all rows.
 //! - [`sources`] reads the sources of each stream. A source that is a subquery is another [`SelectStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
@@ -18,6 +19,7 @@
 //! - [`calls`] evaluates function calls, and `project` computes the output columns.
 //! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
 
+mod by_series;
 pub(crate) mod call_streams;
 pub(crate) mod calls;
 pub(crate) mod go_heap;

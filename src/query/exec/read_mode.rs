@@ -170,6 +170,18 @@ pub(crate) enum SeriesOverlap {
     TooManySeries,
 }
 
+impl SeriesOverlap {
+    pub(super) fn from_sample(keys: &[Vec<u8>], plan: &Plan) -> Self {
+        if keys.len() as u64 > TIED_SERIES_MAX {
+            Self::TooManySeries
+        } else if shares_a_tag_set(keys, &plan.dimensions) {
+            Self::SharedTagSet
+        } else {
+            Self::Disjoint
+        }
+    }
+}
+
 /// Determines whether several series share a tag set, and so may have rows with equal timestamps.
 pub(crate) async fn series_overlap<D: DataSource>(
     storage: &D,
@@ -177,24 +189,27 @@ pub(crate) async fn series_overlap<D: DataSource>(
     plan: &Plan,
     budget_bytes: u64,
 ) -> Result<SeriesOverlap> {
+    Ok(SeriesOverlap::from_sample(&overlap_sample(storage, scan, plan, budget_bytes).await?, plan))
+}
+
+/// Returns enough series keys to determine their overlap, or none if the query groups by all tags.
+pub(super) async fn overlap_sample<D: DataSource>(
+    storage: &D,
+    scan: &MeasurementScan,
+    plan: &Plan,
+    budget_bytes: u64,
+) -> Result<Vec<Vec<u8>>> {
     let is_grouped =
         |tag: &Vec<u8>| plan.dimensions.iter().any(|dimension| dimension.as_bytes() == tag.as_slice());
     if scan.measurement.schema.tag_keys.iter().all(is_grouped) {
-        return Ok(SeriesOverlap::Disjoint);
+        return Ok(Vec::new());
     }
     let time = time_range(plan.read_range.0, plan.read_range.1);
-    let keys = series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
-    Ok(if keys.len() as u64 > TIED_SERIES_MAX {
-        SeriesOverlap::TooManySeries
-    } else if shares_a_tag_set(&keys, &plan.dimensions) {
-        SeriesOverlap::SharedTagSet
-    } else {
-        SeriesOverlap::Disjoint
-    })
+    series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await
 }
 
 /// Returns whether any two series belong to the same tag set.
-fn shares_a_tag_set(keys: &[Vec<u8>], dimensions: &[String]) -> bool {
+pub(super) fn shares_a_tag_set(keys: &[Vec<u8>], dimensions: &[String]) -> bool {
     let mut seen = HashSet::with_capacity(keys.len());
     let dimensions = TagNames::new(dimensions.iter().map(String::as_bytes));
     !keys.iter().all(|key| seen.insert(dimensions.values(key)))

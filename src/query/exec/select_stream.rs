@@ -142,7 +142,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 for (call, termination) in state.calls.iter_mut().zip(&self.terminations) {
                     if !termination.is_ended && !call.push_partials(plan, &partials, &self.context).await? {
                         self.current_series = None;
-                        self.streams.read_rows_from(series);
+                        self.streams.read_rows_of(series, &partials);
                         return Ok(());
                     }
                     self.context.consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows).await?;

@@ -12,7 +12,7 @@ use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType};
+use tidemark_engine::model::{Column, ColumnData, FieldType, TagFilter};
 use tidemark_engine::scan::filter::selected_rows;
 
 use super::input_batch::{INPUT_NS, InputBatch, series_id};
@@ -83,6 +83,20 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             _ => Ordering::Equal,
         });
         Self { plan, storage, context: context.clone(), streams: streams.into(), interleaved, heap: None }
+    }
+
+    /// Restricts the measurements to one tag set. Call it before the first read.
+    pub(crate) fn restrict_to(&mut self, tag_values: &[Vec<u8>]) {
+        for stream in &mut self.streams {
+            let SourceState::Scan { scan, .. } = &mut stream.state else { continue };
+            let tags = self.plan.dimensions.iter().zip(tag_values);
+            let tags = tags.map(|(name, value)| TagFilter::Equal {
+                name: name.clone().into_bytes(),
+                value: value.clone(),
+            });
+            let filter = &mut scan.to_mut().series;
+            *filter = Some(TagFilter::all(filter.take().into_iter().chain(tags)));
+        }
     }
 
     /// Returns whether several sources may return rows of the same series.

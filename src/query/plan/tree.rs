@@ -139,6 +139,14 @@ impl Plan {
         }
     }
 
+    /// Returns the scan if the only source is a measurement, and neither SLIMIT nor SOFFSET restricts it.
+    pub(crate) fn only_scan(&self) -> Option<&MeasurementScan> {
+        match self.sources.as_slice() {
+            [PlannedSource::Measurement(scan)] if (self.slimit, self.soffset) == (0, 0) => Some(scan),
+            _ => None,
+        }
+    }
+
     /// Returns whether the query is certain to produce at most one series.
     pub(crate) fn has_one_series(&self) -> bool {
         self.dimensions.is_empty() && self.reads_one_measurement()

@@ -1,6 +1,7 @@
 //! Tests SELECT against [`crate::source::memory`]. Where InfluxDB's behavior is not obvious, the expected
 //! results were recorded from influxd 1.6.7.
 
+mod by_series;
 mod limits;
 mod names;
 mod percentile;

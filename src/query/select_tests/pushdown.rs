@@ -9,10 +9,10 @@ use crate::error::Result;
 const START: u64 = 1_616_806_800;
 
 /// A linear congruential generator.
-struct Random(u64);
+pub(super) struct Random(pub u64);
 
 impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
     }
@@ -120,7 +120,7 @@ fn only_results_reach_the_coordinator() {
     }
 }
 
-fn run(source: &MemorySource, query: &str, limits: Limits, now: i64) -> Result<Vec<Series>> {
+pub(super) fn run(source: &MemorySource, query: &str, limits: Limits, now: i64) -> Result<Vec<Series>> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let (context, mut sink) =
         (StatementContext { now, query: QueryContext::new(limits) }, CollectingSink::default());

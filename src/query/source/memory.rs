@@ -1,7 +1,7 @@
 //! A simple in-memory [`DataSource`] for tests. It spreads its series over two simulated cores.
 
 use std::borrow::Cow;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
@@ -36,6 +36,10 @@ pub(crate) struct MemorySource {
     pub chunks_left: Rc<Cell<Option<usize>>>,
     /// Makes the source act like a cluster with nodes of an older release.
     pub lacks_extended_scans: bool,
+    /// If there are any, each series moves to the other core from one shard group to the next.
+    pub shard_groups: Vec<TimeRange>,
+    /// The requests of all scans so far.
+    pub scans: RefCell<Vec<ScanRequest>>,
 }
 
 /// The number of streams per scan.
@@ -166,7 +170,7 @@ impl DataSource for MemorySource {
     }
 
     fn group_ranges(&self, _policy: &PolicyName, _time: TimeRange) -> Vec<TimeRange> {
-        vec![TimeRange::ALL]
+        if self.shard_groups.is_empty() { vec![TimeRange::ALL] } else { self.shard_groups.clone() }
     }
 
     fn shard_count(&self, _policy: &PolicyName, _time: TimeRange) -> u64 {
@@ -236,6 +240,7 @@ impl DataSource for MemorySource {
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<MemoryStream>> {
+        self.scans.borrow_mut().push(request.clone());
         let mut streams = Vec::new();
         for core in 0..CORES {
             let (chunks, left) = (self.scan_core(policy, request, core)?, self.chunks_left.clone());
@@ -259,11 +264,10 @@ impl MemorySource {
         // Group → rows as (time, key, values).
         let mut groups: BTreeMap<ScanGroup, Vec<(i64, Vec<u8>, Vec<Option<Value>>)>> = BTreeMap::new();
         for (key, rows) in self.series(policy, &request.measurement) {
-            if series_key::hash(key) % CORES != core
-                || !request.series.as_ref().is_none_or(|filter| matches_filter(filter, key))
-            {
+            if !request.series.as_ref().is_none_or(|filter| matches_filter(filter, key)) {
                 continue;
             }
+            let first_core = series_key::hash(key) % CORES;
             let tag =
                 |name: &[u8]| series_key::tag_value(key, name).map(|value| Cow::Owned(value.into_owned()));
             let series_match = program.as_ref().map(|program| program.match_series(&tag));
@@ -275,6 +279,10 @@ impl MemorySource {
                     .collect(),
             };
             for (time, fields) in rows.range(request.time.start..request.time.end.max(request.time.start)) {
+                let shard_group = self.shard_groups.partition_point(|range| range.end <= *time);
+                if (first_core + shard_group as u64) % CORES != core {
+                    continue;
+                }
                 let is_match = match (&program, &series_match) {
                     (Some(program), Some(SeriesMatch::Rows(series))) => {
                         let columns: Vec<Option<Column>> = program

@@ -80,6 +80,14 @@ impl MergedPartials {
         Ok(Some(merged))
     }
 
+    /// Returns whether the summaries stand for at least `count` values.
+    pub(crate) fn has_values(&self, mut count: u64) -> bool {
+        self.values.iter().flatten().flatten().any(|part| {
+            count = count.saturating_sub(part.total());
+            count == 0
+        })
+    }
+
     fn add_summary(&mut self, call: usize, row: usize, summary: Summary) {
         match summary {
             Summary::Moments(moments) => {
