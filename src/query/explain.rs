@@ -71,7 +71,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
 async fn run<D: DataSource>(source: &D, plan: &Plan, context: &StatementContext) -> Result<(usize, usize)> {
     let mut stream = super::exec::SelectStream::new(plan, source, context.query.clone(), context.now as u64);
     let (mut rows, mut batches) = (0, 0);
-    while let Some(batch) = stream.next().await? {
+    while let Some(batch) = stream.next_boxed().await? {
         rows += batch.times.len();
         batches += 1;
     }

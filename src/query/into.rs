@@ -56,7 +56,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     let mut stream = SelectStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut written = 0i64;
-    while let Some(mut batch) = stream.next().await? {
+    while let Some(mut batch) = stream.next_boxed().await? {
         let tag_columns = batch.columns.split_off(fields.len());
         let measurement = match &target.measurement.name {
             MeasurementName::Name(name) => name.clone().into_bytes(),

@@ -1,5 +1,6 @@
 //! Plans and executes a SELECT, and streams its result to a sink.
 
+use std::pin::Pin;
 use std::rc::Rc;
 
 use tidemark_engine::model::{Column, FieldType};
@@ -18,6 +19,8 @@ use super::source::DataSource;
 
 /// Estimated cost of encoding one cell, in nanoseconds.
 const ENCODED_CELL_NS: u64 = 15;
+/// Up to this many rows, copying the tags of a batch is a large part of its cost.
+const SHORT_BATCH_ROWS: usize = 16;
 
 /// The execution context of a statement.
 #[derive(Debug, Clone)]
@@ -102,17 +105,39 @@ async fn try_select<D: DataSource, S: ResultSink>(
         Err(_) if !source.validate_cached_schema().await => return Ok(false),
         prepared => prepared?,
     };
-    let mut stream = SelectStream::new(&plan, source, context.query.clone(), context.now as u64);
-    let columns = header(&plan, &time_name);
+    // One allocation per statement keeps the executor's deeply nested future out of the caller's.
+    let running: Pin<Box<dyn Future<Output = _>>> =
+        Box::pin(execute(source, &plan, &time_name, context, sink));
+    running.await
+}
+
+/// Executes a plan. Returns `false` as [`try_select`] does.
+async fn execute<D: DataSource, S: ResultSink>(
+    source: &D,
+    plan: &Plan,
+    time_name: &str,
+    context: &StatementContext,
+    sink: &mut S,
+) -> Result<bool> {
+    let mut stream = SelectStream::new(plan, source, context.query.clone(), context.now as u64);
+    let columns = header(plan, time_name);
     let mut next = stream.next().await;
     if !source.validate_cached_schema().await {
         return Ok(false);
     }
     while let Some(batch) = next? {
         let cells = batch.times.len() * columns.len();
-        sink.series(to_series(&plan, &columns, batch)).await?;
+        // The stream shares the tags until the series ends. After that, they can be moved instead of copied.
+        let reads_ahead = batch.times.len() <= SHORT_BATCH_ROWS
+            && !plan.dimensions.is_empty()
+            && Rc::strong_count(&batch.series) > 1;
+        let following = if reads_ahead { Some(stream.next().await) } else { None };
+        sink.series(to_series(plan, &columns, batch)).await?;
         context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64).await?;
-        next = stream.next().await;
+        next = match following {
+            Some(following) => following,
+            None => stream.next().await,
+        };
     }
     Ok(true)
 }

@@ -170,7 +170,7 @@ impl<S: ChunkStream> MergedScan<S> {
         Ok(Some(self.merge_group_rows(group, &group_cursors)))
     }
 
-    /// Loads a chunk of every stream, and returns the index of the first cursor in the group that comes first.
+    /// Loads a chunk of every stream, and returns the index of the first cursor in the earliest group.
     async fn first_cursor(&mut self, reverses_ties: bool) -> Result<Option<usize>> {
         for cursor in self.cursors.iter_mut().filter(|cursor| cursor.chunk.is_none()) {
             cursor.load_chunk(reverses_ties).await?;

@@ -23,7 +23,7 @@ pub(crate) fn project<'a>(
     plan: &Plan,
     tag: &dyn Fn(usize, usize) -> &'a [u8],
     times: &[i64],
-    columns: Vec<Column>,
+    mut columns: Vec<Column>,
 ) -> Vec<Column> {
     let call_count = plan.calls.len();
     let position = |output: &Output| match output {
@@ -34,40 +34,29 @@ pub(crate) fn project<'a>(
     if plan.outputs.iter().map(position).eq((0..columns.len()).map(Some)) {
         return columns;
     }
-    let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
-    for (output, output_column) in plan.outputs.iter().zip(&mut outputs) {
-        *output_column = match output {
-            Output::Computed(expr) => Some(expr.evaluate(times, &columns)),
-            Output::Dimension(at) => {
-                let mut column = Column::empty(FieldType::String);
-                if let ColumnData::String(values) = &mut column.data {
-                    (0..times.len()).for_each(|row| values.push(tag(*at, row)));
-                }
-                Some(column)
+    let placeholder = || Column::empty(FieldType::Float);
+    let compute = |output: &Output| match output {
+        Output::Computed(expr) => expr.evaluate(times, &columns),
+        Output::Dimension(at) => {
+            let mut column = Column::empty(FieldType::String);
+            if let ColumnData::String(values) = &mut column.data {
+                (0..times.len()).for_each(|row| values.push(tag(*at, row)));
             }
-            Output::Tag(at) => Some(nulls_to_empty_strings(&columns[call_count + *at])),
-            Output::Absent => Some(rows::absent(None, times.len())),
-            Output::Call(_) | Output::Aux(_) => None,
+            column
+        }
+        Output::Tag(at) => nulls_to_empty_strings(&columns[call_count + *at]),
+        _ if position(output).is_some_and(|from| from < columns.len()) => placeholder(),
+        Output::Absent | Output::Call(_) | Output::Aux(_) => rows::absent(None, times.len()),
+    };
+    let mut outputs: Vec<Column> = plan.outputs.iter().map(compute).collect();
+    // Move each column on its first use, and clone it for later uses.
+    let mut moved_to: Vec<Option<usize>> = vec![None; columns.len()];
+    for (at, output) in plan.outputs.iter().enumerate() {
+        let Some(from) = position(output).filter(|from| *from < columns.len()) else { continue };
+        outputs[at] = match moved_to[from].replace(at) {
+            Some(earlier) => outputs[earlier].clone(),
+            None => std::mem::replace(&mut columns[from], placeholder()),
         };
     }
-    // Move each column on its last use, and clone it for earlier uses.
-    let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
-    let mut uses = vec![0u32; columns.len()];
-    for from in plan.outputs.iter().filter_map(position) {
-        uses.get_mut(from).into_iter().for_each(|uses| *uses += 1);
-    }
-    for at in 0..plan.outputs.len() {
-        let Some(from) = position(&plan.outputs[at]) else { continue };
-        let uses_left = uses.get_mut(from).map_or(0, |uses| {
-            *uses -= 1;
-            *uses
-        });
-        let column = if uses_left > 0 {
-            columns.get(from).cloned().flatten()
-        } else {
-            columns.get_mut(from).and_then(Option::take)
-        };
-        outputs[at] = Some(column.unwrap_or_else(|| rows::absent(None, times.len())));
-    }
-    outputs.into_iter().flatten().collect()
+    outputs
 }

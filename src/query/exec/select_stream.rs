@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use futures_lite::future::or;
@@ -19,7 +19,7 @@ use super::project::project;
 use super::regroup::{self, Regrouper};
 use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
 use crate::error::{QueryError, Result};
-use crate::functions::fill;
+use crate::functions::{Points, fill};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
@@ -42,6 +42,10 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     seed: u64,
     streams: CallStreams<'a, D>,
     current_series: Option<SeriesState<'a>>,
+    aux_types: Vec<FieldType>,
+    /// Empty lists whose capacity is reused from one series to the next.
+    spare_calls: Vec<CallState<'a>>,
+    spare_results: Vec<Points>,
     ready_batches: VecDeque<RowBatch>,
     regrouper: Regrouper,
     /// For each call, whether and where InfluxDB would cut off its output, for example after windows with too
@@ -69,6 +73,7 @@ struct SeriesState<'a> {
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
     pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: QueryContext, seed: u64) -> Self {
+        let input_type = |at: &usize| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float);
         let streams = CallStreams::new(plan, storage, &context, seed);
         Self {
             plan,
@@ -76,6 +81,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             seed,
             streams,
             current_series: None,
+            aux_types: plan.aux.iter().map(input_type).collect(),
+            spare_calls: Vec::new(),
+            spare_results: Vec::new(),
             ready_batches: VecDeque::new(),
             regrouper: Regrouper::default(),
             terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
@@ -86,18 +94,21 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Returns the next batch. Its columns are the plan's outputs and its tags are the GROUP BY tags of the
     /// query that reads it. No rows follow an error.
     ///
-    /// This future is moved for every batch, so the large futures that start scans are boxed separately.
-    pub(crate) fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
-        Box::pin(async move {
-            let context = self.context.clone();
-            let next = or(self.produce_batch(), async { Err(context.canceled().await) }).await;
-            if next.is_err() {
-                // Dropping thousands of open scans at once would stall the core.
-                let _cleanup = context.begin_cleanup();
-                self.streams.close().await;
-            }
-            next
-        })
+    /// This future is created for every batch, so the large futures that start scans are boxed.
+    pub(crate) async fn next(&mut self) -> Result<Option<RowBatch>> {
+        let context = self.context.clone();
+        let next = or(pin!(self.produce_batch()), async { Err(context.canceled().await) }).await;
+        if next.is_err() {
+            // Dropping thousands of open scans at once would stall the core.
+            let _cleanup = context.begin_cleanup();
+            Box::pin(self.streams.close()).await;
+        }
+        next
+    }
+
+    /// Works like [`Self::next`], but keeps the large future out of the caller's. Subqueries need this.
+    pub(crate) fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+        Box::pin(self.next())
     }
 
     /// Reads input until an output batch is ready or the input ends.
@@ -117,7 +128,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
                 None => {
                     self.finish_series().await?;
-                    self.flush_regrouped().await?;
+                    if self.plan.is_regrouped() {
+                        self.flush_regrouped().await?;
+                    }
                     self.ended = true;
                 }
             }
@@ -215,12 +228,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     fn begin_series(&mut self, series: Rc<SeriesId>) -> Result<()> {
         let plan = self.plan;
-        let aux_types: Vec<FieldType> = plan
-            .aux
-            .iter()
-            .map(|at| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float))
-            .collect();
-        let calls = plan.calls.iter().map(|call| CallState::new(call, plan, &aux_types, self.seed)).collect();
+        let mut calls = std::mem::take(&mut self.spare_calls);
+        calls.extend(plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed)));
         self.current_series = Some(SeriesState {
             series,
             is_limit_reached: false,
@@ -228,7 +237,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             tracked_bytes: 0,
             offset_left: plan.offset,
             limit_left: (plan.limit > 0).then_some(plan.limit),
-            previous_values: vec![None; plan.aux.len()],
+            previous_values: if plan.fill == Fill::Previous {
+                vec![None; plan.aux.len()]
+            } else {
+                Vec::new()
+            },
         });
         Ok(())
     }
@@ -260,7 +273,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Computes and emits the remaining results of the current series, if there is one.
     async fn finish_series(&mut self) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
-        let calls = std::mem::take(&mut state.calls);
+        let mut calls = std::mem::take(&mut state.calls);
         let tracked_bytes = std::mem::take(&mut state.tracked_bytes);
         if calls.is_empty() {
             self.current_series = None;
@@ -270,12 +283,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let windows_max = limits.windows_max();
         let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
-        let mut call_results = Vec::with_capacity(calls.len());
-        for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
+        let mut call_results = std::mem::take(&mut self.spare_results);
+        for (call, termination) in calls.iter_mut().zip(&mut self.terminations) {
             let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.context).await;
             call_results.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
             self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
+        calls.clear();
+        self.spare_calls = calls;
         self.context.track_memory(-tracked_bytes)?;
         // OFFSET and LIMIT apply to each call's results before the calls are joined into rows. There are two
         // exceptions. A single transformation of a raw field has already emitted rows, so `emit_within_limit`
@@ -298,7 +313,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
-            join(call_results, &mut self.terminations, self.plan, &self.context).await?;
+            join(&mut call_results, &mut self.terminations, self.plan, &self.context).await?;
+        self.spare_results = call_results;
         columns.extend(aux);
         if self.plan.fill == Fill::Previous {
             columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();
@@ -384,7 +400,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.context.track_memory(sort_bytes)?;
         let limits = self.context.limits();
         let rows_max = limits.windows_max();
-        let finished = regrouper.finish(self.plan, rows_max, &self.context).await;
+        let finished = Box::pin(regrouper.finish(self.plan, rows_max, &self.context)).await;
         self.context.track_memory(-buffered_bytes - sort_bytes)?;
         self.ready_batches.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
         Ok(())

@@ -326,7 +326,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                         self.head = Some(InputBatch::Truncated { series, windows: prefix.windows });
                         break;
                     }
-                    let Some(mut batch) = stream.next().await? else {
+                    let Some(mut batch) = stream.next_boxed().await? else {
                         self.ended = true;
                         break;
                     };

@@ -6,8 +6,8 @@ mod value_counts;
 
 use std::ops::Range;
 
+pub use self::moments::Moments;
 pub(crate) use self::moments::Sums;
-pub use self::moments::{Moments, standard_deviation};
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
 use super::request::PartialKind;

@@ -71,7 +71,7 @@ impl Moments {
 }
 
 /// Returns the sample standard deviation, with InfluxDB's order of operations.
-pub fn standard_deviation(values: impl Iterator<Item = f64> + Clone) -> f64 {
+fn standard_deviation(values: impl Iterator<Item = f64> + Clone) -> f64 {
     let (mut mean, mut count) = (0.0, 0.0);
     for value in values.clone() {
         count += 1.0;

@@ -12,9 +12,9 @@ use crate::rows;
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has. A
 /// call without a result at that time gets null, or the number in `fill()`. `terminations` has one entry
 /// per call. It reproduces an InfluxDB quirk: after windows with too few points for a percentile, that call's
-/// results appear in later rows (are delayed).
+/// results appear in later rows (are delayed). Leaves `calls` empty.
 pub(crate) async fn join(
-    mut calls: Vec<Points>,
+    calls: &mut Vec<Points>,
     terminations: &mut [EarlyTermination],
     plan: &Plan,
     context: &QueryContext,
@@ -27,8 +27,8 @@ pub(crate) async fn join(
     let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
     if calls.len() == 1 || (same_times && !has_duplicates() && !is_delayed) {
         let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
-        let mut columns = Vec::with_capacity(calls.len());
-        for call in calls {
+        let mut columns = Vec::with_capacity(calls.len() + plan.aux.len());
+        for call in calls.drain(..) {
             columns.push(fill::fill_absent(call.values, fill_with));
         }
         return Ok((times, columns));
@@ -72,6 +72,7 @@ pub(crate) async fn join(
             }
         }
     }
+    calls.clear();
     let columns = columns.into_iter().map(|column| fill::fill_absent(column, fill_with)).collect();
     Ok((times, columns))
 }

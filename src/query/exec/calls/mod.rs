@@ -10,9 +10,7 @@ mod join;
 mod partials;
 mod summaries;
 
-use std::future::Future;
 use std::ops::Range;
-use std::pin::Pin;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
@@ -211,37 +209,32 @@ impl<'a> CallState<'a> {
 
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
     /// `rows_needed` rows. Fails if the fill needs more than `windows_max` windows. Updates `termination` if
-    /// the call must produce no results for later series. The future is boxed because calls nest.
-    pub(crate) fn finish<'c>(
-        self,
+    /// the call must produce no results for later series.
+    pub(crate) async fn finish(
+        &mut self,
         apply_fill: bool,
         rows_needed: u64,
         windows_max: u64,
-        termination: &'c mut EarlyTermination,
-        context: &'c QueryContext,
-    ) -> Pin<Box<dyn Future<Output = Result<Points>> + 'c>>
-    where
-        'a: 'c,
-    {
-        Box::pin(async move {
-            let (call, ascending) = (self.call, self.ascending);
-            let points =
-                self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, context).await?;
-            match &call.node {
-                CallNode::Reduce { fill: Some(fill), windows, .. } if apply_fill => {
-                    let mut filler =
-                        WindowFiller::new(points, *fill, *windows, ascending, windows_max, rows_needed)?;
-                    filler.next(rows_needed, context).await
-                }
-                _ => Ok(points),
+        termination: &mut EarlyTermination,
+        context: &QueryContext,
+    ) -> Result<Points> {
+        let points = self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, context).await?;
+        match &self.call.node {
+            CallNode::Reduce { fill: Some(fill), windows, .. }
+                if apply_fill && windows.interval.is_some() =>
+            {
+                let mut filler =
+                    WindowFiller::new(points, *fill, *windows, self.ascending, windows_max, rows_needed)?;
+                filler.next(rows_needed, context).await
             }
-        })
+            _ => Ok(points),
+        }
     }
 
     /// Finishes the series of a call that is the argument of another call. Returns a filler that produces the
     /// results on demand. The outer call expects to read `rows_needed` of them.
     async fn finish_argument(
-        self,
+        &mut self,
         rows_needed: u64,
         windows_max: u64,
         termination: &mut EarlyTermination,
@@ -249,8 +242,7 @@ impl<'a> CallState<'a> {
     ) -> Result<WindowFiller> {
         let (call, ascending) = (self.call, self.ascending);
         termination.is_argument = true;
-        let points =
-            Box::pin(self.finish_unfilled(true, u64::MAX, windows_max, termination, context)).await?;
+        let points = self.finish_unfilled(true, u64::MAX, windows_max, termination, context).await?;
         match &call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
                 WindowFiller::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
@@ -262,16 +254,48 @@ impl<'a> CallState<'a> {
     /// Returns the call's results before its fill. `apply_fill` indicates whether the caller will apply the
     /// fill.
     async fn finish_unfilled(
-        self,
+        &mut self,
         apply_fill: bool,
         rows_needed: u64,
         windows_max: u64,
         termination: &mut EarlyTermination,
         context: &QueryContext,
     ) -> Result<Points> {
-        let Self { call, ascending, stage } = self;
-        let (mut points, holes) =
-            finish_stage(stage, ascending, rows_needed, windows_max, termination, context).await?;
+        let (call, ascending) = (self.call, self.ascending);
+        let (mut points, holes) = match &mut self.stage {
+            Stage::Precomputed(points, holes) => (points.drain(), std::mem::take(holes)),
+            Stage::Reduce { reducer, best_per_tags, .. } => {
+                if let Some(best) = best_per_tags.take() {
+                    Box::pin(best.finish(reducer, ascending, context)).await?;
+                }
+                reducer.close_window(context).await?;
+                (reducer.out.drain(), std::mem::take(&mut reducer.holes))
+            }
+            Stage::Transform { transformer, .. } => {
+                transformer.finish();
+                (transformer.out.drain(), Vec::new())
+            }
+            Stage::HoltWinters { .. } => (Points::empty(FieldType::Float, &[]), Vec::new()),
+            Stage::Nested(inner, outer) => {
+                let points = match &mut **outer {
+                    Stage::Transform { transformer, .. } => {
+                        Box::pin(transform_call(
+                            inner,
+                            transformer,
+                            rows_needed,
+                            windows_max,
+                            termination,
+                            context,
+                        ))
+                        .await
+                    }
+                    outer => Box::pin(reduce_call(inner, outer, windows_max, termination, context)).await,
+                };
+                (points?, Vec::new())
+            }
+        };
+        // Free the buffers before the next call needs memory to finish.
+        self.stage = Stage::Precomputed(Points::empty(call.output, &[]), Vec::new());
         if let CallNode::Reduce { fill, windows, .. } = &call.node {
             let windows = (apply_fill && fill.is_some()).then_some(windows);
             if termination.has_other_calls && !termination.is_argument {
@@ -341,73 +365,41 @@ fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usi
     }
 }
 
-/// Returns a call's results before the fill, and an entry for each window that had points but no result. The
-/// entry is the number of results before that window.
-async fn finish_stage(
-    stage: Stage<'_>,
-    ascending: bool,
-    rows_needed: u64,
+/// Passes all results of `argument` to `outer`, which is an aggregate or a forecast.
+async fn reduce_call(
+    argument: &mut CallState<'_>,
+    outer: &mut Stage<'_>,
     windows_max: u64,
     termination: &mut EarlyTermination,
     context: &QueryContext,
-) -> Result<(Points, Vec<usize>)> {
-    let points = match stage {
-        Stage::Precomputed(points, holes) => return Ok((points, holes)),
-        Stage::Reduce { mut reducer, best_per_tags, .. } => {
-            if let Some(best) = best_per_tags {
-                Box::pin(best.finish(&mut reducer, ascending, context)).await?;
+) -> Result<Points> {
+    let mut filler = argument.finish_argument(u64::MAX, windows_max, termination, context).await?;
+    let points = filler.next(u64::MAX, context).await?;
+    match outer {
+        Stage::HoltWinters { options } => {
+            let point = |row: usize| Some((points.times[row], float_at(&points.values, row)?));
+            let (times, values): (Vec<_>, Vec<_>) = (0..points.times.len()).filter_map(point).unzip();
+            let mut out = Points::empty(FieldType::Float, &[]);
+            for (time, value) in forecast(*options, &times, &values, context).await? {
+                out.push(time, Some(Value::Float(value)));
             }
+            Ok(out)
+        }
+        Stage::Reduce { reducer, .. } => {
+            reducer.push(&points.times, &points.values, &[], 0..points.times.len(), context).await?;
             reducer.close_window(context).await?;
-            return Ok((reducer.out, reducer.holes));
+            Ok(reducer.out.drain())
         }
-        Stage::Transform { mut transformer, .. } => {
-            transformer.finish();
-            transformer.out
-        }
-        Stage::HoltWinters { .. } => Points::empty(FieldType::Float, &[]),
-        Stage::Nested(inner, outer) => {
-            if let Stage::Transform { transformer, .. } = *outer {
-                let points =
-                    transform_call(*inner, transformer, rows_needed, windows_max, termination, context)
-                        .await?;
-                return Ok((points, Vec::new()));
-            }
-            let mut argument = inner.finish_argument(u64::MAX, windows_max, termination, context).await?;
-            let points = argument.next(u64::MAX, context).await?;
-            match *outer {
-                Stage::HoltWinters { options } => {
-                    let mut times = Vec::new();
-                    let mut values = Vec::new();
-                    for (row, time) in points.times.iter().enumerate() {
-                        if let Some(value) = float_at(&points.values, row) {
-                            times.push(*time);
-                            values.push(value);
-                        }
-                    }
-                    let mut out = Points::empty(FieldType::Float, &[]);
-                    for (time, value) in forecast(options, &times, &values, context).await? {
-                        out.push(time, Some(Value::Float(value)));
-                    }
-                    out
-                }
-                Stage::Reduce { mut reducer, .. } => {
-                    reducer.push(&points.times, &points.values, &[], 0..points.times.len(), context).await?;
-                    reducer.close_window(context).await?;
-                    reducer.out
-                }
-                _ => points,
-            }
-        }
-    };
-    Ok((points, Vec::new()))
+        _ => Ok(points),
+    }
 }
 
 /// Passes the results of `argument` through `outermost`, and stops when `outermost` has produced
 /// `rows_needed` rows. Directly nested transformations, as in `cumulative_sum(difference(mean(v)))`, run
 /// batch by batch, so the innermost call fills only the windows that are needed.
 async fn transform_call(
-    mut argument: CallState<'_>,
-    mut outermost: Transformer,
+    mut argument: &mut CallState<'_>,
+    outermost: &mut Transformer,
     rows_needed: u64,
     windows_max: u64,
     termination: &mut EarlyTermination,
@@ -415,13 +407,12 @@ async fn transform_call(
 ) -> Result<Points> {
     // The transformations between `argument` and `outermost`, innermost first.
     let mut pipeline = Vec::new();
-    while let Stage::Nested(inner, outer) = argument.stage {
-        let Stage::Transform { transformer, .. } = *outer else {
-            argument.stage = Stage::Nested(inner, outer);
-            break;
-        };
-        pipeline.insert(0, transformer);
-        argument = *inner;
+    while matches!(&argument.stage, Stage::Nested(_, outer) if matches!(**outer, Stage::Transform { .. })) {
+        let Stage::Nested(inner, outer) = &mut argument.stage else { unreachable!("the stage is nested") };
+        if let Stage::Transform { transformer, .. } = &mut **outer {
+            pipeline.insert(0, transformer);
+        }
+        argument = inner;
     }
     let mut filler = argument.finish_argument(rows_needed, windows_max, termination, context).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
@@ -435,11 +426,11 @@ async fn transform_call(
             }
             points = transformer.out.drain();
         }
-        transform_rows(&mut outermost, &points.times, &points.values, 0..points.times.len(), context).await?;
+        transform_rows(outermost, &points.times, &points.values, 0..points.times.len(), context).await?;
         if is_end {
             outermost.finish();
             break;
         }
     }
-    Ok(outermost.out)
+    Ok(outermost.out.drain())
 }

@@ -106,16 +106,18 @@ fn from_columns(
                 ColumnData::Integer(counts) => kind == PartialKind::Count && counts[row] == 0,
                 _ => false,
             };
-            let rows: Vec<usize> = (0..windows.len())
-                .filter(|row| partial.values.is_present(*row) && !is_zero_count(*row))
-                .collect();
-            out.times = rows
-                .iter()
-                .map(|row| match partial.times.get(*row) {
-                    Some(time) if !uses_window_time => *time,
-                    _ => result_time(windows[*row]),
-                })
-                .collect();
+            let time = |row: usize| match partial.times.get(row) {
+                Some(time) if !uses_window_time => *time,
+                _ => result_time(windows[row]),
+            };
+            let has_result = |row: usize| partial.values.is_present(row) && !is_zero_count(row);
+            if (0..windows.len()).all(has_result) {
+                out.times = (0..windows.len()).map(time).collect();
+                out.values.data = partial.values.data.clone();
+                return out;
+            }
+            let rows: Vec<usize> = (0..windows.len()).filter(|row| has_result(*row)).collect();
+            out.times = rows.iter().copied().map(time).collect();
             out.values = rows::take(&partial.values, &rows);
         }
     }

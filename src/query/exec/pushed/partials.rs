@@ -31,7 +31,8 @@ impl MergedPartials {
         chunks: Vec<ScanChunk>,
         context: &QueryContext,
     ) -> Result<Option<Self>> {
-        let (mut parts, mut summaries) = (Vec::new(), Vec::new());
+        // Most tag sets have one part, which needs no list.
+        let (mut parts, mut last_part, mut summaries) = (Vec::new(), None, Vec::new());
         for chunk in chunks {
             match chunk {
                 ScanChunk::Partials { mut windows, partials, .. } => {
@@ -39,15 +40,18 @@ impl MergedPartials {
                     if plan.windows.interval.is_none() {
                         windows.fill(plan.read_range.0);
                     }
-                    parts.push((windows, partials));
+                    parts.extend(last_part.replace((windows, partials)));
                 }
                 ScanChunk::Summaries { summaries: more, .. } => summaries.push(more),
                 ScanChunk::Rows { .. } => {}
             }
         }
-        let (windows, columns) = match parts.len() {
-            1 => parts.remove(0),
-            _ => merge_parts(plan, calls, &parts).await,
+        let (windows, columns) = match last_part {
+            Some(part) if parts.is_empty() => part,
+            last => {
+                parts.extend(last);
+                merge_parts(plan, calls, &parts).await
+            }
         };
         let mut merged = Self { windows, columns, moments: Vec::new(), values: Vec::new() };
         // With a time zone, these are the windows of the cores, and the query's window for each of them.
@@ -113,7 +117,7 @@ async fn merge_parts(
     let kinds: Vec<PartialKind> = calls.iter().map(|call| call.kind).collect();
     let parts: Vec<_> =
         parts.iter().map(|(windows, columns)| (windows.as_slice(), columns.as_slice())).collect();
-    merge_partials(&kinds, !plan.ascending, &parts, &YieldBudget::new()).await
+    Box::pin(merge_partials(&kinds, !plan.ascending, &parts, &YieldBudget::new())).await
 }
 
 fn find_window(plan: &Plan, windows: &[i64], start: i64) -> Option<usize> {
