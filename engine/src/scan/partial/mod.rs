@@ -17,8 +17,9 @@ mod state;
 use std::ops::Range;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
-use self::state::State;
+use self::state::{State, pick};
 use super::request::{PartialCall, PartialColumn, PartialKind, ScanChunk, ScanGroup};
 use super::rows::CHUNK_ROWS;
 use super::summary::{SummaryBuilder, WindowSummary};
@@ -41,7 +42,7 @@ pub struct PartialTable {
     window: Option<Window>,
     /// The start time reported for the single window of a query without windows.
     range_start: i64,
-    calls: Vec<PartialCall>,
+    calls: SmallVec<[PartialCall; 2]>,
     /// One state per entry of `calls`.
     states: Vec<State>,
     /// One builder for each call that has a summary, in the order of `calls`.
@@ -61,7 +62,7 @@ impl PartialTable {
         Self {
             window,
             range_start,
-            calls: calls.to_vec(),
+            calls: SmallVec::from_slice(calls),
             states,
             summaries: calls
                 .iter()
@@ -255,7 +256,8 @@ impl PartialTable {
         descending: bool,
         yield_budget: &YieldBudget,
     ) -> Vec<ScanChunk> {
-        let (mut chunks, mut summaries, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut chunks = Vec::with_capacity(1 + usize::from(self.has_summaries()));
+        let (mut summaries, mut bytes) = (Vec::new(), 0);
         for builder in &mut self.summaries {
             let call = builder.call as u32;
             for (slot, &window) in self.window_starts.iter().enumerate() {
@@ -293,14 +295,14 @@ impl PartialTable {
 
     /// Returns the window starts and one column per call. Windows without any value are omitted.
     fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
-        let mut order: Vec<usize> = (0..self.window_starts.len())
+        let mut order: SmallVec<[usize; 8]> = (0..self.window_starts.len())
             .filter(|slot| self.states.iter().any(|state| state.is_present(*slot)))
             .collect();
         order.sort_unstable_by_key(|slot| self.window_starts[*slot]);
         if descending {
             order.reverse();
         }
-        let windows = order.iter().map(|slot| self.window_starts[*slot]).collect();
+        let windows = pick(&mut self.window_starts, &order);
         let partials = self.states.iter_mut().map(|state| state.build_column(&order)).collect();
         (windows, partials)
     }

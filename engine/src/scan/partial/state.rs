@@ -223,7 +223,7 @@ impl State {
         present.get(slot).then(|| times[slot])
     }
 
-    /// Builds the result column, with one row for each slot in `order`.
+    /// Builds the result column, with one row for each slot in `order`. The state is unusable afterward.
     pub(super) fn build_column(&mut self, order: &[usize]) -> PartialColumn {
         let present = order.iter().any(|slot| !self.is_present(*slot)).then(|| {
             let mut bits = Bitmap::default();
@@ -236,21 +236,21 @@ impl State {
             Self::SumInteger(totals) => (ColumnData::Integer(totals.values_in_order(order)), Vec::new()),
             Self::SumUnsigned(totals) => (ColumnData::Unsigned(totals.values_in_order(order)), Vec::new()),
             Self::Float(current) => {
-                (ColumnData::Float(pick(&current.values, order)), pick(&current.times, order))
+                (ColumnData::Float(pick(&mut current.values, order)), pick(&mut current.times, order))
             }
             Self::Integer(current) => {
-                (ColumnData::Integer(pick(&current.values, order)), pick(&current.times, order))
+                (ColumnData::Integer(pick(&mut current.values, order)), pick(&mut current.times, order))
             }
             Self::Unsigned(current) => {
-                (ColumnData::Unsigned(pick(&current.values, order)), pick(&current.times, order))
+                (ColumnData::Unsigned(pick(&mut current.values, order)), pick(&mut current.times, order))
             }
             Self::Boolean(current) => {
-                (ColumnData::Boolean(pick(&current.values, order)), pick(&current.times, order))
+                (ColumnData::Boolean(pick(&mut current.values, order)), pick(&mut current.times, order))
             }
             Self::String(current) => {
                 let mut strings = StringColumn::default();
                 order.iter().for_each(|slot| strings.push(&current.values[*slot]));
-                (ColumnData::String(strings), pick(&current.times, order))
+                (ColumnData::String(strings), pick(&mut current.times, order))
             }
             Self::NonNumericSum(field_type) => {
                 let values = Column::absent(*field_type, order.len());
@@ -262,7 +262,12 @@ impl State {
     }
 }
 
-fn pick<T: Copy>(values: &[T], order: &[usize]) -> Vec<T> {
+/// Returns the values of the slots in `order`. Takes the vector if it needs no change and wastes little
+/// capacity.
+pub(super) fn pick<T: Copy>(values: &mut Vec<T>, order: &[usize]) -> Vec<T> {
+    if values.capacity() - values.len() < 8 && order.iter().copied().eq(0..values.len()) {
+        return std::mem::take(values);
+    }
     order.iter().map(|slot| values[*slot]).collect()
 }
 
@@ -284,11 +289,11 @@ impl<T: Copy + Default> Totals<T> {
 
     /// Returns the totals in the given slot order. Slots without a value hold zero, which is how a [`Column`]
     /// stores absent rows.
-    fn values_in_order(&self, order: &[usize]) -> Vec<T> {
-        order
-            .iter()
-            .map(|slot| if self.present.get(*slot) { self.values[*slot] } else { T::default() })
-            .collect()
+    fn values_in_order(&mut self, order: &[usize]) -> Vec<T> {
+        for slot in order.iter().filter(|slot| !self.present.get(**slot)) {
+            self.values[*slot] = T::default();
+        }
+        pick(&mut self.values, order)
     }
 }
 
