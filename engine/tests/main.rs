@@ -13,6 +13,7 @@ mod removal;
 mod repair;
 mod restore;
 mod restore_order;
+mod scan_cost;
 mod startup;
 mod store_corruption;
 mod support;

@@ -51,9 +51,20 @@ impl TagNames {
 
     /// Returns the tag values by output position. A missing tag has an empty value.
     pub fn values(&self, key: &[u8]) -> Vec<Vec<u8>> {
-        let mut values = vec![Vec::new(); self.names.len()];
-        self.for_each(key, |at, value| values[at].extend_from_slice(value));
+        let mut values = Vec::with_capacity(self.names.len());
+        self.values_into(key, &mut values);
         values
+    }
+
+    /// Like [`values`](Self::values), but reuses the buffers in `values`.
+    pub(crate) fn values_into(&self, key: &[u8], values: &mut Vec<Vec<u8>>) {
+        values.iter_mut().for_each(Vec::clear);
+        values.resize_with(self.names.len(), Vec::new);
+        self.for_each(key, |at, value| values[at].extend_from_slice(value));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.names.is_empty()
     }
 }
 

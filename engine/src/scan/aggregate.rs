@@ -10,7 +10,9 @@
 //! * Without `GROUP BY time`, `first` scans from the start of the series and `last` from the end. The scan
 //!   stops as soon as every call has a value or cannot beat the value from another series of the tag set.
 
-use std::collections::HashSet;
+use std::borrow::Cow;
+
+use smallvec::{SmallVec, smallvec};
 
 use super::budget::Budget;
 use super::cursor::{Cursor, CursorItem, UnreadBlock};
@@ -42,6 +44,9 @@ pub(crate) struct AggregationState {
     pub table: PartialTable,
     pub reserved_bytes: u64,
 }
+
+/// A list with at most one item per call. Most queries have few calls, and then need no allocation.
+type PerCall<T> = SmallVec<[T; 4]>;
 
 /// An unread block that may contain a window's minimum or maximum.
 struct Candidate {
@@ -115,8 +120,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
     ) -> Result<()> {
         let mut cursor =
             Cursor::new(self.sources, matched_series.locations.iter().cloned(), self.time, false, usize::MAX);
-        let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
-        let all_calls: Vec<usize> = (0..self.calls.len()).collect();
+        let mut candidates: PerCall<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
+        let all_calls: PerCall<usize> = (0..self.calls.len()).collect();
         while let Some(item) = cursor.next(self.sources, &matched_series.key, &self.projection.fields).await?
         {
             match item {
@@ -153,8 +158,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
             kind == PartialKind::Last,
             1,
         );
-        let mut is_resolved: Vec<bool> = self.calls.iter().map(|call| call.kind != kind).collect();
-        let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
+        let mut is_resolved: PerCall<bool> = self.calls.iter().map(|call| call.kind != kind).collect();
         let slot = state.table.get_or_create_slot(self.time.start);
         loop {
             let Some(bound) =
@@ -165,7 +169,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
             for (call, is_resolved) in is_resolved.iter_mut().enumerate() {
                 *is_resolved |= !state.table.could_win_at(slot, call, bound, bound);
             }
-            let unresolved_calls: Vec<usize> =
+            let unresolved_calls: PerCall<usize> =
                 (0..self.calls.len()).filter(|call| !is_resolved[*call]).collect();
             if unresolved_calls.is_empty() {
                 break;
@@ -180,7 +184,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
                         &cursor,
                         unread,
                         &unresolved_calls,
-                        &mut candidates,
+                        &mut [],
                         &mut is_resolved,
                     )
                     .await?;
@@ -239,8 +243,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
             return self.add_rows(state, series, rows, is_resolved).await;
         };
         let slot = state.table.get_or_create_slot(start);
-        let mut to_read = Vec::new();
-        let mut extremes = Vec::new();
+        let mut to_read = PerCall::new();
+        let mut extremes = SmallVec::<[_; 2]>::new();
         for call in calls.iter().copied() {
             self.sources.yield_budget.consume(STATS_NS).await;
             match self.apply_stats(state, slot, call, &unread) {
@@ -256,9 +260,9 @@ impl<D: Disk> PartialAggregator<'_, D> {
         }
         if !to_read.is_empty() {
             // These columns must be read anyway, so compute their minimums and maximums now too.
-            let columns: HashSet<_> = to_read.iter().map(|call| self.calls[*call].column).collect();
+            let columns = sorted_set(to_read.iter().map(|call| self.calls[*call].column));
             extremes.retain(|(call, _)| {
-                let is_read_anyway = columns.contains(&self.calls[*call].column);
+                let is_read_anyway = columns.binary_search(&self.calls[*call].column).is_ok();
                 if is_read_anyway {
                     to_read.push(*call);
                 }
@@ -315,21 +319,19 @@ impl<D: Disk> PartialAggregator<'_, D> {
         slot: usize,
         calls: &[usize],
         unread: &UnreadBlock,
-    ) -> Result<Vec<bool>> {
-        let mut fields: Vec<Vec<u8>> = Vec::new();
-        let mut seen = HashSet::new();
-        for call in calls {
-            if let Output::Field { field_index: at, .. } = &self.projection.outputs[self.calls[*call].column]
-                && seen.insert(*at)
-            {
-                fields.push(self.projection.fields[*at].clone());
-            }
-        }
+    ) -> Result<PerCall<bool>> {
+        let Projection { fields, outputs, .. } = self.projection;
+        let needed =
+            sorted_set(calls.iter().filter_map(|call| outputs[self.calls[*call].column].field_index()));
+        let fields = match needed.len() == fields.len() {
+            true => Cow::Borrowed(fields),
+            false => Cow::Owned(needed.iter().map(|at| fields[*at].clone()).collect()),
+        };
         let rows = cursor.read(self.sources, unread, &fields).await?;
         if !rows.has_mixed_types() {
             return Ok(self.aggregate_calls(state, slot, calls, &rows).await);
         }
-        let mut has_value = vec![false; calls.len()];
+        let mut has_value: PerCall<bool> = smallvec![false; calls.len()];
         for run in rows.runs_of_one_type() {
             let run_has_value = self.aggregate_calls(state, slot, calls, &run).await;
             has_value
@@ -348,9 +350,9 @@ impl<D: Disk> PartialAggregator<'_, D> {
         slot: usize,
         calls: &[usize],
         rows: &Rows,
-    ) -> Vec<bool> {
+    ) -> PerCall<bool> {
         let finder = rows.finder();
-        let mut has_value = Vec::with_capacity(calls.len());
+        let mut has_value = PerCall::with_capacity(calls.len());
         for call in calls {
             self.sources.yield_budget.consume(CALL_NS + VALUE_NS * rows.len() as u64).await;
             let Output::Field { field_index, as_type, cast } =
@@ -363,9 +365,9 @@ impl<D: Disk> PartialAggregator<'_, D> {
             let stored = finder.position(name).map(|at| &rows.columns[at]);
             let column = stored.and_then(|column| {
                 if column.field_type() == *as_type {
-                    Some(std::borrow::Cow::Borrowed(column))
+                    Some(Cow::Borrowed(column))
                 } else {
-                    convert_column(column.clone(), *as_type, *cast).map(std::borrow::Cow::Owned)
+                    convert_column(column.clone(), *as_type, *cast).map(Cow::Owned)
                 }
             });
             has_value.push(column.is_some_and(|column| {
@@ -450,6 +452,13 @@ impl<D: Disk> PartialAggregator<'_, D> {
             }
         }
     }
+}
+
+fn sorted_set(indexes: impl Iterator<Item = usize>) -> PerCall<usize> {
+    let mut indexes: PerCall<usize> = indexes.collect();
+    indexes.sort_unstable();
+    indexes.dedup();
+    indexes
 }
 
 /// Returns whether a later block's minimum or maximum beats the current one. The earlier block wins ties.

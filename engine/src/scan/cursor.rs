@@ -16,9 +16,7 @@
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
-use std::collections::VecDeque;
-
-use super::source::{Block, LimitHint, SeriesInSource, SeriesLocation, Sources};
+use super::source::{Block, BlockList, LimitHint, SeriesInSource, SeriesLocation, Sources};
 use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
@@ -60,8 +58,8 @@ struct CursorInput {
     /// A time range that contains all remaining rows of this input. It is used instead of the blocks' ranges
     /// until they are listed.
     span: TimeRange,
-    /// The listed blocks that have not been read, in scan order. `None` if `span` has not been listed yet.
-    blocks: Option<VecDeque<Block>>,
+    /// The listed blocks that have not been read, the next one last. `None` until `span` is listed.
+    blocks: Option<BlockList>,
     /// The time range of the blocks that the last listing omitted. They are listed once `blocks` is
     /// exhausted.
     unlisted: Option<TimeRange>,
@@ -86,7 +84,7 @@ impl CursorInput {
         let (first, last) = if let Some(rows) = &self.head {
             (*rows.times.first()?, *rows.times.last()?)
         } else if let Some(blocks) = &self.blocks {
-            let block = blocks.front()?;
+            let block = blocks.last()?;
             (block.time_min.max(time.start), block.time_max.min(time.end - 1))
         } else {
             (self.span.start.max(time.start), (self.span.end - 1).min(time.end - 1))
@@ -105,8 +103,9 @@ impl Cursor {
         descending: bool,
         rows_hint: usize,
     ) -> Self {
-        let inputs = locations
-            .into_iter()
+        let locations = locations.into_iter();
+        let mut inputs = Vec::with_capacity(locations.size_hint().0);
+        let overlapping = locations
             .map(|location| (sources.span(location.occurrence), location))
             .filter(|(span, _)| span.overlaps(&time))
             .map(|(span, location)| CursorInput {
@@ -117,8 +116,8 @@ impl Cursor {
                 was_listed: false,
                 head: None,
                 tombstones: Vec::new(),
-            })
-            .collect();
+            });
+        inputs.extend(overlapping);
         Self { inputs, time, descending, rows_hint, pending_merges: Vec::new() }
     }
 
@@ -155,13 +154,14 @@ impl Cursor {
     ) -> Result<Option<CursorItem>> {
         loop {
             if let Some(rows) = self.pending_merges.pop() {
-                return Ok(Some(CursorItem::Rows(merge_rows(rows, &sources.yield_budget).await)));
+                return Ok(Some(CursorItem::Rows(Box::pin(merge_rows(rows, &sources.yield_budget)).await)));
             }
             let Some((input, _, block_end)) = self.next_input() else { return Ok(None) };
             let overlapping_inputs: Vec<usize> = (0..self.inputs.len())
+                .filter(|other| *other != input)
                 .filter(|other| {
                     let extent = self.inputs[*other].extent(self.time, self.descending);
-                    *other != input && extent.is_some_and(|(start, _)| start <= block_end)
+                    extent.is_some_and(|(start, _)| start <= block_end)
                 })
                 .collect();
             if let Some(unlisted_input) = overlapping_inputs
@@ -174,8 +174,12 @@ impl Cursor {
                 continue;
             }
             if overlapping_inputs.is_empty() {
-                if let Some(item) = self.take_non_overlapping(input, sources, fields).await? {
+                if let Some(item) = self.take_non_overlapping(input) {
                     return Ok(Some(item));
+                }
+                self.read_head(input, sources, fields).await?;
+                if let Some(rows) = self.inputs[input].head.take() {
+                    return Ok(Some(CursorItem::Rows(rows)));
                 }
                 continue;
             }
@@ -220,7 +224,7 @@ impl Cursor {
         self.advance_past(resume);
         let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
         if let Some(blocks) = input.and_then(|input| input.blocks.as_mut()) {
-            blocks.push_front(unread.block);
+            blocks.push(unread.block);
         }
     }
 
@@ -233,13 +237,13 @@ impl Cursor {
             while input.head.is_none()
                 && let Some(blocks) = &mut input.blocks
                 && blocks
-                    .front()
+                    .last()
                     .is_some_and(|block| block.time_max < time.start || block.time_min >= time.end)
             {
-                blocks.pop_front();
+                blocks.pop();
             }
             if input.head.is_none()
-                && input.blocks.as_ref().is_some_and(VecDeque::is_empty)
+                && input.blocks.as_ref().is_some_and(BlockList::is_empty)
                 && let Some(unlisted) = input.unlisted.take()
             {
                 (input.span, input.blocks) = (unlisted, None);
@@ -266,9 +270,9 @@ impl Cursor {
         let hint = (!was_listed).then_some(hint);
         let time = TimeRange::new(self.time.start.max(span.start), self.time.end.min(span.end));
         let listed = sources.list_blocks(location, key, fields, time, hint).await?;
-        let mut blocks = VecDeque::from(listed.blocks);
-        if self.descending {
-            blocks.make_contiguous().reverse();
+        let mut blocks = listed.blocks;
+        if !self.descending {
+            blocks.reverse();
         }
         let input = &mut self.inputs[input];
         if listed.unlisted.is_none() {
@@ -279,41 +283,35 @@ impl Cursor {
         Ok(())
     }
 
-    /// Takes the next block of input `at`, which no other input overlaps. The block stays unread unless a
-    /// tombstone overlaps it or it is already decoded. Returns `None` if none of its rows remain.
-    async fn take_non_overlapping<D: Disk>(
-        &mut self,
-        at: usize,
-        sources: &Sources<D>,
-        fields: &[Vec<u8>],
-    ) -> Result<Option<CursorItem>> {
+    /// Takes the next block of input `at`, which no other input overlaps, without reading it. Returns `None`
+    /// if a tombstone overlaps the block or it is already decoded.
+    fn take_non_overlapping(&mut self, at: usize) -> Option<CursorItem> {
         let time = self.time;
         let input = &mut self.inputs[at];
         if input.head.is_none()
-            && let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front)
+            && let Some(block) = input.blocks.as_mut().and_then(BlockList::pop)
         {
             let span = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
             if !input.tombstones.iter().any(|mask| mask.time.overlaps(&span)) {
                 let is_fully_in_range = time.start <= span.start && span.end <= time.end;
                 let block = match block.rows {
                     1 if is_fully_in_range => match block.into_rows() {
-                        Ok(rows) => return Ok(Some(CursorItem::Rows(rows))),
+                        Ok(rows) => return Some(CursorItem::Rows(rows)),
                         Err(block) => block,
                     },
                     _ => block,
                 };
-                return Ok(Some(CursorItem::Unread(UnreadBlock {
+                return Some(CursorItem::Unread(UnreadBlock {
                     occurrence: input.location.occurrence,
                     block,
                     is_fully_in_range,
-                })));
+                }));
             }
             if let Some(blocks) = &mut input.blocks {
-                blocks.push_front(block);
+                blocks.push(block);
             }
         }
-        self.read_head(at, sources, fields).await?;
-        Ok(self.inputs[at].head.take().map(CursorItem::Rows))
+        None
     }
 
     /// Returns only the first row of an input's next block, if that row is known without reading the block
@@ -332,7 +330,7 @@ impl Cursor {
             return None;
         }
         let (input, time) = (&self.inputs[at], directed_time(first, self.descending));
-        let block = input.blocks.as_ref().filter(|_| input.head.is_none())?.front()?;
+        let block = input.blocks.as_ref().filter(|_| input.head.is_none())?.last()?;
         let is_edge = time == if self.descending { block.time_max } else { block.time_min };
         if !is_edge || input.tombstones.iter().any(|mask| mask.time.contains(time)) {
             return None;
@@ -363,7 +361,7 @@ impl Cursor {
         if input.head.is_some() {
             return Ok(());
         }
-        let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front) else { return Ok(()) };
+        let Some(block) = input.blocks.as_mut().and_then(BlockList::pop) else { return Ok(()) };
         let mut rows = sources.read_to_merge(&block, fields).await?;
         rows.retain_range(self.time);
         let input = &mut self.inputs[at];

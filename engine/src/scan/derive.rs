@@ -1,5 +1,7 @@
 //! Evaluates subqueries without function calls during the scan; see [`Derivation`].
 
+use std::borrow::Cow;
+
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, selected_rows, take_rows};
 use super::projection::{OutputRows, convert_column};
 use super::request::{Derivation, Expr};
@@ -64,7 +66,14 @@ impl Derivations {
 
     /// Returns `None` if no row of the series can pass the filters.
     pub fn for_series(&self, key: &[u8]) -> Option<SeriesDerivations> {
-        let tag = |name: &[u8]| series_key::tag_value(key, name);
+        self.for_tags(|name| series_key::tag_value(key, name))
+    }
+
+    /// Like [`for_series`](Self::for_series), given a function that looks up a tag of the series.
+    pub(crate) fn for_tags<'a>(
+        &self,
+        tag: impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>,
+    ) -> Option<SeriesDerivations> {
         let specialize = |step: &Step| {
             let filter = match step.filter.as_ref().map(|filter| filter.program.match_series(&tag)) {
                 None | Some(SeriesMatch::All) => None,

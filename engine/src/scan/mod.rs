@@ -41,10 +41,12 @@ pub(crate) mod select;
 pub mod source;
 pub mod summary;
 mod tag_columns;
+mod tag_set_key;
 pub(crate) mod tag_sets;
 pub mod top_series;
 pub(crate) mod window;
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use crate::disk::Disk;
@@ -82,12 +84,12 @@ pub struct Scan<D: Disk> {
     /// Bytes reserved for the series and the `ready_chunks` of the current tag set.
     tag_set_bytes: u64,
     /// The reader for the tag set whose rows are being returned.
-    reader: Option<OrderedReader>,
+    reader: Option<Box<OrderedReader>>,
     /// Finished chunks that [`Scan::next`] has not returned yet.
     ready_chunks: VecDeque<ScanChunk>,
     /// The number of series streamed so far, checked against `series_max`. Counted only without `GROUP BY`
     /// tags; otherwise [`TagSets`] enforces the limit.
-    series_count: u64,
+    series_count: Cell<u64>,
 }
 
 impl<D: Disk> Scan<D> {
@@ -113,17 +115,19 @@ impl<D: Disk> Scan<D> {
         request.validate()?;
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
         sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
+        let tag_columns = TagColumns::take_from(&mut request);
+        let projection = Projection::new(&request)?;
         Ok(Self {
-            sources,
-            tag_columns: TagColumns::take_from(&mut request),
-            projection: Projection::new(&request)?,
+            sources: sources.with_fields(projection.fields.clone()),
+            tag_columns,
+            projection,
             budget: Budget::new(request.budget_bytes, reservation),
             request,
             tag_sets: TagSets::Unresolved,
             tag_set_bytes: 0,
             reader: None,
             ready_chunks: VecDeque::new(),
-            series_count: 0,
+            series_count: Cell::new(0),
         })
     }
 
@@ -149,7 +153,7 @@ impl<D: Disk> Scan<D> {
                     Err(Error::Budget { .. }) if reader.can_fall_back() => {
                         let multi_pass_reader = reader.into_multi_pass(&self.read_context());
                         self.release_tag_set();
-                        self.reader = Some(multi_pass_reader);
+                        self.reader = Some(Box::new(multi_pass_reader));
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -204,14 +208,14 @@ impl<D: Disk> Scan<D> {
         self.budget.release(std::mem::take(&mut self.tag_set_bytes));
     }
 
-    async fn next_series(&mut self, tag_set_series: &mut TagSetSeries<D>) -> Result<Option<MatchedSeries>> {
+    async fn next_series(&self, tag_set_series: &mut TagSetSeries<D>) -> Result<Option<MatchedSeries>> {
         match tag_set_series {
             TagSetSeries::List(list) => Ok(list.pop_front()),
             TagSetSeries::Stream { stream, counts_toward_limit } => {
                 let series = stream.next(&self.sources).await?;
                 if series.is_some() && *counts_toward_limit {
-                    self.series_count += 1;
-                    tag_sets::check_series_limit(self.series_count, self.request.series_max)?;
+                    self.series_count.update(|count| count + 1);
+                    tag_sets::check_series_limit(self.series_count.get(), self.request.series_max)?;
                 }
                 Ok(series)
             }
@@ -265,22 +269,27 @@ impl<D: Disk> Scan<D> {
                 Err(error) => return Err(error),
             }
         }
-        self.ready_chunks.extend(top.finish(&self.budget, &group));
+        top.finish(&self.budget, group, &mut self.ready_chunks);
         Ok(())
     }
 
-    fn ordered_reader(&self, group: ScanGroup, merge: Option<SeriesMerger>, limit: u64) -> OrderedReader {
+    fn ordered_reader(
+        &self,
+        group: ScanGroup,
+        merge: Option<SeriesMerger>,
+        limit: u64,
+    ) -> Box<OrderedReader> {
         let filter = tag_sets::tag_set_filter(&self.request, &group);
-        OrderedReader::new(group, merge, filter, self.request.series_max, limit)
+        Box::new(OrderedReader::new(group, merge, filter, self.request.series_max, limit))
     }
 
     /// Computes the partial aggregates of a tag set and adds them to `ready_chunks`.
     async fn aggregate(&mut self, group: ScanGroup, mut tag_set_series: TagSetSeries<D>) -> Result<()> {
-        let ScanOutput::Partials { window, calls } = self.request.output.clone() else { return Ok(()) };
+        let ScanOutput::Partials { window, calls } = &self.request.output else { return Ok(()) };
         let descending = self.request.descending;
         let mut state = None;
         while let Some(series) = self.next_series(&mut tag_set_series).await? {
-            let aggregator = self.aggregator(&calls, window);
+            let aggregator = self.aggregator(calls, *window);
             let state = state.get_or_insert_with(|| aggregator.new_state());
             self.sources.yield_budget.consume(COLUMN_NS * calls.len() as u64).await;
             aggregator.add_series(state, &series).await?;

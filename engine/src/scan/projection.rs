@@ -1,7 +1,11 @@
 //! Converts stored columns to the requested output. Determines which fields to decode, applies the row
 //! filter, and converts types.
 
+use std::cell::{Cell, OnceCell};
+use std::rc::Rc;
+
 use hashbrown::HashMap;
+use smallvec::{SmallVec, smallvec};
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
@@ -31,6 +35,8 @@ pub(crate) struct Projection {
     derivations: Derivations,
     /// The column types after the derivations.
     pub types: Vec<FieldType>,
+    /// The projection of every series, once it is known not to depend on tags.
+    shared: OnceCell<Rc<SeriesProjection>>,
 }
 
 /// One output column. `field_index` indexes [`Projection::fields`]; see [`convert_column`] for `cast`.
@@ -103,6 +109,7 @@ impl Projection {
             output_fields,
             derivations,
             types,
+            shared: OnceCell::new(),
         })
     }
 
@@ -139,10 +146,18 @@ impl Projection {
 
     /// Specializes the projection for the series with this canonical key. Returns `None` if none of its rows
     /// can pass the filter.
-    pub(crate) fn for_series(&self, key: &[u8]) -> Option<SeriesProjection> {
+    pub(crate) fn for_series(&self, key: &[u8]) -> Option<Rc<SeriesProjection>> {
+        if let Some(shared) = self.shared.get() {
+            return Some(shared.clone());
+        }
+        let uses_tags = Cell::new(!self.tags.is_empty());
+        let tag = |name: &[u8]| {
+            uses_tags.set(true);
+            series_key::tag_value(key, name)
+        };
         let filter = match &self.filter {
             None => None,
-            Some(program) => match program.match_series(&|name| series_key::tag_value(key, name)) {
+            Some(program) => match program.match_series(&tag) {
                 SeriesMatch::All => None,
                 SeriesMatch::None => return None,
                 SeriesMatch::Rows(program) => Some(program),
@@ -153,7 +168,8 @@ impl Projection {
             tags.resize(self.outputs.len(), None);
             tags[at].get_or_insert_with(|| value.to_vec());
         });
-        Some(SeriesProjection { filter, tags, derivations: self.derivations.for_series(key)? })
+        let series = Rc::new(SeriesProjection { filter, tags, derivations: self.derivations.for_tags(tag)? });
+        Some(if uses_tags.get() { series } else { self.shared.get_or_init(|| series).clone() })
     }
 
     /// Filters rows and converts them to the output columns. Rows that have none of the requested fields are
@@ -179,17 +195,18 @@ impl Projection {
 
     /// Implements [`project`](Self::project) for rows in which every field has a single type.
     fn project_uniform_types(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
-        let mut times = rows.times;
-        let mut stored: Vec<Option<Column>> = vec![None; self.fields.len()];
-        for (field, column) in rows.fields.into_iter().zip(rows.columns) {
+        let Rows { mut times, fields, mut columns } = rows;
+        let mut stored: SmallVec<[Option<Column>; 2]> = smallvec![None; self.fields.len()];
+        for (field, column) in fields.iter().zip(columns.drain(..)) {
             if let Some(at) = self.positions.get(&field.name) {
                 stored[*at] = Some(column);
             }
         }
         if let Some(filter) = &series.filter {
-            let fields: Vec<Option<&Column>> =
+            let fields: SmallVec<[Option<&Column>; 4]> =
                 self.filter_fields.iter().map(|at| stored[*at].as_ref()).collect();
             let selected = filter.select(&times, &fields);
+            drop(fields);
             let count = selected.count();
             if count < times.len() {
                 retain_values(&mut times, &selected);
@@ -199,7 +216,7 @@ impl Projection {
                     .for_each(|column| retain_rows(column, &selected));
             }
         }
-        let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
+        columns.reserve_exact(self.outputs.len());
         for (at, output) in self.outputs.iter().enumerate() {
             columns.push(match output {
                 Output::Field { field_index, as_type, cast } => {
@@ -292,7 +309,7 @@ impl SeriesProjection {
 }
 
 impl Output {
-    fn field_index(&self) -> Option<usize> {
+    pub(crate) fn field_index(&self) -> Option<usize> {
         match self {
             Self::Field { field_index, .. } => Some(*field_index),
             Self::Tag { .. } => None,

@@ -10,7 +10,10 @@
 //! *directed time* is a timestamp, bitwise inverted in a descending scan, so that it always ascends in scan
 //! order.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
+
+use smallvec::{SmallVec, smallvec};
 
 use super::budget::Budget;
 use super::cursor::{Cursor, CursorItem, UnreadBlock};
@@ -74,7 +77,7 @@ pub(super) fn directed_time(time: i64, descending: bool) -> i64 {
 pub(super) struct SeriesReader {
     pub(super) key: Rc<Vec<u8>>,
     cursor: Cursor,
-    projection: SeriesProjection,
+    projection: Rc<SeriesProjection>,
     /// Rows that have been decoded but not yet projected and returned.
     pub(super) buffered_rows: Option<Rows>,
 }
@@ -274,10 +277,10 @@ impl ChunkKeys {
 pub(crate) struct TopRows {
     limit: usize,
     /// (directed time, series index, chunk, row) of each retained row, in output order.
-    entries: Vec<(i64, u32, u32, u32)>,
-    chunks: Vec<Rc<OutputRows>>,
+    entries: SmallVec<[(i64, u32, u32, u32); 1]>,
+    chunks: SmallVec<[Rc<OutputRows>; 1]>,
     /// The keys of the series that have retained rows, sorted by series index.
-    keys: Vec<(u32, Rc<Vec<u8>>)>,
+    keys: SmallVec<[(u32, Rc<Vec<u8>>); 1]>,
     /// The index that the next added series gets.
     next_series: u32,
     reserved_bytes: u64,
@@ -291,9 +294,9 @@ impl TopRows {
         let limit = limit as usize;
         Self {
             limit,
-            entries: Vec::new(),
-            chunks: Vec::new(),
-            keys: Vec::new(),
+            entries: SmallVec::new(),
+            chunks: SmallVec::new(),
+            keys: SmallVec::new(),
             next_series: 0,
             reserved_bytes: 0,
         }
@@ -368,7 +371,7 @@ impl TopRows {
     /// Copies the retained rows into a single chunk, and frees the rows and keys that are no longer needed.
     fn compact(&mut self) {
         let order: Vec<(u32, u32)> = self.entries.iter().map(|row| (row.2, row.3)).collect();
-        self.chunks = vec![Rc::new(gather_rows(&self.chunks, &order))];
+        self.chunks = smallvec![Rc::new(gather_rows(&self.chunks, &order))];
         for (at, row) in self.entries.iter_mut().enumerate() {
             (row.2, row.3) = (0, at as u32);
         }
@@ -382,8 +385,8 @@ impl TopRows {
         budget.release(self.reserved_bytes);
     }
 
-    /// Returns the result chunks and releases the memory reservation.
-    pub(crate) fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
+    /// Appends the result to `chunks` and releases the memory reservation.
+    pub(crate) fn finish(mut self, budget: &Budget, group: ScanGroup, chunks: &mut VecDeque<ScanChunk>) {
         budget.release(self.reserved_bytes);
         // Usually all rows come from one series and need no compaction.
         let is_compact = |chunk: &Rc<OutputRows>| {
@@ -392,10 +395,14 @@ impl TopRows {
         if self.chunks.len() != 1 || !is_compact(&self.chunks[0]) {
             self.compact();
         }
-        let mut chunks = Vec::new();
         let mut rows = self.chunks.pop().map(Rc::unwrap_or_clone).unwrap_or_default();
-        let mut start = 0;
         let chunk_rows = chunk_rows(rows.columns.len());
+        if self.keys.len() == 1 && (1..=chunk_rows).contains(&rows.len()) {
+            let series_keys = vec![Rc::unwrap_or_clone(self.keys.remove(0).1)];
+            let (series, OutputRows { times, columns }) = (vec![0; rows.len()], rows);
+            return chunks.push_back(ScanChunk::Rows { group, times, columns, series, series_keys });
+        }
+        let mut start = 0;
         while start < self.entries.len() {
             let end = (start + chunk_rows).min(self.entries.len());
             let part = if end - start == rows.len() {
@@ -413,7 +420,7 @@ impl TopRows {
                     keys.get_or_insert(row.1, at.map_or(&[], |at| self.keys[at].1.as_slice()))
                 })
                 .collect();
-            chunks.push(ScanChunk::Rows {
+            chunks.push_back(ScanChunk::Rows {
                 group: group.clone(),
                 times: part.times,
                 columns: part.columns,
@@ -422,6 +429,5 @@ impl TopRows {
             });
             start = end;
         }
-        chunks
     }
 }

@@ -12,6 +12,7 @@ use super::budget::Budget;
 use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
 use super::source::{AccessPattern, MatchedSeries, SeriesStream, Sources};
+use super::tag_set_key::TagSetKey;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{TagFilter, TagNames};
@@ -29,13 +30,13 @@ pub(crate) enum TagSets<D: Disk> {
     Unresolved,
     /// A query without `GROUP BY` tags has a single tag set, whose series are streamed. `None` once it has
     /// been returned, or if the time range is empty.
-    One(Option<SeriesStream<D>>),
+    One(Option<Box<SeriesStream<D>>>),
     Many {
         /// The tag sets collected by the current pass, keyed by their `GROUP BY` tag values.
-        tag_sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
+        tag_sets: BTreeMap<TagSetKey, SeriesList>,
         /// The last tag set of the current pass, after which the next pass starts. `None` if no further pass
         /// is needed.
-        resume_after: Option<Vec<Vec<u8>>>,
+        resume_after: Option<TagSetKey>,
     },
 }
 
@@ -52,7 +53,7 @@ pub(crate) struct SeriesList {
 pub(crate) enum TagSetSeries<D: Disk> {
     /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
     Stream {
-        stream: SeriesStream<D>,
+        stream: Box<SeriesStream<D>>,
         counts_toward_limit: bool,
     },
     List(VecDeque<MatchedSeries>),
@@ -70,7 +71,7 @@ impl<D: Disk> TagSets<D> {
     ) -> Result<Option<TagSet<D>>> {
         loop {
             match self {
-                Self::Unresolved => *self = Self::resolve(sources, request, budget, None).await?,
+                Self::Unresolved => *self = Box::pin(Self::resolve(sources, request, budget, None)).await?,
                 Self::One(stream) => {
                     let group = ScanGroup { values: Vec::new() };
                     let stream = stream
@@ -82,21 +83,25 @@ impl<D: Disk> TagSets<D> {
                     if request.descending { tag_sets.pop_last() } else { tag_sets.pop_first() },
                     resume_after.take(),
                 ) {
-                    (Some((values, SeriesList { series, bytes })), more) => {
+                    (Some((key, SeriesList { series, bytes })), more) => {
                         *resume_after = more;
-                        let group = ScanGroup { values };
+                        let group = ScanGroup { values: key.values(request.dimensions.len()) };
                         let tag_set_series = match series {
                             Some(list) => TagSetSeries::List(list.into()),
                             None => {
                                 let filter = tag_set_filter(request, &group);
-                                let stream = sources.series(filter.as_ref(), access_pattern(request)).await?;
-                                TagSetSeries::Stream { stream, counts_toward_limit: false }
+                                let stream =
+                                    Box::pin(sources.series(filter.as_ref(), access_pattern(request)));
+                                TagSetSeries::Stream {
+                                    stream: Box::new(stream.await?),
+                                    counts_toward_limit: false,
+                                }
                             }
                         };
                         return Ok(Some((group, tag_set_series, bytes)));
                     }
                     (None, Some(after)) => {
-                        *self = Self::resolve(sources, request, budget, Some(after)).await?;
+                        *self = Box::pin(Self::resolve(sources, request, budget, Some(after))).await?;
                     }
                     (None, None) => return Ok(None),
                 },
@@ -110,28 +115,30 @@ impl<D: Disk> TagSets<D> {
         sources: &Sources<D>,
         request: &ScanRequest,
         budget: &Budget,
-        after: Option<Vec<Vec<u8>>>,
+        after: Option<TagSetKey>,
     ) -> Result<Self> {
         if request.time.is_empty() {
             return Ok(Self::One(None));
         }
         let mut stream = sources.series(request.series.as_ref(), access_pattern(request)).await?;
         if request.dimensions.is_empty() {
-            return Ok(Self::One(Some(stream)));
+            return Ok(Self::One(Some(Box::new(stream))));
         }
         let bytes_max = budget.free() / BUDGET_DIVISOR;
         let mut collector = TagSetCollector { descending: request.descending, ..TagSetCollector::default() };
         let mut retention = BlockIndexRetention::new(budget);
         let dimensions = TagNames::new(request.dimensions.iter().map(Vec::as_slice));
-        let mut series_count = 0;
+        let (mut series_count, mut values, mut buffer) = (0, Vec::new(), Vec::new());
         while let Some(mut series) = stream.next(sources).await? {
             series_count += 1;
             check_series_limit(series_count, request.series_max)?;
             retention.retain_or_drop(&mut series);
             sources.yield_budget.consume(500).await;
-            let values = dimensions.values(&series.key);
-            if after.as_ref().is_none_or(|after| collector.comes_after(&values, after)) {
-                collector.add(values, series, bytes_max, budget)?;
+            dimensions.values_into(&series.key, &mut values);
+            let key = TagSetKey::new(&values, &mut buffer);
+            if after.as_ref().is_none_or(|after| collector.comes_after(&key, after)) {
+                let key_bytes = (buffer.len() + size_of_val(values.as_slice())) as u64;
+                collector.add(key, key_bytes, series, bytes_max, budget)?;
             }
         }
         let resume_after = if collector.is_truncated { collector.last().cloned() } else { None };
@@ -200,7 +207,7 @@ pub(crate) fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option
 /// Collects series by tag set, within a memory limit.
 #[derive(Default)]
 struct TagSetCollector {
-    sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
+    sets: BTreeMap<TagSetKey, SeriesList>,
     descending: bool,
     bytes: u64,
     /// True if tag sets were evicted for lack of memory. They all follow the last entry of `sets` in scan
@@ -209,36 +216,37 @@ struct TagSetCollector {
 }
 
 impl TagSetCollector {
-    /// Returns whether `values` follows `other` in scan order.
-    fn comes_after(&self, values: &Vec<Vec<u8>>, other: &Vec<Vec<u8>>) -> bool {
-        if self.descending { values < other } else { values > other }
+    /// Returns whether `key` follows `other` in scan order.
+    fn comes_after(&self, key: &TagSetKey, other: &TagSetKey) -> bool {
+        if self.descending { key < other } else { key > other }
     }
 
-    fn last(&self) -> Option<&Vec<Vec<u8>>> {
+    fn last(&self) -> Option<&TagSetKey> {
         if self.descending { self.sets.keys().next() } else { self.sets.keys().next_back() }
     }
 
     fn add(
         &mut self,
-        values: Vec<Vec<u8>>,
+        key: TagSetKey,
+        key_bytes: u64,
         series: MatchedSeries,
         bytes_max: u64,
         budget: &Budget,
     ) -> Result<()> {
-        if self.is_truncated && self.last().is_some_and(|last| self.comes_after(&values, last)) {
+        if self.is_truncated && self.last().is_some_and(|last| self.comes_after(&key, last)) {
             return Ok(());
         }
-        let key_bytes: u64 = values.iter().map(|value| value.len() as u64 + 24).sum();
         // Usually a tag set has one series.
         let new_set = || SeriesList { series: Some(Vec::with_capacity(1)), bytes: 0 };
-        let required = |set: &SeriesList| series.bytes() as u64 + if set.bytes == 0 { key_bytes } else { 0 };
-        let set = if self.bytes + key_bytes + series.bytes() as u64 <= bytes_max {
-            self.sets.entry(values).or_insert_with(new_set)
+        let series_bytes = series.bytes() as u64;
+        let required = |set: &SeriesList| series_bytes + if set.bytes == 0 { key_bytes } else { 0 };
+        let set = if self.bytes + key_bytes + series_bytes <= bytes_max {
+            self.sets.entry(key).or_insert_with(new_set)
         } else {
-            let required = required(self.sets.entry(values.clone()).or_insert_with(new_set));
+            let required = required(self.sets.entry(key.clone()).or_insert_with(new_set));
             while self.bytes + required > bytes_max && self.evict(budget) {}
             // This tag set may itself have been evicted.
-            let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
+            let Some(set) = self.sets.get_mut(&key) else { return Ok(()) };
             set
         };
         let required = required(set);

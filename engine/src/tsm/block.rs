@@ -138,12 +138,15 @@ pub(crate) struct BlockExtent {
     pub is_inline: bool,
 }
 
-/// Decodes a chunk table. Also returns the total length of the block's data.
+/// Validates a chunk table and decodes its selected columns into `groups`, reusing the buffer of the first
+/// group. Returns the total length of the block's data.
 pub(crate) fn take_chunks(
     layout: &BlockLayout,
     extent: BlockExtent,
     bytes: &mut &[u8],
-) -> Result<(Vec<GroupChunks>, usize), DecodeError> {
+    is_selected: impl Fn(FieldId) -> bool,
+    groups: &mut Vec<GroupChunks>,
+) -> Result<usize, DecodeError> {
     let mut at = 0usize;
     let mut take_chunk = |bytes: &mut &[u8]| -> Result<Chunk, DecodeError> {
         let length = take_count(bytes, u32::MAX as usize)?;
@@ -152,7 +155,7 @@ pub(crate) fn take_chunks(
         at += length;
         Ok(chunk)
     };
-    let mut groups = Vec::with_capacity(layout.groups.len());
+    let mut spare = groups.drain(..).next().map(|group| group.columns);
     for (position, group) in layout.groups.iter().enumerate() {
         let (mut rows, mut min_time, mut max_time) = (extent.rows, extent.min_time, extent.max_time);
         if position > 0 {
@@ -161,10 +164,17 @@ pub(crate) fn take_chunks(
             max_time = max_time.wrapping_sub(take_scaled(bytes)? as i64);
         }
         let times = take_chunk(bytes)?;
-        let mut columns = Vec::with_capacity(group.len());
+        let mut columns = spare.take().unwrap_or_else(|| Vec::with_capacity(group.len()));
+        columns.clear();
         for &column in group {
             let chunk = take_chunk(bytes)?;
             let nulls = if column.is_nullable { take_count(bytes, rows)? } else { 0 };
+            if !is_selected(column.field) {
+                if extent.rows >= STATISTICS_ROWS_MIN {
+                    statistics::skip(column.field_type, bytes)?;
+                }
+                continue;
+            }
             let statistics = if extent.rows < STATISTICS_ROWS_MIN {
                 None
             } else {
@@ -174,7 +184,7 @@ pub(crate) fn take_chunks(
         }
         groups.push(GroupChunks { rows, min_time, max_time, times, columns });
     }
-    Ok((groups, at))
+    Ok(at)
 }
 
 /// Appends a chunk table to `out`. Unless the block is inline, every non-empty chunk must have a checksum.

@@ -12,6 +12,7 @@ use hashbrown::HashMap;
 use super::index::IndexPage;
 use super::open_file::OpenFiles;
 use super::tag_page::TagPage;
+use crate::prefetch::prefetch;
 use crate::task::Signal;
 
 /// Cached data of a file. Pages and chunks have passed their checksums before they are cached. The chunks of
@@ -94,6 +95,8 @@ struct Inner {
     slots: Vec<Option<Slot>>,
     free_slots: Vec<usize>,
     clock_hand: usize,
+    /// The slot after the one that [`BlockCache::block`] returned last.
+    next_slot: usize,
 }
 
 #[derive(Debug)]
@@ -185,6 +188,25 @@ impl BlockCache {
         })
     }
 
+    /// Returns a block that is cached whole. A miss is not counted, because the read that follows counts it.
+    pub(crate) fn block(&self, file: u64, offset: u64) -> Option<Rc<BlockBytes>> {
+        let inner = &mut *self.inner.borrow_mut();
+        // Scans tend to read blocks in the order in which they were cached, which saves the hash lookup.
+        let at = match inner.slots.get(inner.next_slot) {
+            Some(Some(slot)) if slot.key == (file, offset) => inner.next_slot,
+            _ => *inner.entries.get(&(file, offset))?,
+        };
+        inner.next_slot = at + 1;
+        if let Some(Some(Slot { value: CacheEntry::Block(next), .. })) = inner.slots.get(at + 1) {
+            prefetch(std::slice::from_ref(&**next), 0);
+        }
+        let slot = inner.slots[at].as_mut()?;
+        let CacheEntry::Block(block) = &slot.value else { return None };
+        slot.is_used = true;
+        self.hits.set(self.hits.get() + 1);
+        Some(block.clone())
+    }
+
     /// Returns whether the entry exists, without marking it as used.
     pub(crate) fn contains(&self, file: u64, offset: u64) -> bool {
         self.inner.borrow().entries.contains_key(&(file, offset))
@@ -270,6 +292,18 @@ mod tests {
 
     fn bytes(length: usize) -> CacheEntry {
         CacheEntry::Bytes(vec![1; length].into())
+    }
+
+    #[test]
+    fn block_lookup_is_independent_of_the_access_order() {
+        let cache = BlockCache::new(1 << 20);
+        for file in 0..4 {
+            cache.put(file, 8, CacheEntry::Block(BlockBytes::verified(&[file as u8])));
+        }
+        cache.evict_file(2);
+        let found = [0, 1, 2, 3, 0, 3].map(|file| cache.block(file, 8).map(|block| block.bytes[0]));
+        assert_eq!(found, [Some(0), Some(1), None, Some(3), Some(0), Some(3)]);
+        assert_eq!(cache.hits_and_misses(), (5, 0));
     }
 
     #[test]

@@ -34,6 +34,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
+use super::FieldId;
 use super::block::{BlockExtent, BlockLayout, GroupChunks, take_chunks};
 use super::key_compression::{put_key, take_key};
 use crate::codec::DecodeError;
@@ -445,6 +446,18 @@ impl IndexPage {
         self.for_each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
     }
 
+    /// Returns the block of a series that has exactly one.
+    pub(crate) fn only_block(
+        self: &Rc<Self>,
+        entries: Range<usize>,
+    ) -> Result<Option<BlockEntry>, DecodeError> {
+        let mut only = None;
+        if self.bytes.get(entries.start).is_some_and(|head| head >> 1 == 1) {
+            self.for_each_block(entries, |block| only = Some(block))?;
+        }
+        Ok(only.map(|block| BlockEntry { page: self.clone(), block }))
+    }
+
     /// Returns the newest blocks of a series that overlap `time`, as few as are needed to reach `rows` rows.
     pub(crate) fn newest_blocks(
         self: &Rc<Self>,
@@ -604,12 +617,28 @@ impl BlockEntry {
 
     /// Decodes the chunk table. Also returns the data if the block is inline.
     pub(crate) fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
+        let mut groups = Vec::with_capacity(self.layout().groups.len());
+        let data = self.selected_chunks(|_| true, &mut groups)?;
+        Ok((groups, data))
+    }
+
+    /// Returns a value that identifies the block within its file.
+    pub(super) fn id(&self) -> (u64, u32) {
+        (self.page.offset, self.table_at)
+    }
+
+    /// Like [`chunks`](Self::chunks), but replaces `groups` and omits the columns that are not selected.
+    pub(super) fn selected_chunks(
+        &self,
+        is_selected: impl Fn(FieldId) -> bool,
+        groups: &mut Vec<GroupChunks>,
+    ) -> Result<&[u8], DecodeError> {
         let mut bytes = self.table_bytes();
-        let (groups, length) = take_chunks(self.layout(), self.extent(), &mut bytes)?;
+        let length = take_chunks(self.layout(), self.extent(), &mut bytes, is_selected, groups)?;
         let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };
         if length as u64 != expected || (!self.is_inline && !bytes.is_empty()) {
             return Err(DecodeError("the chunk sizes do not add up to the block length"));
         }
-        Ok((groups, bytes))
+        Ok(bytes)
     }
 }

@@ -77,6 +77,7 @@ pub use block_cache::BlockCache;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
 pub(crate) use key_set::{FingerprintBuilder, SeriesFingerprint};
+pub(crate) use reader::ChunkTable;
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };

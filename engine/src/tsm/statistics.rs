@@ -190,6 +190,33 @@ pub fn take(field_type: FieldType, count: u64, bytes: &mut &[u8]) -> Result<Opti
     })
 }
 
+/// Advances `bytes` as [`take`] does, and fails in the same cases, but usually without decoding anything.
+#[inline]
+pub(crate) fn skip(field_type: FieldType, bytes: &mut &[u8]) -> Result<(), DecodeError> {
+    let length = match (field_type, *bytes) {
+        (FieldType::Integer | FieldType::Unsigned, _) => short_varints_length(bytes, 5),
+        (FieldType::Float, [FLOAT_RAW, ..]) => Some(1 + 5 * 8),
+        (FieldType::Float, [places, rest @ ..]) if DecimalPlaces::from_byte(*places).is_some() => {
+            short_varints_length(rest, 4).map(|length| 1 + length + 8)
+        }
+        _ => None,
+    };
+    match length.and_then(|length| bytes.get(length..)) {
+        Some(rest) => *bytes = rest,
+        None => _ = take(field_type, 0, bytes)?,
+    }
+    Ok(())
+}
+
+/// Returns the length of `count` varints, if they end within the next eight bytes.
+#[inline]
+fn short_varints_length(bytes: &[u8], count: usize) -> Option<usize> {
+    let ends = !u64::from_le_bytes(*bytes.first_chunk()?) & 0x8080_8080_8080_8080;
+    let ends = (1..count).fold(ends, |ends, _| ends & ends.wrapping_sub(1));
+    (ends != 0).then(|| ends.trailing_zeros() as usize / 8 + 1)
+}
+
+#[inline]
 fn take_offsets(min: u64, count: u64, bytes: &mut &[u8]) -> Result<Aggregates<u64>, DecodeError> {
     let mut next = || Ok(take_varint(bytes)?.wrapping_add(min));
     let (max, first, last) = (next()?, next()?, next()?);
@@ -289,6 +316,16 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn skip_agrees_with_take(first in -3i8..20, mut bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+            bytes.insert(0, first as u8);
+            for field_type in (0..8).filter_map(FieldType::from_byte) {
+                let (mut skipped, mut taken) = (bytes.as_slice(), bytes.as_slice());
+                prop_assert_eq!(skip(field_type, &mut skipped), take(field_type, 1, &mut taken).map(|_| ()));
+                prop_assert_eq!(skipped, taken);
+            }
+        }
+
         #[test]
         fn statistics_round_trip(
             integers in prop::collection::vec(any::<i64>(), 1..50),

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Block, BlockData, BlockListing, LimitHint, SeriesInSource, Sources};
+use super::{Block, BlockData, BlockList, BlockListing, LimitHint, SeriesInSource, Sources};
 use crate::cache::{NewestRows, ReadSelection};
 use crate::disk::Disk;
 use crate::limits::rows_max;
@@ -73,7 +73,7 @@ impl<D: Disk> Sources<D> {
             // The remaining rows are too many for one block. Leave them unlisted; they are split into blocks
             // when the cursor reaches them.
             Some((time_min, time_max, rows)) if is_too_large(rows) => {
-                (Vec::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
+                (BlockList::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
             }
             rest => (rest.into_iter().map(lazy_block).collect(), None),
         };

@@ -6,15 +6,17 @@
 //! without reading their data.
 
 mod cached;
+mod read;
 mod remaining;
 mod series;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use self::series::{MirrorFile, SeriesInput};
 use super::select::matching_positions;
@@ -24,13 +26,10 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::TagMatcher;
-use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, versions};
+use crate::model::{FieldType, Rows, TagFilter, TimeRange, Value};
 use crate::shard::{CacheView, ShardReadView};
 use crate::task::YieldBudget;
-use crate::tsm::{
-    BlockEntry, ColumnSelection, ColumnSummary, FieldId, LazyBlockList, SeriesFingerprint, Statistics,
-    TsmReader,
-};
+use crate::tsm::{BlockEntry, ChunkTable, FieldId, LazyBlockList, SeriesFingerprint, TsmReader};
 
 pub(crate) use self::series::SeriesStream;
 
@@ -122,7 +121,7 @@ pub(crate) struct SeriesInSource {
 pub(crate) struct MatchedSeries {
     /// The canonical series key.
     pub key: Vec<u8>,
-    pub locations: Vec<SeriesLocation>,
+    pub locations: SmallVec<[SeriesLocation; 1]>,
 }
 
 /// The location of a series in one source.
@@ -176,8 +175,6 @@ enum BlockData {
         entries: Rc<[BlockEntry]>,
         at: u32,
         end: u32,
-        /// The block's column statistics, sorted by field and decoded on first use.
-        summaries: OnceCell<Vec<ColumnSummary>>,
     },
 }
 
@@ -188,10 +185,13 @@ pub(crate) struct LimitHint {
     pub descending: bool,
 }
 
+/// With many series, most have one block per source.
+pub(crate) type BlockList = SmallVec<[Block; 1]>;
+
 /// The blocks of a series in one source, in time order, and the tombstones that apply to them.
 #[derive(Default)]
 pub(crate) struct BlockListing {
-    pub blocks: Vec<Block>,
+    pub blocks: BlockList,
     /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
     /// direction.
     pub unlisted: Option<TimeRange>,
@@ -229,8 +229,8 @@ const FIELD_NS: u64 = 150;
 /// Approximate cost in nanoseconds of listing one block.
 const LIST_BLOCK_NS: u64 = 100;
 
-/// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
-const COLUMN_READ_NS: u64 = 60;
+/// Approximate cost in nanoseconds of listing a series that has one block.
+const LIST_ONLY_BLOCK_NS: u64 = 500;
 
 /// Approximate cost in nanoseconds of skipping to the newest blocks in an index page.
 const LIST_NEWEST_NS: u64 = 2_000;
@@ -242,6 +242,10 @@ pub(crate) struct Sources<D: Disk> {
     /// True if any file stores row versions. A version identifies the write that produced a row; for equal
     /// timestamps, the higher version wins.
     has_versions: bool,
+    /// The fields that the scan reads. Only these have statistics, and reading exactly these is fastest.
+    scanned_fields: Vec<Vec<u8>>,
+    /// Never borrowed across an await.
+    chunk_table: RefCell<ChunkTable>,
     pub yield_budget: YieldBudget,
 }
 
@@ -252,6 +256,8 @@ enum Source<D: Disk> {
         fields: HashMap<Vec<u8>, Vec<FieldId>>,
         /// Maps each field ID back to its name.
         names: HashMap<FieldId, Vec<u8>>,
+        /// The sorted IDs of [`Sources::scanned_fields`].
+        scanned_ids: OnceCell<Vec<FieldId>>,
     },
     Cache(CacheView),
 }
@@ -280,7 +286,7 @@ impl<D: Disk> Sources<D> {
                     names.insert(field_id, name.to_vec());
                     yield_budget.consume(FIELD_NS).await;
                 }
-                list.push(Source::File { file, fields, names });
+                list.push(Source::File { file, fields, names, scanned_ids: OnceCell::new() });
             }
             if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
                 list.push(Source::Cache(shard.cache));
@@ -290,7 +296,19 @@ impl<D: Disk> Sources<D> {
             Source::File { file, .. } => file.reader.meta().has_versions,
             Source::Cache(_) => false,
         });
-        Ok(Self { measurement: measurement.to_vec(), sources: list, has_versions, yield_budget })
+        Ok(Self {
+            measurement: measurement.to_vec(),
+            sources: list,
+            has_versions,
+            scanned_fields: Vec::new(),
+            chunk_table: RefCell::default(),
+            yield_budget,
+        })
+    }
+
+    /// Sets the fields that the scan reads. Must be called before any block is used.
+    pub(crate) fn with_fields(self, scanned_fields: Vec<Vec<u8>>) -> Self {
+        Self { scanned_fields, ..self }
     }
 
     /// Returns a stream of the measurement's series that match the filter, in key order.
@@ -380,12 +398,16 @@ impl<D: Disk> Sources<D> {
         let SeriesInSource { source, position } = location.occurrence;
         match &self.sources[source as usize] {
             Source::Cache(cache) => {
-                Ok(self.list_cached(cache, location.occurrence, field_names, time, hint).await)
+                Ok(Box::pin(self.list_cached(cache, location.occurrence, field_names, time, hint)).await)
             }
             Source::File { file, .. } => {
                 let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
                 let entries: Rc<[BlockEntry]> = match (&location.blocks, newest) {
+                    (Some(lazy_blocks), _) if let Some(block) = file.reader.only_block(lazy_blocks)? => {
+                        self.yield_budget.consume(LIST_ONLY_BLOCK_NS).await;
+                        Rc::new([block])
+                    }
                     (Some(lazy_blocks), Some(rows)) => {
                         let newest = file.reader.list_newest_blocks(lazy_blocks, time, rows).await?;
                         self.yield_budget.consume(LIST_NEWEST_NS).await;
@@ -399,7 +421,7 @@ impl<D: Disk> Sources<D> {
                     }
                     (None, _) => {
                         self.yield_budget.consume(5_000).await;
-                        let series = file.reader.series_at(position, time).await?;
+                        let series = Box::pin(file.reader.series_at(position, time)).await?;
                         series.map(|series| series.blocks.into()).unwrap_or_default()
                     }
                 };
@@ -412,144 +434,11 @@ impl<D: Disk> Sources<D> {
                         time_max: entries[at].max_time,
                         rows: entries[at].rows as usize,
                         source,
-                        data: BlockData::File {
-                            entries: entries.clone(),
-                            at: at as u32,
-                            end: end as u32,
-                            summaries: OnceCell::new(),
-                        },
+                        data: BlockData::File { entries: entries.clone(), at: at as u32, end: end as u32 },
                     })
                     .collect();
                 Ok(BlockListing { blocks, unlisted: older, tombstones: file.tombstones_for_series(key) })
             }
-        }
-    }
-
-    /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
-    /// `Some(None)` if the block does not have the column.
-    pub(crate) fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
-        let (BlockData::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
-            (&block.data, &self.sources[block.source as usize])
-        else {
-            return None;
-        };
-        let entry = &entries[*at as usize];
-        let Some(ids) = fields.get(field) else { return Some(None) };
-        let summaries = match summaries.get() {
-            Some(summaries) => summaries,
-            None => {
-                // On corruption, the caller falls back to reading the block, which reports the error.
-                let mut decoded = file.reader.summaries(entry).ok()?;
-                decoded.sort_by_key(|summary| summary.field);
-                summaries.get_or_init(|| decoded)
-            }
-        };
-        let mut field_summaries = ids.iter().flat_map(|field_id| {
-            let first = summaries.partition_point(|summary| summary.field < *field_id);
-            summaries[first..].iter().take_while(move |summary| summary.field == *field_id)
-        });
-        let Some(summary) = field_summaries.next() else { return Some(None) };
-        // If the field has several types in this block, the rows must be read.
-        if field_summaries.next().is_some() { None } else { Some(Some(ColumnStats::from_summary(summary))) }
-    }
-
-    /// Returns the first or last value of a column of an unread file block, provided that every row has a
-    /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
-    /// the column.
-    pub(crate) fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
-        let Some(stats) = self.column_stats(block, field)? else { return Some(None) };
-        if stats.count != block.rows {
-            return None;
-        }
-        Some(Some(if is_last { stats.last } else { stats.first }?))
-    }
-
-    /// Returns the first or last row of a block whose rows were already copied from the cache.
-    pub(crate) fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
-        let BlockData::Cached(rows) = &block.data else { return None };
-        let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
-        Some(rows.slice(at, at + 1))
-    }
-
-    /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
-    pub(crate) fn edge_row(&self, block: &Block, field_names: &[Vec<u8>], is_last: bool) -> Option<Rows> {
-        if let Some(row) = self.cached_edge_row(block, is_last) {
-            return Some(row);
-        }
-        let time = if is_last { block.time_max } else { block.time_min };
-        let mut rows = Rows { times: vec![time], fields: Vec::new(), columns: Vec::new() };
-        for name in field_names {
-            let Some(value) = self.edge_value(block, name, is_last)? else { continue };
-            rows.fields.push(Field { name: name.clone(), field_type: value.field_type() });
-            rows.columns.push(Column::from_value(&value));
-        }
-        (!rows.fields.is_empty()).then_some(rows)
-    }
-
-    /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
-    /// unknown or inexact, as for integers beyond 2^53.
-    pub(crate) fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
-        let stats = self.column_stats(block, field)??;
-        let exact = |value: Value| match value {
-            Value::Float(value) => Some(value),
-            Value::Integer(value) if value.unsigned_abs() < 1 << 53 => Some(value as f64),
-            Value::Unsigned(value) if value < 1 << 53 => Some(value as f64),
-            _ => None,
-        };
-        Some((exact(stats.min?)?, exact(stats.max?)?))
-    }
-
-    /// Reads the given fields of a block.
-    pub(crate) async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
-        let rows = self.read_block(block, field_names).await?;
-        self.yield_budget
-            .consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1))
-            .await;
-        Ok(rows)
-    }
-
-    /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
-    /// versions if any source has them.
-    pub(crate) async fn read_to_merge(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
-        if !self.has_versions {
-            return self.read(block, field_names).await;
-        }
-        let mut rows =
-            self.read(block, &[field_names, &versions::column_names_for(field_names)].concat()).await?;
-        if let Source::File { file, .. } = &self.sources[block.source as usize] {
-            rows.set_version_floor(file.pinned.as_ref().map_or((0, 0), |shard_file| shard_file.entry.floor));
-        }
-        Ok(rows)
-    }
-
-    async fn read_block(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
-        match (&block.data, &self.sources[block.source as usize]) {
-            (BlockData::Cached(rows), _) => Ok(Rows::clone(rows)),
-            (BlockData::CachedLazy { position }, Source::Cache(cache)) => {
-                let time = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-                let selection = self.cache_selection(time, field_names);
-                let rows = cache.read(*position, selection, &self.yield_budget).await.unwrap_or_default();
-                self.yield_budget.consume(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
-                Ok(rows)
-            }
-            (BlockData::File { entries, at, end, .. }, Source::File { file, fields, names }) => {
-                let mut ids: Vec<FieldId> =
-                    field_names.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
-                ids.sort_unstable();
-                let blocks = &entries[*at as usize..*end as usize];
-                let block_rows =
-                    file.reader.read_with_prefetch(blocks, ColumnSelection::Fields(&ids)).await?;
-                self.yield_budget.consume(COLUMN_READ_NS * block_rows.columns.len() as u64).await;
-                let mut rows = Rows { times: block_rows.times, fields: Vec::new(), columns: Vec::new() };
-                for (field_id, column) in block_rows.columns {
-                    let Some(name) = names.get(&field_id) else { continue };
-                    rows.fields.push(Field { name: name.clone(), field_type: column.field_type() });
-                    rows.columns.push(column);
-                }
-                Ok(rows)
-            }
-            (BlockData::File { .. }, Source::Cache(_))
-            | (BlockData::CachedLazy { .. }, Source::File { .. }) => Ok(Rows::default()),
         }
     }
 
@@ -647,40 +536,6 @@ impl Block {
 fn file_span<D: Disk>(reader: &TsmReader<D>) -> TimeRange {
     let meta = reader.meta();
     TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
-}
-
-impl ColumnStats {
-    fn from_summary(summary: &ColumnSummary) -> Self {
-        let mut stats = Self {
-            field_type: summary.field_type,
-            count: summary.count as usize,
-            min: None,
-            max: None,
-            sum: None,
-            first: None,
-            last: None,
-        };
-        macro_rules! fill {
-            ($extent:expr, $value:expr) => {{
-                stats.min = Some($value($extent.min));
-                stats.max = Some($value($extent.max));
-                stats.sum = Some($value($extent.sum));
-                stats.first = Some($value($extent.first));
-                stats.last = Some($value($extent.last));
-            }};
-        }
-        match &summary.statistics {
-            Some(Statistics::Float(extent)) => fill!(extent, Value::Float),
-            Some(Statistics::Integer(extent)) => fill!(extent, Value::Integer),
-            Some(Statistics::Unsigned(extent)) => fill!(extent, Value::Unsigned),
-            Some(Statistics::Boolean(extent)) => {
-                fill!(extent, Value::Boolean);
-                stats.sum = None;
-            }
-            None => {}
-        }
-        stats
-    }
 }
 
 #[cfg(all(test, feature = "sim"))]

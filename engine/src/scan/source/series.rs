@@ -6,8 +6,9 @@
 //! The others are its *mirrors*. A series' position in a mirror is computed from its position in the scanned
 //! file.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::iter;
+use std::collections::VecDeque;
+
+use smallvec::SmallVec;
 
 use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, Source, Sources};
 use crate::disk::Disk;
@@ -26,7 +27,8 @@ pub(crate) struct SeriesStream<D: Disk> {
     /// The cost of matching one key.
     match_cost: MatchCost,
     /// The next series of each source, grouped by key because sources usually have the same series.
-    heads: BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
+    /// In descending key order.
+    heads: Vec<MatchedSeries>,
     /// A buffer that is reused for each index entry read from a file.
     entry: SeriesEntry,
 }
@@ -117,7 +119,7 @@ impl<D: Disk> SeriesStream<D> {
     }
 
     pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<MatchedSeries>> {
-        let Some((key, mut locations)) = self.heads.pop_first() else { return Ok(None) };
+        let Some(MatchedSeries { key, mut locations }) = self.heads.pop() else { return Ok(None) };
         for location in &locations {
             let source = location.occurrence.source;
             if !matches!(self.inputs[source as usize], SeriesInput::End) {
@@ -214,18 +216,16 @@ impl<D: Disk> SeriesStream<D> {
 }
 
 /// Records a source's next series in `heads`, along with its location in each mirror of that source.
-fn add_head(
-    heads: &mut BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
-    key: &[u8],
-    location: SeriesLocation,
-    mirrors: &[MirrorFile],
-) {
+fn add_head(heads: &mut Vec<MatchedSeries>, key: &[u8], location: SeriesLocation, mirrors: &[MirrorFile]) {
     let position = location.occurrence.position;
-    let locations = iter::once(location).chain(mirrors.iter().map(|mirror| mirror.locate(position)));
-    match heads.get_mut(key) {
-        Some(existing) => existing.extend(locations),
-        None => {
-            heads.insert(key.to_vec(), locations.collect());
-        }
-    }
+    let at = heads.binary_search_by(|head| key.cmp(&head.key)).unwrap_or_else(|at| {
+        heads.insert(
+            at,
+            MatchedSeries { key: key.to_vec(), locations: SmallVec::with_capacity(1 + mirrors.len()) },
+        );
+        at
+    });
+    let locations = &mut heads[at].locations;
+    locations.push(location);
+    mirrors.iter().for_each(|mirror| locations.push(mirror.locate(position)));
 }

@@ -39,7 +39,19 @@ impl<D: Disk> TsmReader<D> {
     pub fn summaries(&self, block: &BlockEntry) -> Result<Vec<ColumnSummary>> {
         let (groups, data) = self.or_corrupt(block.page_offset(), block.chunks())?;
         let mut summaries = Vec::with_capacity(groups.iter().map(|group| group.columns.len()).sum());
-        for group in &groups {
+        self.summarize(block, &groups, data, &mut summaries)?;
+        Ok(summaries)
+    }
+
+    /// Appends a summary of each column in `groups`. `data` is the data of an inline block.
+    pub(super) fn summarize(
+        &self,
+        block: &BlockEntry,
+        groups: &[GroupChunks],
+        data: &[u8],
+        summaries: &mut Vec<ColumnSummary>,
+    ) -> Result<()> {
+        for group in groups {
             for column in &group.columns {
                 let mut statistics = column.statistics;
                 if block.is_inline && statistics.is_none() {
@@ -57,7 +69,7 @@ impl<D: Disk> TsmReader<D> {
                 });
             }
         }
-        Ok(summaries)
+        Ok(())
     }
 
     /// Reads the selected columns of a block, using the block cache where possible.
@@ -133,6 +145,22 @@ impl<D: Disk> TsmReader<D> {
         first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
     }
 
+    /// Returns the bytes of the block's chunk number `index`, and verifies them on first use.
+    pub(super) fn verified_chunk<'b>(
+        &self,
+        block: &BlockEntry,
+        block_bytes: &'b BlockBytes,
+        index: usize,
+        chunk: &Chunk,
+    ) -> Result<&'b [u8]> {
+        let bytes = &block_bytes.bytes[chunk.at..chunk.at + chunk.length];
+        if !block_bytes.is_verified(index) {
+            self.verify_chunk(block, chunk, bytes)?;
+            block_bytes.mark_verified(index);
+        }
+        Ok(bytes)
+    }
+
     /// Verifies the selected chunks of a block, skipping those that were verified earlier.
     fn verify_selected_chunks(
         &self,
@@ -141,13 +169,7 @@ impl<D: Disk> TsmReader<D> {
         selection: ColumnSelection<'_>,
         block_bytes: &BlockBytes,
     ) -> Result<()> {
-        let check = |chunk_index: usize, chunk: &Chunk| {
-            if !block_bytes.is_verified(chunk_index) {
-                self.verify_chunk(block, chunk, &block_bytes.bytes[chunk.at..chunk.at + chunk.length])?;
-                block_bytes.mark_verified(chunk_index);
-            }
-            Ok(())
-        };
+        let check = |index, chunk| self.verified_chunk(block, block_bytes, index, chunk);
         let mut chunk_index = 0;
         for group in groups {
             let times_index = chunk_index;

@@ -27,7 +27,7 @@ pub struct SeriesCursor<D: Disk> {
     index_in_page: u32,
     /// The last decoded key, which is needed to decode the next prefix-compressed key.
     key: Vec<u8>,
-    /// Series with smaller keys are skipped.
+    /// Series with smaller keys are skipped. Empty once the cursor has reached it.
     start_key: Vec<u8>,
     /// Continuation pages that lie outside this range are skipped.
     time_range: TimeRange,
@@ -147,7 +147,10 @@ impl<D: Disk> SeriesCursor<D> {
     async fn advance(&mut self, series: &mut SeriesEntry) -> Result<Option<(Rc<IndexPage>, Range<usize>)>> {
         series.blocks.clear();
         loop {
-            let Some(page) = self.current_page().await? else { return Ok(None) };
+            if self.page.is_none() {
+                self.current_page().await?;
+            }
+            let Some(page) = self.page.clone() else { return Ok(None) };
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((entries, next)) = step else {
                 self.next_page();
@@ -155,9 +158,10 @@ impl<D: Disk> SeriesCursor<D> {
             };
             let position = page.first_position + self.index_in_page;
             (self.offset, self.index_in_page) = (next, self.index_in_page + 1);
-            if self.key < self.start_key {
+            if !self.start_key.is_empty() && self.key < self.start_key {
                 continue;
             }
+            self.start_key.clear();
             series.position = position;
             series.key.clear();
             series.key.extend_from_slice(&self.key);

@@ -3,6 +3,7 @@
 //! block cache.
 
 mod blocks;
+mod chunk_table;
 mod cursor;
 mod tag_values;
 
@@ -29,6 +30,7 @@ use crate::model::{FieldType, TimeRange};
 use crate::postings::{self, Positions};
 use crate::task::YieldBudget;
 
+pub(crate) use chunk_table::ChunkTable;
 pub use cursor::SeriesCursor;
 pub use tag_values::TagValues;
 
@@ -132,7 +134,8 @@ pub enum ColumnSelection<'a> {
 }
 
 impl ColumnSelection<'_> {
-    fn contains(&self, field: FieldId) -> bool {
+    #[inline]
+    pub(crate) fn contains(&self, field: FieldId) -> bool {
         match self {
             Self::All => true,
             Self::Fields(fields) => fields.binary_search(&field).is_ok(),
@@ -235,7 +238,8 @@ impl<D: Disk> TsmReader<D> {
     }
 
     async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        let bytes = self.inner.file.read_at(offset, length).await?;
+        // Boxing keeps the futures of all callers small, which matters when they find their data cached.
+        let bytes = Box::pin(self.inner.file.read_at(offset, length)).await?;
         if bytes.len() != length {
             return Err(self.corrupted(offset, "file is shorter than its footer indicates"));
         }
@@ -306,6 +310,12 @@ impl<D: Disk> TsmReader<D> {
             return Err(self.corrupted(entry.offset, "index page: header does not match the top level"));
         }
         Ok(Rc::new(page))
+    }
+
+    /// Returns the block of a series that has exactly one in this file.
+    pub(crate) fn only_block(&self, lazy: &LazyBlockList) -> Result<Option<BlockEntry>> {
+        let LazyBlockList { page, entries, continuation: None } = lazy else { return Ok(None) };
+        self.or_corrupt(page.offset, page.only_block(entries.clone()))
     }
 
     /// Decodes a series' block entries. Intermediate pages outside `time` are skipped, but individual blocks
