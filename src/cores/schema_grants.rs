@@ -1,7 +1,7 @@
 //! The schema leases that this node has granted. Core 0 keeps this record.
 //!
 //! A *schema lease* promises another node that this node acknowledges no change to its series, fields or tag
-//! keys before it has told that node. See decision 018.
+//! keys before it has notified that node. See decision 018.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

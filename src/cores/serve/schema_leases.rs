@@ -52,7 +52,7 @@ impl SchemaLeases {
             && progress.health.get(&node) == Some(&ReplicaHealth::default())
     }
 
-    /// Returns whether the store's `changes` may be acknowledged without calling [`announce`](Self::announce).
+    /// Returns whether the store's `changes` may be acknowledged without [`announce`](Self::announce).
     pub(super) fn is_announced(&self, changes: u64) -> bool {
         self.announced.get() >= Some(changes)
     }

@@ -81,7 +81,7 @@ impl Encoder {
         self.series_with_rows(series, None);
     }
 
-    /// Like [`series`](Self::series), but copies the rows if they are already `encoded`, with the same options.
+    /// Like [`series`](Self::series), but copies the rows if they were `encoded` with the same options.
     pub fn series_with_rows(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
         if self.is_full() || series.rows() == 0 && series.columns.is_empty() {
             return;
