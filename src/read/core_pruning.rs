@@ -21,6 +21,12 @@ const TERMS_MAX: u32 = 1_000;
 /// The approximate cost of indexing one tag, in nanoseconds.
 const INDEX_TAG_NS: u64 = 100;
 
+/// Returns whether `name = value` matches only series whose keys have that tag. An empty value matches the
+/// series without the tag, and `_name` stands for the measurement.
+pub(super) fn requires_stored_tag(name: &[u8], value: &[u8]) -> bool {
+    !value.is_empty() && name != b"_name"
+}
+
 /// A bit set of cores. Cores that are equal modulo 64 share a bit.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CoreSet(u64);
@@ -92,8 +98,7 @@ impl TagCoreIndex {
         let Some(left) = terms_left.checked_sub(1) else { return CoreSet::ALL };
         *terms_left = left;
         match filter {
-            // An empty value matches series without the tag, which are not indexed.
-            TagFilter::Equal { name, value } if !value.is_empty() => {
+            TagFilter::Equal { name, value } if requires_stored_tag(name, value) => {
                 self.cores.get(&self.hash(name, value)).copied().unwrap_or(CoreSet::NONE)
             }
             TagFilter::And(parts) => {
@@ -158,7 +163,13 @@ mod tests {
         let index = build_index(&[&["m,h=a"], &["m,h=b"], &["m"]]);
         let not_equal = TagFilter::NotEqual { name: b"h".to_vec(), value: b"a".to_vec() };
         let regex = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".to_owned() };
-        for filter in [tag_equals("h", ""), not_equal, regex.clone(), TagFilter::Constant(true)] {
+        for filter in [
+            tag_equals("h", ""),
+            tag_equals("_name", "m"),
+            not_equal,
+            regex.clone(),
+            TagFilter::Constant(true),
+        ] {
             assert_eq!(cores(&index, &filter), [0, 1, 2]);
             assert!(!TagCoreIndex::can_prune(&filter));
         }

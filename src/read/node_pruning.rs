@@ -9,6 +9,7 @@ use tidemark_engine::model::{NodeId, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_runtime::Priority;
 
+use super::core_pruning::requires_stored_tag;
 use super::messages::{ReadLimits, RemoteSchemaRequest, RemoteSchemaResponse};
 use super::remote::RemoteError;
 use super::replica_selection::RemoteShard;
@@ -90,9 +91,8 @@ impl LeasedShards<'_> {
         let Some(left) = terms_left.checked_sub(1) else { return true };
         *terms_left = left;
         match filter {
-            // An empty value matches the series without the tag.
-            TagFilter::Equal { name, value } => {
-                value.is_empty() || self.may_have_tag(measurement, name, value)
+            TagFilter::Equal { name, value } if requires_stored_tag(name, value) => {
+                self.may_have_tag(measurement, name, value)
             }
             TagFilter::And(parts) => parts.iter().all(|part| self.may_match(measurement, part, terms_left)),
             TagFilter::Or(parts) => parts.iter().any(|part| self.may_match(measurement, part, terms_left)),

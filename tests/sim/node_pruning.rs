@@ -76,12 +76,18 @@ fn query_needs_only_the_node_that_has_its_series() {
         start(&world).await;
         for (condition, cells) in [
             ("host = ''", 1),
+            ("_name = 'm'", HOSTS + 1),
+            ("host = 'h1' GROUP BY _name SLIMIT 1", 1),
             ("host != 'h1'", HOSTS),
             ("host = 'none' OR v = 1", HOSTS + 1),
             ("host = 'none' OR host =~ /h2/", 5),
             ("host =~ /^(h1|h2|h3|none)$/", 3),
         ] {
-            assert_eq!(read(&world, condition).await, Some(cells), "{condition}");
+            // The first runs fill the caches.
+            for _ in 0..5 {
+                assert_eq!(read(&world, condition).await, Some(cells), "{condition}");
+                sleep_ms(&world, 200).await;
+            }
         }
         assert!((1..HOSTS).contains(&local_hosts(&world).await.len()));
     });

@@ -46,7 +46,9 @@ impl TagSetSelection {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
-        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || plan.dimensions.is_empty() {
+        // As a dimension, `_name` is an ordinary tag, but in a filter it stands for the measurement.
+        let has_name = plan.dimensions.iter().any(|name| name == "_name");
+        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || plan.dimensions.is_empty() || has_name {
             return narrowed;
         }
         let equals = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {
