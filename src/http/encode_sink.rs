@@ -12,7 +12,7 @@ use crate::cores::{Cores, counters};
 /// Streaming starts once this many encoded bytes are ready.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A response is encoded on one core until it has this many cells, which take about half a millisecond.
+/// A result is encoded on one core until it has this many cells, which take about half a millisecond.
 const SINGLE_CORE_CELLS: usize = 32 << 10;
 
 pub(super) enum ResponseChunk {
@@ -43,7 +43,6 @@ impl ChunkSender {
 }
 
 pub(super) struct EncodeSink {
-    /// Call [`drain`](Self::drain) before using this.
     pub encoder: Encoder,
     pub cores: Cores,
     options: Options,
@@ -73,9 +72,9 @@ impl EncodeSink {
         }
     }
 
-    /// Passes all queued series to the encoder.
-    pub(super) async fn drain(&mut self) -> Result<()> {
-        self.write_queued(true).await
+    /// Releases the other cores after a statement. Rows are left in the queue only if it was canceled.
+    pub(super) fn discard_queue(&mut self) {
+        (self.queue, self.cells) = (None, 0);
     }
 
     async fn write_queued(&mut self, is_draining: bool) -> Result<()> {
@@ -130,7 +129,7 @@ impl ResultSink for EncodeSink {
         let is_large = self.cells >= SINGLE_CORE_CELLS && EncodeQueue::is_worthwhile(&series);
         self.cells += series.rows() * series.values.len();
         if is_large && self.queue.is_none() && self.cores.count() > 1 {
-            let queue = self.queue.insert(Box::new(EncodeQueue::new(self.options)));
+            let queue = self.queue.insert(Box::new(EncodeQueue::new(self.options, self.pending_bytes_max)));
             self.cores.start_encoders(&queue.jobs());
         }
         let unqueued = match &mut self.queue {
@@ -142,6 +141,10 @@ impl ResultSink for EncodeSink {
             Some(series) => self.write(series, None).await,
             None => Ok(()),
         }
+    }
+
+    async fn drain(&mut self) -> Result<()> {
+        self.write_queued(true).await
     }
 
     async fn message(&mut self, level: &str, text: &str) -> Result<()> {

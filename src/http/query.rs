@@ -366,8 +366,8 @@ async fn run_statements(
             continue;
         }
         let outcome = executor.execute(statement, context, &mut sink).await;
-        // The queued rows come before the statement's error.
-        match sink.drain().await.and(outcome) {
+        sink.discard_queue();
+        match outcome {
             Ok(()) => sink.encoder.end_statement(None),
             // `max-row-limit` was reached, so later results would not be sent.
             Err(QueryError::Aborted) if sink.encoder.is_full() => {

@@ -148,6 +148,11 @@ pub trait ResultSink {
 
     /// Accepts a message for the user, such as one of InfluxDB's deprecation warnings.
     async fn message(&mut self, level: &str, text: &str) -> Result<()>;
+
+    /// Finishes with the chunks that the sink has queued. Called while the statement can still be canceled.
+    async fn drain(&mut self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A sink that discards all results.

@@ -319,7 +319,10 @@ impl Executor {
             let members: Option<Vec<_>> = is_drop_or_delete(statement)
                 .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
             let user = request.user.as_ref();
-            self.run_with_meta_retry(resolved, user, query_context.clone(), &source, sink).await?;
+            let outcome =
+                self.run_with_meta_retry(resolved, user, query_context.clone(), &source, sink).await;
+            // The queued rows come before the statement's error.
+            sink.drain().await.and(outcome)?;
             if let Some(members) = members {
                 inner.cores.wait_for_leases(members).await?;
             }

@@ -27,6 +27,9 @@ const JOB_BYTES: u64 = 128 << 10;
 const QUEUED_BYTES_MAX: u64 = 4 << 20;
 const QUEUED_JOBS_MAX: usize = 2 * WORKERS_MAX + 2;
 
+/// The input is also limited to the query's budget divided by this. Escaping can make text six times as long.
+const BUDGET_DIVISOR: u64 = 16;
+
 /// For fewer rows, most of the work is in the header of the series.
 const SERIES_ROWS_MIN: usize = 16;
 
@@ -92,6 +95,7 @@ struct Batch {
 /// The series of a response that are waiting for their rows to be encoded.
 pub struct EncodeQueue {
     options: Options,
+    bytes_max: u64,
     /// The jobs that no core has taken yet.
     jobs: (flume::Sender<EncodeJob>, flume::Receiver<EncodeJob>),
     /// Series whose values are in a job.
@@ -102,9 +106,10 @@ pub struct EncodeQueue {
 }
 
 impl EncodeQueue {
-    pub fn new(options: Options) -> Self {
+    pub fn new(options: Options, budget_bytes: u64) -> Self {
+        let bytes_max = QUEUED_BYTES_MAX.min(budget_bytes / BUDGET_DIVISOR);
         let (submitted, open, yield_budget) = Default::default();
-        Self { options, jobs: flume::unbounded(), submitted, open, yield_budget }
+        Self { options, bytes_max, jobs: flume::unbounded(), submitted, open, yield_budget }
     }
 
     /// Returns the argument for [`run_worker`].
@@ -123,7 +128,7 @@ impl EncodeQueue {
         if self.submitted.is_empty() && self.open.series.is_empty() && !Self::is_worthwhile(&series) {
             return Some(series);
         }
-        let Some(bytes) = series_bytes(&series).filter(|bytes| *bytes <= QUEUED_BYTES_MAX) else {
+        let Some(bytes) = series_bytes(&series).filter(|bytes| *bytes <= self.bytes_max) else {
             return Some(series);
         };
         self.open.series.push(series);
@@ -148,7 +153,7 @@ impl EncodeQueue {
             self.submit();
         }
         let is_full = self.submitted.len() > QUEUED_JOBS_MAX
-            || self.submitted.iter().map(|(batch, _)| batch.bytes).sum::<u64>() > QUEUED_BYTES_MAX;
+            || self.submitted.iter().map(|(batch, _)| batch.bytes).sum::<u64>() > self.bytes_max;
         let Some((_, output)) = self.submitted.front() else { return Ok(None) };
         if output.is_empty() && !is_draining && !is_full {
             return Ok(None);

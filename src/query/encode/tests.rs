@@ -418,7 +418,7 @@ fn csv_omits_tags_without_a_value() {
 /// Encodes series through a queue. Returns the highest number of them that it held.
 fn encode_in_parallel(encoder: &mut Encoder, options: Options, all: &[Series], workers: usize) -> usize {
     std::thread::scope(|scope| {
-        let (mut queue, mut written, mut queued_max) = (EncodeQueue::new(options), 0, 0);
+        let (mut queue, mut written, mut queued_max) = (EncodeQueue::new(options, 4 << 20), 0, 0);
         for jobs in std::iter::repeat_n(queue.jobs(), workers) {
             scope.spawn(|| block_on(run_worker(jobs)));
         }
@@ -457,7 +457,7 @@ fn parallel_encoding_gives_the_same_bytes_with_a_bounded_queue() {
             };
             let expected = response(&|encoder| all.iter().for_each(|series| encoder.series(series)));
             let parallel = response(&|encoder| {
-                assert!((1..60).contains(&encode_in_parallel(encoder, options, &all, workers)));
+                assert!((1..20).contains(&encode_in_parallel(encoder, options, &all, workers)));
             });
             assert!(parallel == expected, "{options:?}");
         }
