@@ -85,7 +85,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Returns `series` again as rows, because its `partials` do not determine the result. Later series may
     /// come in either form.
     pub(crate) fn read_rows_of(&mut self, series: Rc<SeriesId>, partials: &MergedPartials) {
-        let can_rescan = self.plan.only_scan().is_some() && !self.plan.dimensions.is_empty();
+        let can_rescan = self.plan.only_scan().is_some() && self.plan.can_filter_tag_sets();
         if can_rescan && self.rescan_credit >= SERIES_PER_RESCAN && partials.has_values(RESCAN_VALUES_MIN) {
             self.rescan_credit -= SERIES_PER_RESCAN;
             self.rescan = Some(series.clone());

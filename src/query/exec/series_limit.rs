@@ -46,9 +46,7 @@ impl TagSetSelection {
         let mut narrowed = request.clone();
         narrowed.time =
             TimeRange::new(request.time.start.max(self.time.start), request.time.end.min(self.time.end));
-        // As a dimension, `_name` is an ordinary tag, but in a filter it stands for the measurement.
-        let has_name = plan.dimensions.iter().any(|name| name == "_name");
-        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || plan.dimensions.is_empty() || has_name {
+        if self.tag_sets.len() > PUSHDOWN_TAG_SETS_MAX || !plan.can_filter_tag_sets() {
             return narrowed;
         }
         let equals = |(name, value): (&String, &Vec<u8>)| TagFilter::Equal {

@@ -139,6 +139,12 @@ impl Plan {
         }
     }
 
+    /// Returns whether a tag filter can select single tag sets. As a dimension, `_name` is an ordinary tag,
+    /// but in a filter it stands for the measurement.
+    pub(crate) fn can_filter_tag_sets(&self) -> bool {
+        !self.dimensions.is_empty() && self.dimensions.iter().all(|name| name != "_name")
+    }
+
     /// Returns the scan if the only source is a measurement, and neither SLIMIT nor SOFFSET restricts it.
     pub(crate) fn only_scan(&self) -> Option<&MeasurementScan> {
         match self.sources.as_slice() {
