@@ -25,3 +25,11 @@ impl<T> CoreThread<T> {
         (self.join)()
     }
 }
+
+/// A query that never waits runs entirely on the stack of its HTTP request, and subqueries nest up to 100
+/// deep. Only the pages that are used take memory.
+const STACK_BYTES: usize = 16 << 20;
+
+pub(crate) fn thread_builder(core: usize) -> std::thread::Builder {
+    std::thread::Builder::new().name(format!("core-{core}")).stack_size(STACK_BYTES)
+}

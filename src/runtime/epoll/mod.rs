@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tidemark_engine::task::yield_budget::set_preemption_check;
 
 use self::executor::Executor;
-use crate::core_thread::CoreThread;
+use crate::core_thread::{CoreThread, thread_builder};
 use crate::heartbeat::Heartbeat;
 use crate::host::pin_thread;
 use crate::policy::SPIN_TIME;
@@ -175,7 +175,7 @@ where
     T: Send + 'static,
 {
     let (started_sender, started) = flume::bounded(1);
-    let handle = std::thread::Builder::new().name(format!("core-{core}")).spawn(move || {
+    let handle = thread_builder(core).spawn(move || {
         if let Some(cpu) = cpu {
             pin_thread(cpu);
         }

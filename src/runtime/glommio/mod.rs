@@ -42,7 +42,7 @@ use self::spawn::{HAS_ENDED, spawn_into};
 use self::spin::Spinner;
 use self::ticker::{Ticker, TickerGuard, with_ticker};
 use self::watchdog::Watch;
-use crate::core_thread::CoreThread;
+use crate::core_thread::{CoreThread, thread_builder};
 use crate::heartbeat::{FAST_INTERVAL, Heartbeat};
 use crate::host::pin_thread;
 use crate::locked_memory::{io_memory_bytes, page_bytes};
@@ -226,13 +226,14 @@ where
     let placement = known_cpu.map_or(Placement::Unbound, Placement::Fixed);
     let io_memory = io_memory_bytes(memlock_bytes, page_bytes());
     let (started_sender, started) = flume::bounded(1);
-    let handle = LocalExecutorBuilder::new(placement)
-        .name(&format!("core-{core}"))
+    let builder = LocalExecutorBuilder::new(placement)
         .spin_before_park(SPIN_BEFORE_PARK)
         .io_memory(io_memory)
         // Applies to the default queue, in which the core starts.
-        .preempt_timer(FIRST_SLICE)
-        .spawn(move || async move {
+        .preempt_timer(FIRST_SLICE);
+    let handle = thread_builder(core).spawn(move || {
+        let executor = builder.make().map_err(|error| std::io::Error::other(error.to_string()))?;
+        Ok(executor.run(async move {
             if let (Some(cpu), None) = (cpu, known_cpu) {
                 pin_thread(cpu);
             }
@@ -266,9 +267,9 @@ where
             let outcome = main_task.expect("a core's queues live as long as the core").await;
             HAS_ENDED.set(true);
             outcome
-        })
-        .map_err(|error| std::io::Error::other(error.to_string()))?;
-    let join = Box::new(move || handle.join().map_err(|error| std::io::Error::other(error.to_string())));
+        }))
+    })?;
+    let join = Box::new(move || handle.join().map_err(|_| std::io::Error::other("the thread panicked"))?);
     Ok(CoreThread { join, started })
 }
 
