@@ -58,3 +58,33 @@ fn write_errors_match_influxdb() {
     }
     assert!(client.query("db", "SELECT count(v) FROM m").contains("[0,2]"));
 }
+
+#[test]
+fn grouping_by_the_name_pseudo_tag_keeps_all_rows() {
+    let node = Node::start("[engine]\ncores = 1\nmemory = \"128m\"");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    for part in 0..10 {
+        let lines: String =
+            (0..4_000).map(|host| format!("m,host={part}-{host} v={}i 1\n", host % 2)).collect();
+        assert_eq!(client.write("db=db", &lines).status, 204);
+    }
+    for (query, row) in [
+        ("SELECT count(v) FROM m GROUP BY _name", "[0,40000]"),
+        ("SELECT count(v) FROM m GROUP BY _name SLIMIT 1", "[0,40000]"),
+        ("SELECT mode(v) FROM m WHERE host =~ /^[01]/ GROUP BY _name", "[0,0]"),
+    ] {
+        let response = client.query("db", query);
+        assert!(response.contains(row), "{query}: {response}");
+    }
+}
+
+#[test]
+fn deeply_nested_subqueries_do_not_overflow_the_stack() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m v=7 1").status, 204);
+    let query = format!("{}SELECT v FROM m{}", "SELECT mode(v) AS v FROM (".repeat(95), ")".repeat(95));
+    assert!(client.query("db", &query).contains("[0,7]"));
+}

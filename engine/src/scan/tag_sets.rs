@@ -15,6 +15,7 @@ use super::source::{AccessPattern, MatchedSeries, SeriesStream, Sources};
 use super::tag_set_key::TagSetKey;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
+use crate::index::tag_filter::MEASUREMENT;
 use crate::model::{TagFilter, TagNames};
 
 /// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
@@ -200,7 +201,9 @@ pub(crate) fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option
     }
     let tag_equals =
         |(name, value): (&Vec<u8>, &Vec<u8>)| TagFilter::Equal { name: name.clone(), value: value.clone() };
-    let tags = request.dimensions.iter().zip(&group.values).map(tag_equals);
+    // In a filter, `_name` would stand for the measurement.
+    let tags =
+        request.dimensions.iter().zip(&group.values).filter(|(name, _)| *name != MEASUREMENT).map(tag_equals);
     Some(TagFilter::And(request.series.iter().cloned().chain(tags).collect()))
 }
 
