@@ -29,7 +29,7 @@ fn check(source: &MemorySource, query: &str, budget_bytes: u64) -> Vec<usize> {
 
 #[test]
 fn merging_in_memory_gives_the_results_of_a_scan() {
-    for (count, points, gap_every) in [(2, 60, 999), (7, 60, 50), (12, 40, 3), (40, 60, 999), (1020, 3, 9)] {
+    for (count, points, gap_every) in [(2, 60, 999), (7, 60, 50), (12, 40, 3), (40, 60, 999), (1020, 24, 9)] {
         let mut source = hosts(count, points, gap_every);
         for group_count in [0, 4] {
             let range = |at: i64| TimeRange::new(15 * at * SECOND, 15 * (at + 1) * SECOND);
@@ -44,6 +44,11 @@ fn merging_in_memory_gives_the_results_of_a_scan() {
 #[test]
 fn scan_takes_over_from_the_first_tag_set_that_is_too_large() {
     assert_eq!(check(&hosts(20, 60, 999), "SELECT percentile(i, 50) FROM m GROUP BY r", 20_000), [2, 1]);
+}
+
+#[test]
+fn scan_takes_over_for_many_short_series() {
+    assert_eq!(check(&hosts(300, 2, 999), "SELECT percentile(i, 50) FROM m", 0), [1, 0]);
 }
 
 #[test]

@@ -34,6 +34,9 @@ use crate::source::DataSource;
 /// The most series per core. More series fit in memory only if they are short, and then grouping them costs
 /// more than merging them.
 const SERIES_MAX: u64 = 16 << 10;
+/// A normal scan also takes over if this many series of a tag set average fewer rows than [`ROWS_MIN`].
+const SHORT_SERIES_MAX: usize = 256;
+const ROWS_MIN: usize = 16;
 /// The number of series keys from which the additional tags are chosen.
 const SAMPLE_KEYS: usize = 256;
 /// Approximate memory of a block and its series, apart from the rows and the key.
@@ -76,6 +79,14 @@ pub(super) struct BySeriesSource<'a, D: DataSource> {
     /// Set if equal timestamps must be in InfluxDB's order.
     shard_groups: Option<Vec<TimeRange>>,
     current: Option<(Rc<SeriesId>, Interleaver)>,
+    /// The rows that remain in `current`.
+    held_rows: i64,
+}
+
+impl<D: DataSource> Drop for BySeriesSource<'_, D> {
+    fn drop(&mut self) {
+        let _ = self.hold_rows(-self.held_rows);
+    }
 }
 
 impl<'a, D: DataSource> BySeriesSource<'a, D> {
@@ -108,7 +119,15 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
         };
         let shard_groups = (keys.len() as u64 <= TIED_SERIES_MAX)
             .then(|| storage.group_ranges(&scan.measurement.policy, request.time));
-        Ok(Some(Self { plan, scan, context: context.clone(), merged, shard_groups, current: None }))
+        Ok(Some(Self {
+            plan,
+            scan,
+            context: context.clone(),
+            merged,
+            shard_groups,
+            current: None,
+            held_rows: 0,
+        }))
     }
 
     pub(super) async fn next(&mut self) -> Result<Pushed> {
@@ -119,37 +138,45 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
             {
                 self.context.consume_cpu_budget(ROW_NS * times.len() as u64).await?;
                 let columns = vec![from_bits(values, self.scan.columns[0].field_type())];
-                return Ok(Pushed::Batch(InputBatch::Rows(RowBatch {
-                    series: series.clone(),
-                    times,
-                    columns,
-                })));
+                let series = series.clone();
+                self.hold_rows(-(times.len() as i64))?;
+                return Ok(Pushed::Batch(InputBatch::Rows(RowBatch { series, times, columns })));
             }
             let mut loaded = LoadedSeries::default();
             let result = Box::pin(self.load_tag_set(&mut loaded)).await;
             self.context.track_memory(-loaded.bytes)?;
-            let Ok(Some(group)) = result else {
+            let is_short = loaded.has_short_series();
+            let (Ok(Some(group)), false) = (&result, is_short) else {
                 self.context.record_scan_peak(self.merged.peak_bytes());
                 drop_gradually(loaded.by_key, &YieldBudget::new()).await;
                 return match result {
                     Err(error) if is_too_large(&error) => Ok(Pushed::NeedsRows),
+                    Ok(_) if is_short => Ok(Pushed::NeedsRows),
                     result => result.map(|_| Pushed::End),
                 };
             };
+            self.hold_rows(loaded.rows as i64)?;
             let mut interleaver = Interleaver::new(self.shard_groups.clone(), loaded.by_key.len());
             for series in loaded.by_key.into_values().flatten() {
                 interleaver.add(series);
                 self.context.consume_cpu_budget(BLOCK_NS).await?;
             }
-            self.current = Some((series_id(self.scan, group), interleaver));
+            self.current = Some((series_id(self.scan, group.clone()), interleaver));
         }
+    }
+
+    /// Counts a change in the number of rows in `current` against the query's budget.
+    fn hold_rows(&mut self, rows: i64) -> Result<()> {
+        self.held_rows += rows;
+        self.context.track_memory(rows * (ROW_BYTES / 2) as i64)
     }
 
     /// Reads all groups of the scan that belong to the query's next tag set, and returns that tag set.
     async fn load_tag_set(&mut self, loaded: &mut LoadedSeries) -> Result<Option<ScanGroup>> {
         let Some(first) = self.merged.peek_group().await? else { return Ok(None) };
         let values: Vec<_> = first.values.iter().take(self.plan.dimensions.len()).cloned().collect();
-        while self.merged.peek_group().await?.is_some_and(|group| group.values.starts_with(&values))
+        while !loaded.has_short_series()
+            && self.merged.peek_group().await?.is_some_and(|group| group.values.starts_with(&values))
             && let Some((_, chunks)) = self.merged.next_group(&self.context).await?
         {
             for (key, block) in chunks.into_iter().flat_map(split_by_series) {
@@ -184,10 +211,16 @@ struct LoadedSeries {
     by_key: BTreeMap<Vec<u8>, Vec<SeriesRows>>,
     /// The memory that is counted against the query's budget.
     bytes: i64,
+    rows: usize,
 }
 
 impl LoadedSeries {
+    fn has_short_series(&self) -> bool {
+        self.by_key.len() >= SHORT_SERIES_MAX && self.rows < ROWS_MIN * self.by_key.len()
+    }
+
     fn add(&mut self, key: Vec<u8>, block: Block) {
+        self.rows += block.times.len();
         let parts = self.by_key.entry(key).or_insert_with(|| Vec::with_capacity(1));
         let mut part = parts.pop_if(|part| part.last_time() < block.times.first()).unwrap_or_default();
         part.push(block);
