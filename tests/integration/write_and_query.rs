@@ -72,7 +72,8 @@ fn grouping_by_the_name_pseudo_tag_keeps_all_rows() {
     for (query, row) in [
         ("SELECT count(v) FROM m GROUP BY _name", "[0,40000]"),
         ("SELECT count(v) FROM m GROUP BY _name SLIMIT 1", "[0,40000]"),
-        ("SELECT mode(v) FROM m WHERE host =~ /^[01]/ GROUP BY _name", "[0,0]"),
+        // As in InfluxDB, the larger value wins if both the counts and the timestamps are equal.
+        ("SELECT mode(v) FROM m WHERE host =~ /^[01]/ GROUP BY _name", "[0,1]"),
     ] {
         let response = client.query("db", query);
         assert!(response.contains(row), "{query}: {response}");
