@@ -63,7 +63,7 @@ def machine() -> str:
     return (
         f"{processor.get('model name')} "
         f"(family {processor.get('cpu family')}, model {processor.get('model')}), "
-        f"{os.cpu_count()} processors, {memory:.0f} GiB, "
+        f"{os.cpu_count()} processors, {memory:.0f} GiB,\n"
         f"Linux {platform.release()}; {time.strftime('%Y-%m-%d')}, commit {commit}."
     )
 
