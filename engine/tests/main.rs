@@ -17,6 +17,7 @@ mod scan_cost;
 mod startup;
 mod store_corruption;
 mod support;
+mod tag_sets;
 mod tsm_sample;
 mod union;
 mod wear;

@@ -279,7 +279,7 @@ impl<D: Disk> Scan<D> {
         merge: Option<SeriesMerger>,
         limit: u64,
     ) -> Box<OrderedReader> {
-        let filter = tag_sets::tag_set_filter(&self.request, &group);
+        let filter = tag_sets::TagSetFilter::new(&self.request, &group);
         Box::new(OrderedReader::new(group, merge, filter, self.request.series_max, limit))
     }
 

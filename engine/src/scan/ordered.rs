@@ -6,16 +6,16 @@ use super::merger::SeriesMerger;
 use super::passes::{MultiPassReader, Position};
 use super::request::{ScanChunk, ScanGroup};
 use super::rows::{ReadContext, directed_time};
+use super::tag_sets::TagSetFilter;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::TagFilter;
 
 /// Reads the rows of one tag set in time order.
 pub(crate) struct OrderedReader {
     /// The tag set's `GROUP BY` tag values.
     group: ScanGroup,
     /// Selects the tag set's series in each pass of a multi-pass read.
-    filter: Option<TagFilter>,
+    filter: TagSetFilter,
     /// The maximum number of series, or 0 for no limit.
     series_max: u64,
     /// The number of rows that the limit still allows.
@@ -36,7 +36,7 @@ impl OrderedReader {
     pub(crate) fn new(
         group: ScanGroup,
         merge: Option<SeriesMerger>,
-        filter: Option<TagFilter>,
+        filter: TagSetFilter,
         series_max: u64,
         limit: u64,
     ) -> Self {
@@ -62,7 +62,7 @@ impl OrderedReader {
     }
 
     pub(crate) async fn next<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<ScanChunk>> {
-        let (filter, series_max) = (self.filter.as_ref(), self.series_max);
+        let (filter, series_max) = (&self.filter, self.series_max);
         let chunk = match &mut self.strategy {
             Strategy::Merge(merge) => merge.next(context, &self.group).await?,
             Strategy::MultiPass(multi_pass) => {

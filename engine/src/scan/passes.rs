@@ -14,9 +14,10 @@ use super::projection::OutputRows;
 use super::request::{ScanChunk, ScanGroup};
 use super::rows::{ChunkKeys, ReadContext, SeriesReader, chunk_rows, directed_time, gather_rows};
 use super::source::{AccessPattern, MatchedSeries, Sources};
+use super::tag_sets::TagSetFilter;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::{TagFilter, TimeRange};
+use crate::model::TimeRange;
 
 /// Number of rows sorted or copied between yield checks.
 const STEP_ROWS: usize = 1024;
@@ -93,7 +94,7 @@ impl MultiPassReader {
     pub(crate) async fn next<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        filter: Option<&TagFilter>,
+        filter: &TagSetFilter,
         series_max: u64,
         group: &ScanGroup,
         rows_max: u64,
@@ -127,11 +128,11 @@ impl MultiPassReader {
     async fn run_pass<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        filter: Option<&TagFilter>,
+        filter: &TagSetFilter,
         series_max: u64,
     ) -> Result<()> {
         let bytes_max = context.budget.free() / BUDGET_DIVISOR;
-        let mut stream = context.sources.series(filter, AccessPattern::All).await?;
+        let mut stream = filter.series(context.sources, AccessPattern::All).await?;
         let mut series_index = 0u32;
         while let Some(series) = stream.next(context.sources).await? {
             if series_max > 0 && u64::from(series_index) >= series_max {

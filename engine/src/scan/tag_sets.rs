@@ -90,9 +90,8 @@ impl<D: Disk> TagSets<D> {
                         let tag_set_series = match series {
                             Some(list) => TagSetSeries::List(list.into()),
                             None => {
-                                let filter = tag_set_filter(request, &group);
-                                let stream =
-                                    Box::pin(sources.series(filter.as_ref(), access_pattern(request)));
+                                let filter = TagSetFilter::new(request, &group);
+                                let stream = Box::pin(filter.series(sources, access_pattern(request)));
                                 TagSetSeries::Stream {
                                     stream: Box::new(stream.await?),
                                     counts_toward_limit: false,
@@ -194,17 +193,35 @@ pub(crate) fn check_series_limit(series_count: u64, max: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns a filter that selects the series of one tag set.
-pub(crate) fn tag_set_filter(request: &ScanRequest, group: &ScanGroup) -> Option<TagFilter> {
-    if request.dimensions.is_empty() {
-        return request.series.clone();
+/// Selects the series of one tag set.
+pub(crate) struct TagSetFilter {
+    tags: Option<TagFilter>,
+    /// The value of the dimension `_name`. It cannot be in `tags`, where it would stand for the measurement.
+    name_tag: Option<Vec<u8>>,
+}
+
+impl TagSetFilter {
+    pub(crate) fn new(request: &ScanRequest, group: &ScanGroup) -> Self {
+        if request.dimensions.is_empty() {
+            return Self { tags: request.series.clone(), name_tag: None };
+        }
+        let (mut parts, mut name_tag) = (Vec::from_iter(request.series.clone()), None);
+        for (name, value) in request.dimensions.iter().zip(group.values.iter().cloned()) {
+            match name.as_slice() {
+                MEASUREMENT => name_tag = Some(value),
+                _ => parts.push(TagFilter::Equal { name: name.clone(), value }),
+            }
+        }
+        Self { tags: Some(TagFilter::And(parts)), name_tag }
     }
-    let tag_equals =
-        |(name, value): (&Vec<u8>, &Vec<u8>)| TagFilter::Equal { name: name.clone(), value: value.clone() };
-    // In a filter, `_name` would stand for the measurement.
-    let tags =
-        request.dimensions.iter().zip(&group.values).filter(|(name, _)| *name != MEASUREMENT).map(tag_equals);
-    Some(TagFilter::And(request.series.iter().cloned().chain(tags).collect()))
+
+    pub(crate) async fn series<D: Disk>(
+        &self,
+        sources: &Sources<D>,
+        access_pattern: AccessPattern,
+    ) -> Result<SeriesStream<D>> {
+        Ok(sources.series(self.tags.as_ref(), access_pattern).await?.with_name_tag(self.name_tag.clone()))
+    }
 }
 
 /// Collects series by tag set, within a memory limit.

@@ -14,7 +14,7 @@ use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, Source, S
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
-use crate::index::tag_filter::{MatchCost, TagMatcher};
+use crate::index::tag_filter::{MEASUREMENT, MatchCost, TagMatcher};
 use crate::model::series_key;
 use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprint};
 
@@ -31,6 +31,8 @@ pub(crate) struct SeriesStream<D: Disk> {
     heads: Vec<MatchedSeries>,
     /// A buffer that is reused for each index entry read from a file.
     entry: SeriesEntry,
+    /// The required value of the stored tag `_name`.
+    name_tag: Option<Vec<u8>>,
 }
 
 /// A file that has the same series as a scanned file, and so does not need to be scanned.
@@ -111,23 +113,33 @@ impl<D: Disk> SeriesStream<D> {
     ) -> Result<Self> {
         let match_cost = matcher.cost();
         let (heads, entry) = Default::default();
-        let mut stream = Self { inputs, mirrors, matcher, match_cost, heads, entry };
+        let mut stream = Self { inputs, mirrors, matcher, match_cost, heads, entry, name_tag: None };
         for source in 0..sources.sources.len() {
             stream.advance(sources, source as u32).await?;
         }
         Ok(stream)
     }
 
+    /// Skips the series whose stored tag `_name` has another value. A tag filter cannot test that tag.
+    pub(crate) fn with_name_tag(self, name_tag: Option<Vec<u8>>) -> Self {
+        Self { name_tag, ..self }
+    }
+
     pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<MatchedSeries>> {
-        let Some(MatchedSeries { key, mut locations }) = self.heads.pop() else { return Ok(None) };
-        for location in &locations {
-            let source = location.occurrence.source;
-            if !matches!(self.inputs[source as usize], SeriesInput::End) {
-                self.advance(sources, source).await?;
+        while let Some(MatchedSeries { key, mut locations }) = self.heads.pop() {
+            for location in &locations {
+                let source = location.occurrence.source;
+                if !matches!(self.inputs[source as usize], SeriesInput::End) {
+                    self.advance(sources, source).await?;
+                }
+            }
+            let name_tag = || series_key::tag_value(&key, MEASUREMENT).unwrap_or_default();
+            if self.name_tag.as_deref().is_none_or(|value| name_tag() == value) {
+                locations.sort_unstable_by_key(|location| location.occurrence);
+                return Ok(Some(MatchedSeries { key, locations }));
             }
         }
-        locations.sort_unstable_by_key(|location| location.occurrence);
-        Ok(Some(MatchedSeries { key, locations }))
+        Ok(None)
     }
 
     /// Adds the next matching series of a source to `heads`.
