@@ -8,6 +8,7 @@
 //!
 //! Fitting many points is slow, so it periodically yields and checks for cancellation.
 
+use super::steps::steps;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 
@@ -40,8 +41,6 @@ const WINDOWS_MAX: usize = 1 << 20;
 const SEASON_MAX: usize = 1024;
 /// Estimated cost of evaluating the model for one point, in nanoseconds.
 const POINT_NS: usize = 20;
-/// Points evaluated between yield checks.
-const YIELD_CHECK_POINTS: usize = 1024;
 
 /// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
 pub(crate) async fn forecast(
@@ -64,7 +63,7 @@ pub(crate) async fn forecast(
     if window_index(last, interval) - window_index(first, interval) >= WINDOWS_MAX as i64 {
         return Ok(Vec::new());
     }
-    let series = resample(times, values, interval);
+    let series = resample(times, values, interval, context).await?;
     let window_count = series.len();
     let model = Model { season, series };
     let mut best: Option<(f64, Vec<f64>)> = None;
@@ -87,16 +86,15 @@ pub(crate) async fn forecast(
         }
     }
     let Some((_, mut parameters)) = best else { return Ok(Vec::new()) };
-    let fitted = model.run(&mut parameters, window_count + options.horizon, context).await?;
-    let points = fitted
-        .into_iter()
-        .enumerate()
-        .filter(|(window, value)| (options.with_fit || *window >= window_count) && value.is_finite())
-        .map(|(window, value)| match options.with_fit {
-            true => (first + window as i64 * interval, value),
-            false => (last + (window - window_count + 1) as i64 * interval, value),
-        });
-    Ok(points.collect())
+    let mut points = Vec::new();
+    let collect = |window: usize, value: f64| match options.with_fit {
+        _ if !value.is_finite() => {}
+        true => points.push((first + window as i64 * interval, value)),
+        false if window < window_count => {}
+        false => points.push((last + (window - window_count + 1) as i64 * interval, value)),
+    };
+    model.run(&mut parameters, window_count + options.horizon, context, collect).await?;
+    Ok(points)
 }
 
 /// Returns `time / interval`, rounded to the nearest integer.
@@ -105,7 +103,7 @@ fn window_index(time: i64, interval: i64) -> i64 {
 }
 
 /// Returns one value per interval, with NaN for gaps. The first point in each interval wins.
-fn resample(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
+async fn resample(times: &[i64], values: &[f64], interval: i64, context: &QueryContext) -> Result<Vec<f64>> {
     let first = window_index(times[0], interval);
     let mut series = Vec::new();
     for (time, value) in times.iter().zip(values) {
@@ -114,8 +112,9 @@ fn resample(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
             series.resize(window, f64::NAN);
             series.push(*value);
         }
+        context.consume_cpu_budget(POINT_NS as u64).await?;
     }
-    series
+    Ok(series)
 }
 
 /// The series to fit. Methods take a parameter vector laid out as `[alpha, beta, gamma, phi, initial level,
@@ -151,68 +150,84 @@ impl Model {
         guess
     }
 
-    /// Returns `length` values: the fit, followed by the forecast. As in InfluxDB, this also clamps the
-    /// weights and updates the seasonal factors in `parameters`.
-    async fn run(&self, parameters: &mut [f64], length: usize, context: &QueryContext) -> Result<Vec<f64>> {
+    /// Calls `visit` with `length` windows and their values: the fit, followed by the forecast. As in
+    /// InfluxDB, this also clamps the weights and updates the seasonal factors in `parameters`.
+    async fn run(
+        &self,
+        parameters: &mut [f64],
+        length: usize,
+        context: &QueryContext,
+        mut visit: impl FnMut(usize, f64),
+    ) -> Result<()> {
         let (weights, rest) = parameters.split_at_mut(4);
         // NaN weights stay NaN.
         weights.iter_mut().for_each(|weight| *weight = weight.clamp(0.0, 1.0));
         let [alpha, beta, gamma, phi] = [weights[0], weights[1], weights[2], weights[3]];
-        let (mut level, mut trend, seasons) = (rest[0], rest[1], &mut rest[2..]);
-        let mut value = self.series[0];
-        let mut damping = phi;
-        let mut out = Vec::with_capacity(length);
-        out.push(value);
-        for window in 1..length {
-            if window % YIELD_CHECK_POINTS == 0 {
-                context.consume_cpu_budget((POINT_NS * YIELD_CHECK_POINTS) as u64).await?;
+        let mut state = (self.series[0], rest[0], rest[1], phi);
+        let seasons = &mut rest[2..];
+        let mut powers = Powers::new(phi, length);
+        visit(0, state.0);
+        for step in steps(1..length) {
+            // Variables that do not live across an `await` stay in registers.
+            let (mut value, mut level, mut trend, mut damping) = state;
+            for (window, power) in step.clone().zip(powers.up_to(step.end)[step.start..].iter()) {
+                let (last_level, projected) = (level, level + phi * trend);
+                let mut advance = |deseasonalized: f64| {
+                    level = alpha * deseasonalized + (1.0 - alpha) * projected;
+                    trend = beta * (level - last_level) + (1.0 - beta) * phi * trend;
+                    level + damping * trend
+                };
+                value = match (2 * window - 2).checked_rem(self.season) {
+                    None => advance(value),
+                    Some(at) => {
+                        let (seasonal, ahead) = (seasons[at], seasons[(at + window) % self.season]);
+                        seasons[at] = gamma * (value / projected) + (1.0 - gamma) * seasonal;
+                        advance(value / seasonal) * ahead
+                    }
+                };
+                damping += power;
+                visit(window, value);
             }
-            let at = (2 * window - 2).checked_rem(self.season);
-            let seasonal = at.map_or(1.0, |at| seasons[at]);
-            let seasonal_ahead = at.map_or(1.0, |at| seasons[(at + window) % self.season]);
-            let (last_level, last_trend) = (level, trend);
-            level = alpha * (value / seasonal) + (1.0 - alpha) * (last_level + phi * last_trend);
-            trend = beta * (level - last_level) + (1.0 - beta) * phi * last_trend;
-            if let Some(at) = at {
-                seasons[at] = gamma * (value / (last_level + phi * last_trend)) + (1.0 - gamma) * seasonal;
-            }
-            value = (level + damping * trend) * seasonal_ahead;
-            damping += power(phi, window);
-            out.push(value);
+            state = (value, level, trend, damping);
+            context.consume_cpu_budget((POINT_NS * (step.len() + seasons.len())) as u64).await?;
         }
-        context.consume_cpu_budget((POINT_NS * (length % YIELD_CHECK_POINTS + rest.len())) as u64).await?;
-        Ok(out)
+        Ok(())
     }
 
     /// Returns the sum of the squared errors of the fit.
     async fn sum_squared_errors(&self, parameters: &mut [f64], context: &QueryContext) -> Result<f64> {
-        let fitted = self.run(parameters, self.series.len(), context).await?;
-        let mut error = 0.0;
-        for (fitted, values) in fitted.chunks(YIELD_CHECK_POINTS).zip(self.series.chunks(YIELD_CHECK_POINTS))
-        {
-            for (fit, value) in fitted.iter().zip(values).filter(|(_, value)| !value.is_nan()) {
-                if fit.is_nan() {
-                    return Ok(f64::INFINITY);
-                }
+        let (mut error, mut is_undefined) = (0.0, false);
+        let add = |window: usize, fit: f64| {
+            let value = self.series[window];
+            if !value.is_nan() {
+                is_undefined |= fit.is_nan();
                 error += (fit - value) * (fit - value);
             }
-            context.consume_cpu_budget(values.len() as u64).await?;
-        }
-        Ok(error)
+        };
+        self.run(parameters, self.series.len(), context, add).await?;
+        Ok(if is_undefined { f64::INFINITY } else { error })
     }
 }
 
-/// Exponentiates by squaring, which gives bit-identical results on every platform.
-fn power(mut base: f64, mut exponent: usize) -> f64 {
-    let mut result = 1.0;
-    while exponent > 0 {
-        if exponent & 1 == 1 {
-            result *= base;
-        }
-        base *= base;
-        exponent >>= 1;
+/// The powers of a number, with one multiplication each. They are rounded as in exponentiation by squaring,
+/// which InfluxDB uses. The search amplifies any difference in the last bit.
+struct Powers(Vec<f64>);
+
+impl Powers {
+    fn new(base: f64, capacity: usize) -> Self {
+        let mut powers = Vec::with_capacity(capacity);
+        powers.extend([1.0, base]);
+        Self(powers)
     }
-    result
+
+    /// Returns the powers for the exponents `0..end`.
+    fn up_to(&mut self, end: usize) -> &[f64] {
+        for exponent in self.0.len()..end {
+            let high = 1 << (exponent - 1).ilog2();
+            self.0.push(self.0[exponent - high] * self.0[high]);
+        }
+        &self.0[..end]
+    }
 }
 
 /// Runs Nelder-Mead from `start` and returns the smallest error and its parameters.
@@ -310,6 +325,17 @@ mod tests {
 
     use super::*;
     use crate::Limits;
+
+    #[test]
+    fn powers_are_rounded_as_in_exponentiation_by_squaring() {
+        for base in [0.0, 0.3, 0.987_654_321, 1.0] {
+            for (exponent, power) in Powers::new(base, 0).up_to(5_000).iter().enumerate() {
+                let squares = std::iter::successors(Some(base), |square| Some(square * square));
+                let factors = (0..13).zip(squares).filter(|(bit, _)| exponent >> bit & 1 == 1);
+                assert_eq!(*power, factors.map(|(_, square)| square).product::<f64>(), "{base}^{exponent}");
+            }
+        }
+    }
 
     /// Recorded from influxd 1.6.7.
     #[test]
