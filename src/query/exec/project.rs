@@ -8,6 +8,15 @@ use tidemark_engine::model::{Column, ColumnData, FieldType};
 use crate::plan::{Output, Plan};
 use crate::rows;
 
+/// Maximum rows and approximate maximum cells per result chunk, the unit of projecting, encoding and sending.
+const CHUNK_ROWS: usize = 8192;
+const CHUNK_CELLS: usize = 64 << 10;
+
+/// Returns the most rows that may be passed to [`project`], which does not yield.
+pub(crate) fn chunk_rows(plan: &Plan) -> usize {
+    (CHUNK_CELLS / (plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS)
+}
+
 /// Returns a string column with nulls replaced by empty strings.
 fn nulls_to_empty_strings(column: &Column) -> Column {
     let mut out = Column::empty(FieldType::String);

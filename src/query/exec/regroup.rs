@@ -11,18 +11,19 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, Value};
+use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_engine::scan::merge_queue::MergeQueue;
 use tidemark_influxql::ast::Fill;
 
-use super::project::project;
+use super::project::{chunk_rows, project};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
-use crate::functions::fill::{fill_value_or_zero, interpolate};
+use crate::functions::fill::{StringCopies, fill_value_or_zero, interpolate};
+use crate::functions::steps::{PASS_NS, drop_in_steps};
 use crate::plan::{CallNode, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::window::MIN_TIME;
@@ -33,6 +34,8 @@ const ROWS_PER_YIELD: usize = 1024;
 const CELL_NS: u64 = 20;
 /// Estimated cost of merging one row, in nanoseconds.
 const MERGE_ROW_NS: u64 = 60;
+/// Estimated cost of ranking or freeing one batch, in nanoseconds.
+const BATCH_NS: u64 = 200;
 
 /// A batch of rows of one inner series (a series of the subquery). The call results precede the auxiliary
 /// columns.
@@ -100,14 +103,14 @@ impl Regrouper {
         self.bytes
     }
 
-    /// Returns the rows of the outer series. Fails if a fill would produce more than `rows_max` rows.
+    /// Returns the outer series in chunks. Fails if a fill would produce more than `rows_max` rows.
     pub(crate) async fn finish(
         self,
         plan: &Plan,
         rows_max: u64,
         context: &QueryContext,
-    ) -> Result<Option<RowBatch>> {
-        let Some(first) = self.batches.first() else { return Ok(None) };
+    ) -> Result<Vec<RowBatch>> {
+        let Some(first) = self.batches.first() else { return Ok(Vec::new()) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
             tags: first.series.tags[..plan.outer_dimension_count].to_vec(),
@@ -115,41 +118,53 @@ impl Regrouper {
         let mut sequence = self.sorted_rows(plan, context).await?;
         if !plan.calls.is_empty() {
             if let Some(fill) = deferred_fill(plan) {
-                sequence = self.fill_windows(&sequence, plan, fill, rows_max, context).await?;
+                sequence = self.fill_windows(sequence, plan, fill, rows_max, context).await?;
             }
-            sequence = self.apply_limit(sequence, plan);
+            sequence = self.apply_limit(sequence, plan, context).await?;
             sequence.truncate(usize::try_from(plan.merged_rows_max).unwrap_or(usize::MAX));
         }
-        let (times, columns) = self.materialize(&sequence, context).await?;
-        if times.is_empty() {
-            return Ok(None);
+        let types = self.column_types(context).await?;
+        let mut chunks = Vec::new();
+        for sequence in sequence.chunks(chunk_rows(plan)) {
+            let (times, columns) = self.materialize(sequence, &types, context).await?;
+            let tag = |dimension: usize, row: usize| {
+                let tags = &self.batches[sequence[row].batch()].series.tags;
+                tags.get(dimension).map_or(&[][..], Vec::as_slice)
+            };
+            let columns = project(plan, &tag, &times, columns);
+            context.consume_cpu_budget((times.len() * columns.len()) as u64 * CELL_NS).await?;
+            chunks.push(RowBatch { series: series.clone(), times, columns });
         }
-        let tag = |dimension: usize, row: usize| {
-            let tags = &self.batches[sequence[row].batch()].series.tags;
-            tags.get(dimension).map_or(&[][..], Vec::as_slice)
-        };
-        let columns = project(plan, &tag, &times, columns);
-        Ok(Some(RowBatch { series, times, columns }))
+        drop_in_steps(sequence, PASS_NS, context).await?;
+        drop_in_steps(self.batches, BATCH_NS, context).await?;
+        Ok(chunks)
     }
 
     /// Applies OFFSET and LIMIT, which restart whenever the inner tags change.
-    fn apply_limit(&self, sequence: Vec<MergedRow>, plan: &Plan) -> Vec<MergedRow> {
+    async fn apply_limit(
+        &self,
+        sequence: Vec<MergedRow>,
+        plan: &Plan,
+        context: &QueryContext,
+    ) -> Result<Vec<MergedRow>> {
         if plan.offset == 0 && plan.limit == 0 {
-            return sequence;
+            return Ok(sequence);
         }
-        let mut retained = Vec::new();
-        let mut at = 0;
-        while at < sequence.len() {
-            let batch = sequence[at].batch();
-            let end = at
-                + sequence[at..]
-                    .iter()
-                    .take_while(|merged_row| self.is_same_series(merged_row.batch(), batch))
-                    .count();
-            retained.extend_from_slice(&sequence[at..end][limit_range(plan, end - at)]);
-            at = end;
+        let wanted = limit_range(plan, sequence.len());
+        let mut retained = Vec::with_capacity(sequence.len());
+        let (mut previous_batch, mut position) = (0, 0);
+        for row in sequence {
+            if !self.is_same_series(row.batch(), previous_batch) {
+                position = 0;
+            }
+            previous_batch = row.batch();
+            if wanted.contains(&position) {
+                retained.push(row);
+            }
+            position += 1;
+            context.consume_cpu_budget(CELL_NS).await?;
         }
-        retained
+        Ok(retained)
     }
 
     /// Returns whether the batches with indexes `a` and `b` belong to the same inner series.
@@ -180,7 +195,7 @@ impl Regrouper {
             };
             if plan.ascending { window } else { !window }
         };
-        let ranks = self.tag_set_ranks(plan);
+        let ranks = self.tag_set_ranks(plan, context).await?;
         let mut sort_keys: Vec<Vec<(i64, usize)>> = Vec::with_capacity(self.batches.len());
         for batch in &self.batches {
             let mut keyed: Vec<(i64, usize)> = Vec::with_capacity(batch.times.len());
@@ -203,6 +218,7 @@ impl Regrouper {
         let mut heads = MergeQueue::default();
         for (at, keyed) in sort_keys.iter().enumerate() {
             keyed.first().into_iter().for_each(|(key, _)| heads.push((*key, ranks[at], at, 0)));
+            context.consume_cpu_budget(MERGE_ROW_NS).await?;
         }
         while let Some((_, rank, batch, next)) = heads.pop() {
             sequence.push(MergedRow::Row { batch, row: sort_keys[batch][next].1 });
@@ -213,26 +229,36 @@ impl Regrouper {
                 context.consume_cpu_budget(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
             }
         }
+        drop_in_steps(sort_keys, CELL_NS, context).await?;
         Ok(sequence)
     }
 
     /// Returns the sort position of each buffered batch's tag set. In a subquery without calls, all batches
     /// get rank 0, so they keep their arrival order.
-    fn tag_set_ranks(&self, plan: &Plan) -> Vec<usize> {
+    async fn tag_set_ranks(&self, plan: &Plan, context: &QueryContext) -> Result<Vec<usize>> {
+        let mut ranks = vec![0; self.batches.len()];
         if plan.calls.is_empty() {
-            return vec![0; self.batches.len()];
+            return Ok(ranks);
         }
-        let tag_sets: BTreeSet<&[Vec<u8>]> =
-            self.batches.iter().map(|batch| &batch.series.tags[..]).collect();
-        let ranks: HashMap<&[Vec<u8>], usize> = tag_sets.into_iter().zip(0..).collect();
-        self.batches.iter().map(|batch| ranks.get(&batch.series.tags[..]).copied().unwrap_or(0)).collect()
+        let mut by_tags = BTreeSet::new();
+        for (at, batch) in self.batches.iter().enumerate() {
+            by_tags.insert((&batch.series.tags, at));
+            context.consume_cpu_budget(BATCH_NS).await?;
+        }
+        let (mut previous, mut rank) = (None, 0);
+        for (tags, at) in by_tags {
+            rank += usize::from(previous.replace(tags).is_some_and(|previous| previous != tags));
+            ranks[at] = rank;
+            context.consume_cpu_budget(CELL_NS).await?;
+        }
+        Ok(ranks)
     }
 
     /// Returns the sequence with empty windows filled, as described in the module documentation. Omits rows
     /// beyond the subquery's LIMIT and beyond those that the outer query reads.
     async fn fill_windows(
         &self,
-        sequence: &[MergedRow],
+        sequence: Vec<MergedRow>,
         plan: &Plan,
         fill: Fill,
         rows_max: u64,
@@ -240,7 +266,7 @@ impl Regrouper {
     ) -> Result<Vec<MergedRow>> {
         let (windows, ascending) = (&plan.windows, plan.ascending);
         let Some(every) = windows.interval.map(|interval| interval.every) else {
-            return Ok(sequence.to_vec());
+            return Ok(sequence);
         };
         let (from, to) = if ascending { (windows.start, windows.end) } else { (windows.end, windows.start) };
         let (begin, end) = (windows.start_of(from), windows.start_of(to));
@@ -259,6 +285,7 @@ impl Regrouper {
         let mut previous: Option<(i64, Option<Value>)> = None;
         let mut at = 0;
         let mut iterations = 0;
+        let mut copies = StringCopies::default();
         // OFFSET and LIMIT apply to each run of rows from one inner series.
         let run_rows_max = if plan.limit == 0 { u64::MAX } else { plan.limit.saturating_add(plan.offset) };
         let (mut run_rows, mut rows_after_offset) = (0, 0);
@@ -314,6 +341,7 @@ impl Regrouper {
                             _ => None,
                         },
                     };
+                    copies.add(value.as_ref(), context).await?;
                     out.push(MergedRow::Filled { batch, time: window_start, value });
                 }
             }
@@ -321,26 +349,32 @@ impl Regrouper {
             rows_after_offset += u64::from(run_rows > plan.offset);
             windows.step(&mut window_start, &mut zone_offset, ascending);
         }
+        drop_in_steps(sequence, PASS_NS, context).await?;
         Ok(out)
+    }
+
+    /// Returns the type of each column. The type of a batch's column is arbitrary if it has only nulls.
+    async fn column_types(&self, context: &QueryContext) -> Result<Vec<FieldType>> {
+        let mut types: Vec<FieldType> = self.batches[0].columns.iter().map(Column::field_type).collect();
+        for batch in &self.batches {
+            for (field_type, column) in types.iter_mut().zip(&batch.columns) {
+                if column.has_values() {
+                    *field_type = column.field_type();
+                }
+            }
+            context.consume_cpu_budget(types.len() as u64 * CELL_NS).await?;
+        }
+        Ok(types)
     }
 
     /// Copies the rows of the sequence into timestamps and columns.
     async fn materialize(
         &self,
         sequence: &[MergedRow],
+        types: &[FieldType],
         context: &QueryContext,
     ) -> Result<(Vec<i64>, Vec<Column>)> {
-        let mut columns: Vec<Column> =
-            self.batches[0].columns.iter().map(|column| Column::empty(column.field_type())).collect();
-        for batch in &self.batches {
-            for (to, from) in columns.iter_mut().zip(&batch.columns) {
-                // The type of an all-null column is arbitrary.
-                if to.field_type() != from.field_type() && from.present.as_ref().is_none_or(|p| p.count() > 0)
-                {
-                    *to = Column::empty(from.field_type());
-                }
-            }
-        }
+        let mut columns: Vec<Column> = types.iter().copied().map(Column::empty).collect();
         let mut times = Vec::with_capacity(sequence.len());
         for merged_row in sequence {
             if times.len() % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {

@@ -15,18 +15,16 @@ use tidemark_influxql::ast::Fill;
 use super::call_streams::CallStreams;
 use super::calls::{CallState, EarlyTermination, join};
 use super::input_batch::InputBatch;
-use super::project::project;
+use super::project::{chunk_rows, project};
 use super::regroup::{self, Regrouper};
 use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
 use crate::error::{QueryError, Result};
-use crate::functions::{Points, fill};
+use crate::functions::Points;
+use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
 
-/// Maximum rows and approximate maximum cells per result chunk, the unit of encoding and sending.
-const CHUNK_ROWS: usize = 8192;
-const CHUNK_CELLS: usize = 64 << 10;
 /// Estimated cost of emitting one cell, in nanoseconds.
 const CELL_NS: u64 = 10;
 /// Estimated cost of one row in one call, in nanoseconds.
@@ -251,21 +249,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let plan = self.plan;
         // Without calls, the inputs are exactly the auxiliary columns.
         let RowBatch { times, columns: mut aux_columns, .. } = batch;
-        match plan.fill {
-            Fill::Integer(_) | Fill::Number(_) => {
-                aux_columns =
-                    aux_columns.into_iter().map(|column| fill::fill_absent(column, plan.fill)).collect();
+        fill_absent(&mut aux_columns, plan.fill, &self.context).await?;
+        if let Some(state) = &mut self.current_series {
+            let mut copies = StringCopies::default();
+            for (column, previous) in
+                aux_columns.iter_mut().zip(&mut state.previous_values).take(plan.selected_aux_count)
+            {
+                carry_forward(column, previous, &mut copies, &self.context).await?;
             }
-            Fill::Previous => {
-                if let Some(state) = &mut self.current_series {
-                    for (column, previous) in
-                        aux_columns.iter_mut().zip(&mut state.previous_values).take(plan.selected_aux_count)
-                    {
-                        *column = carry_forward(column, previous);
-                    }
-                }
-            }
-            _ => {}
         }
         self.emit_within_limit(times, aux_columns).await
     }
@@ -284,9 +275,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
         let mut call_results = std::mem::take(&mut self.spare_results);
+        let mut result_bytes = 0;
         for (call, termination) in calls.iter_mut().zip(&mut self.terminations) {
             let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.context).await;
-            call_results.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
+            let points = result.map_err(|error| window_limit_error(error, windows_max, &limits))?;
+            // `windows_max` bounds only one call. The results replace the state that is already counted.
+            result_bytes += points.bytes();
+            self.context.check_memory(result_bytes.saturating_sub(tracked_bytes as u64))?;
+            call_results.push(points);
             self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
         calls.clear();
@@ -301,7 +297,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         );
         if !is_streamed && !self.plan.is_regrouped() {
             for points in &mut call_results {
-                points.retain_range(regroup::limit_range(self.plan, points.times.len()));
+                points
+                    .retain_range(regroup::limit_range(self.plan, points.times.len()), &self.context)
+                    .await?;
             }
         }
         let mut aux = Vec::new();
@@ -310,14 +308,17 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             if aux.len() < self.plan.aux.len() {
                 aux = self.plan.aux.iter().map(|_| rows::absent(None, call_results[0].times.len())).collect();
             }
-            aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
             join(&mut call_results, &mut self.terminations, self.plan, &self.context).await?;
         self.spare_results = call_results;
         columns.extend(aux);
+        fill_absent(&mut columns, self.plan.fill, &self.context).await?;
         if self.plan.fill == Fill::Previous {
-            columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();
+            let mut copies = StringCopies::default();
+            for column in &mut columns {
+                carry_forward(column, &mut None, &mut copies, &self.context).await?;
+            }
         }
         if is_streamed && !self.plan.is_regrouped() {
             self.emit_within_limit(times, columns).await?;
@@ -367,7 +368,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             let bytes = self.regrouper.push(&series, times, columns);
             return self.context.track_memory(bytes as i64);
         }
-        let chunk_rows = (CHUNK_CELLS / (self.plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS);
+        let chunk_rows = chunk_rows(self.plan);
         if times.len() <= chunk_rows {
             return self.queue_chunk(&series, times, columns).await;
         }
@@ -419,16 +420,4 @@ fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> Q
         }
         other => other,
     }
-}
-
-/// Replaces each null with the last value before it. `previous` carries that value between batches.
-fn carry_forward(column: &Column, previous: &mut Option<Value>) -> Column {
-    let mut out = Column::empty(column.field_type());
-    for row in 0..column.len() {
-        if let Some(value) = column.get(row) {
-            *previous = Some(value);
-        }
-        out.push(previous.as_ref());
-    }
-    out
 }

@@ -8,6 +8,8 @@ use tidemark_influxql::ast::Fill;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
+use crate::functions::steps::{PASS_NS, in_steps, steps};
+use crate::rows;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
 /// Converts a numeric fill to the column's type. Returns `None` for other fills, strings and booleans.
@@ -149,8 +151,10 @@ impl WindowFiller {
         let points = &self.points;
         let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
         let mut out = Points::empty(points.values.field_type(), &aux);
+        let mut copies = StringCopies::default();
         for rows in 1..=count {
             if rows % YIELD_CHECK_ROWS == 0 {
+                out.reserve_step(context).await?;
                 context.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
             }
             let (expected, end) = (self.next_start, self.last_window_start);
@@ -169,7 +173,9 @@ impl WindowFiller {
                             max: self.buckets_max,
                         });
                     }
-                    out.push(expected, self.missing_value(every));
+                    let value = self.missing_value(every);
+                    copies.add(value.as_ref(), context).await?;
+                    out.push(expected, value);
                 }
             }
             self.windows.step(&mut self.next_start, &mut self.utc_offset, self.ascending);
@@ -216,29 +222,68 @@ pub(crate) fn interpolate(
     })
 }
 
-/// Replaces the nulls in a numeric column if `fill` is a number.
-pub(crate) fn fill_absent(column: Column, fill: Fill) -> Column {
+/// Accounts for the copies of strings that `fill(previous)` makes. Their size is not bounded by the number of
+/// windows or by the size of the input.
+#[derive(Default)]
+pub(crate) struct StringCopies {
+    bytes: u64,
+}
+
+impl StringCopies {
+    /// Records one copy of `value`. Fails if all copies together exceed the query's memory budget.
+    #[inline]
+    pub(crate) async fn add(&mut self, value: Option<&Value>, context: &QueryContext) -> Result<()> {
+        let Some(Value::String(text)) = value else { return Ok(()) };
+        self.bytes += text.len() as u64;
+        context.check_memory(self.bytes)?;
+        context.consume_cpu_budget(text.len() as u64).await
+    }
+}
+
+/// Replaces each null with the last value before it. `previous` carries that value between batches.
+pub(crate) async fn carry_forward(
+    column: &mut Column,
+    previous: &mut Option<Value>,
+    copies: &mut StringCopies,
+    context: &QueryContext,
+) -> Result<()> {
     if column.present.is_none() {
-        return column;
+        if let Some(last) = column.len().checked_sub(1) {
+            *previous = column.get(last);
+        }
+        return Ok(());
     }
-    let Some(value) = fill_value(fill, column.field_type()) else { return column };
-    let Column { mut data, present } = column;
-    let is_absent = |row: usize| present.as_ref().is_some_and(|bits| !bits.get(row));
-    macro_rules! put {
-        ($values:expr, $value:expr) => {
-            $values
-                .iter_mut()
-                .enumerate()
-                .filter(|(row, _)| is_absent(*row))
-                .for_each(|(_, slot)| *slot = $value)
-        };
+    let mut filled = rows::with_capacity(column, column.len());
+    for step in steps(0..column.len()) {
+        for row in step.clone() {
+            match column.get(row) {
+                Some(value) => *previous = Some(value),
+                None => copies.add(previous.as_ref(), context).await?,
+            }
+            filled.push(previous.as_ref());
+        }
+        context.consume_cpu_budget(ROW_NS * step.len() as u64).await?;
     }
-    match (&mut data, value) {
-        (ColumnData::Float(values), Value::Float(value)) => put!(values, value),
-        (ColumnData::Integer(values), Value::Integer(value)) => put!(values, value),
-        (ColumnData::Unsigned(values), Value::Unsigned(value)) => put!(values, value),
-        // Strings and booleans have no fill value.
-        _ => return Column { data, present },
+    *column = filled;
+    Ok(())
+}
+
+/// Replaces the nulls in the numeric columns if `fill` is a number.
+pub(crate) async fn fill_absent(columns: &mut [Column], fill: Fill, context: &QueryContext) -> Result<()> {
+    for column in columns {
+        let Some(value) = fill_value(fill, column.field_type()) else { continue };
+        let Some(present) = &column.present else { continue };
+        in_steps(column.len(), PASS_NS, context, |step| {
+            let nulls = step.filter(|row| !present.get(*row));
+            match (&mut column.data, &value) {
+                (ColumnData::Float(to), Value::Float(value)) => nulls.for_each(|row| to[row] = *value),
+                (ColumnData::Integer(to), Value::Integer(value)) => nulls.for_each(|row| to[row] = *value),
+                (ColumnData::Unsigned(to), Value::Unsigned(value)) => nulls.for_each(|row| to[row] = *value),
+                _ => unreachable!("the fill value has the column's type"),
+            }
+        })
+        .await?;
+        column.present = None;
     }
-    Column { data, present: None }
+    Ok(())
 }

@@ -27,7 +27,7 @@ use std::ops::Range;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
-use self::steps::{PASS_NS, STEP_ROWS, in_steps, steps};
+use self::steps::{PASS_NS, STEP_ROWS, steps};
 use super::rows;
 use crate::context::QueryContext;
 use crate::error::Result;
@@ -107,17 +107,24 @@ impl Points {
     #[inline]
     pub(crate) async fn reserve_step(&mut self, context: &QueryContext) -> Result<()> {
         if self.times.len() > REALLOCATED_POINTS_MAX && self.times.len() + STEP_ROWS > self.times.capacity() {
-            Box::pin(self.grow(context)).await?;
+            Box::pin(self.reallocate(0..self.times.len(), 2 * self.times.len(), context)).await?;
         }
         Ok(())
     }
 
-    async fn grow(&mut self, context: &QueryContext) -> Result<()> {
-        let (length, point_ns) = (self.times.len(), PASS_NS * (1 + self.aux.len() as u64));
-        let mut grown = self.with_same_types(2 * length);
-        in_steps(length, point_ns, context, |rows| grown.append(&self.times, &self.values, &self.aux, rows))
-            .await?;
-        *self = grown;
+    /// Replaces `self` with a copy of `points` that has the given capacity.
+    async fn reallocate(
+        &mut self,
+        points: Range<usize>,
+        capacity: usize,
+        context: &QueryContext,
+    ) -> Result<()> {
+        let mut copy = self.with_same_types(capacity);
+        for step in steps(points) {
+            copy.append(&self.times, &self.values, &self.aux, step.clone());
+            context.consume_cpu_budget(PASS_NS * (step.len() * (1 + self.aux.len())) as u64).await?;
+        }
+        *self = copy;
         Ok(())
     }
 
@@ -131,13 +138,12 @@ impl Points {
     }
 
     /// Retains only the points whose indexes are in `points`.
-    pub(crate) fn retain_range(&mut self, points: Range<usize>) {
-        if points == (0..self.times.len()) {
-            return;
+    #[inline]
+    pub(crate) async fn retain_range(&mut self, points: Range<usize>, context: &QueryContext) -> Result<()> {
+        if points != (0..self.times.len()) {
+            Box::pin(self.reallocate(points.clone(), points.len(), context)).await?;
         }
-        self.times = self.times[points.clone()].to_vec();
-        self.values = rows::slice(&self.values, points.clone());
-        self.aux = self.aux.iter().map(|column| rows::slice(column, points.clone())).collect();
+        Ok(())
     }
 
     /// Takes all points, leaving `self` empty.

@@ -283,3 +283,22 @@ fn outer_limit_does_not_cap_the_input_of_top() {
     let source = source(&(0..20).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
     assert_eq!(values(&source, "SELECT * FROM (SELECT top(v, 2) FROM m) LIMIT 1"), "[[18,18");
 }
+
+#[test]
+fn fills_count_against_the_memory_budget() {
+    let numbers: String = (1..2_000).map(|time| format!("m,h=a v=1 {time}\n")).collect();
+    let source = source(&format!("m,h=a s=\"{}\" 0\n{numbers}", "x".repeat(10_000)), "");
+    let sums = ["sum(v)"; 100].join(", ");
+    for query in [
+        "SELECT last(s) FROM m WHERE RANGE GROUP BY time(1s) fill(previous)",
+        "SELECT count(x) FROM (SELECT last(s) AS x FROM m GROUP BY time(1s), h fill(previous)) WHERE RANGE",
+        &format!("SELECT {sums} FROM m WHERE RANGE AND time < 3s GROUP BY time(WINDOW)"),
+    ] {
+        let run = |range: &str, window: &str| {
+            values_within_a_mebibyte(&source, &query.replace("RANGE", range).replace("WINDOW", window))
+        };
+        assert!(run("time >= 0 AND time < 10s", "1s").is_ok(), "{query}");
+        let error = run("time >= 0 AND time < 2000s", "1ms").err();
+        assert!(matches!(error, Some(QueryError::MemoryLimitExceeded { .. })), "{query}: {error:?}");
+    }
+}

@@ -9,6 +9,7 @@ use super::*;
 use crate::context::CancelReason;
 use crate::error::QueryError;
 use crate::exec::SelectStream;
+use crate::plan::PlannedSource;
 use crate::select::prepare;
 
 #[test]
@@ -129,4 +130,34 @@ fn functions_yield_while_they_finish_a_large_window() {
     blocking.retain(|call| polls(call) < polls_min);
     set_preemption_check(|| false);
     assert!(blocking.is_empty(), "{blocking:?}");
+}
+
+#[test]
+fn regrouped_subquery_is_projected_in_chunks() {
+    let source = source("m,h=a v=1 0\nm,h=b v=2 0", "");
+    let query = "SELECT x FROM (SELECT sum(v) + 1 AS x FROM m GROUP BY time(1s), h fill(0)) \
+                 WHERE time >= 0 AND time < 10000s";
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
+    let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
+    let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
+    let [PlannedSource::Subquery(subquery)] = &plan.sources[..] else { panic!("expected a subquery") };
+    let mut stream = SelectStream::new(&subquery.plan, &source, context.query.clone(), 0);
+    let chunks = std::iter::from_fn(|| block_on(stream.next()).expect("query failed"));
+    assert_eq!(chunks.map(|chunk| chunk.times.len()).collect::<Vec<_>>(), [8_192, 8_192, 3_616]);
+}
+
+#[test]
+fn carrying_values_forward_yields() {
+    let source = source("m v=1 5", "");
+    let polls = |fill: &str| {
+        let query =
+            format!("SELECT max(v) FROM m WHERE time >= 0 AND time < 50000s GROUP BY time(1s) {fill}");
+        let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
+        let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
+        poll_to_completion(pin!(select(&source, &statement, &context, &mut CollectingSink::default()))).0
+    };
+    set_preemption_check(|| true);
+    let (without, with) = (polls("fill(null)"), polls("fill(previous)"));
+    set_preemption_check(|| false);
+    assert!(with >= without + 50_000 / 4096, "{with} and {without} polls");
 }

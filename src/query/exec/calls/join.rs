@@ -5,32 +5,27 @@ use tidemark_engine::model::Column;
 use super::{EarlyTermination, POINT_NS, POINTS_PER_YIELD};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::functions::{Points, fill};
+use crate::functions::Points;
+use crate::functions::steps::steps;
 use crate::plan::Plan;
 use crate::rows;
 
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has. A
-/// call without a result at that time gets null, or the number in `fill()`. `terminations` has one entry
-/// per call. It reproduces an InfluxDB quirk: after windows with too few points for a percentile, that call's
-/// results appear in later rows (are delayed). Leaves `calls` empty.
+/// call without a result at that time gets null. `terminations` has one entry per call. It reproduces an
+/// InfluxDB quirk: after windows with too few points for a percentile, that call's results appear in later
+/// rows (are delayed). Leaves `calls` empty.
 pub(crate) async fn join(
     calls: &mut Vec<Points>,
     terminations: &mut [EarlyTermination],
     plan: &Plan,
     context: &QueryContext,
 ) -> Result<(Vec<i64>, Vec<Column>)> {
-    let (ascending, fill_with) = (plan.ascending, plan.fill);
-    let same_times =
-        calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
-    let has_duplicates =
-        || calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
+    let ascending = plan.ascending;
     let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
-    if calls.len() == 1 || (same_times && !has_duplicates() && !is_delayed) {
+    if calls.len() == 1 || (!is_delayed && are_aligned(calls, context).await?) {
         let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
         let mut columns = Vec::with_capacity(calls.len() + plan.aux.len());
-        for call in calls.drain(..) {
-            columns.push(fill::fill_absent(call.values, fill_with));
-        }
+        columns.extend(calls.drain(..).map(|call| call.values));
         return Ok((times, columns));
     }
     let mut at = vec![0usize; calls.len()];
@@ -73,6 +68,25 @@ pub(crate) async fn join(
         }
     }
     calls.clear();
-    let columns = columns.into_iter().map(|column| fill::fill_absent(column, fill_with)).collect();
     Ok((times, columns))
+}
+
+/// Returns whether all calls have the same timestamps, none of them repeated.
+async fn are_aligned(calls: &[Points], context: &QueryContext) -> Result<bool> {
+    let Some((first, others)) = calls.split_first() else { return Ok(true) };
+    if others.iter().any(|other| other.times.len() != first.times.len()) {
+        return Ok(false);
+    }
+    for step in steps(0..first.times.len()) {
+        // The steps overlap, so that every pair of neighbors is compared.
+        let rows = step.start.saturating_sub(1)..step.end;
+        let times = &first.times[rows.clone()];
+        if times.windows(2).any(|pair| pair[0] == pair[1])
+            || others.iter().any(|other| other.times[rows.clone()] != *times)
+        {
+            return Ok(false);
+        }
+        context.consume_cpu_budget((rows.len() * calls.len()) as u64).await?;
+    }
+    Ok(true)
 }

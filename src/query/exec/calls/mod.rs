@@ -24,7 +24,7 @@ use crate::exec::pushed::MergedPartials;
 use crate::functions::fill::WindowFiller;
 use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::{Reduce, Reducer};
-use crate::functions::steps::steps;
+use crate::functions::steps::{in_steps, steps};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
@@ -301,7 +301,7 @@ impl<'a> CallState<'a> {
             if termination.has_other_calls && !termination.is_argument {
                 termination.record_delay(&points.times, &holes, windows, ascending);
             } else if let Some(row) = termination.cutoff_row(&points.times, &holes, windows, ascending) {
-                points.retain_range(0..row);
+                points.retain_range(0..row, context).await?;
             }
         }
         Ok(points)
@@ -378,10 +378,14 @@ async fn reduce_call(
     match outer {
         Stage::HoltWinters { options } => {
             let point = |row: usize| Some((points.times[row], float_at(&points.values, row)?));
-            let (times, values): (Vec<_>, Vec<_>) = (0..points.times.len()).filter_map(point).unzip();
+            let mut input = (Vec::new(), Vec::new());
+            in_steps(points.times.len(), POINT_NS, context, |rows| input.extend(rows.filter_map(point)))
+                .await?;
+            let (times, values) = input;
             let mut out = Points::empty(FieldType::Float, &[]);
             for (time, value) in forecast(*options, &times, &values, context).await? {
                 out.push(time, Some(Value::Float(value)));
+                context.consume_cpu_budget(POINT_NS).await?;
             }
             Ok(out)
         }
