@@ -16,7 +16,8 @@
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
 //!   [`go_heap`].
-//! - [`calls`] evaluates function calls, and `project` computes the output columns.
+//! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
+//!   output columns.
 //! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
 
 mod by_series;
@@ -25,6 +26,7 @@ pub(crate) mod calls;
 pub(crate) mod go_heap;
 mod input_batch;
 pub(crate) mod merge;
+mod output_queue;
 mod project;
 mod pushed;
 mod read_mode;

@@ -77,6 +77,40 @@ impl MergedRow {
     }
 }
 
+/// The merged rows of one outer series.
+pub(crate) struct RegroupedRows {
+    buffered: Regrouper,
+    series: Rc<SeriesId>,
+    sequence: Vec<MergedRow>,
+    types: Vec<FieldType>,
+    next_row: usize,
+}
+
+impl RegroupedRows {
+    /// Projects the next chunk of rows. After the last one, frees the buffers and returns `None`.
+    pub(crate) async fn next_chunk(
+        &mut self,
+        plan: &Plan,
+        context: &QueryContext,
+    ) -> Result<Option<RowBatch>> {
+        if self.next_row >= self.sequence.len() {
+            drop_in_steps(std::mem::take(&mut self.sequence), PASS_NS, context).await?;
+            drop_in_steps(std::mem::take(&mut self.buffered.batches), BATCH_NS, context).await?;
+            return Ok(None);
+        }
+        let end = self.sequence.len().min(self.next_row + chunk_rows(plan));
+        let rows = &self.sequence[std::mem::replace(&mut self.next_row, end)..end];
+        let (times, columns) = self.buffered.materialize(rows, &self.types, context).await?;
+        let tag = |dimension: usize, row: usize| {
+            let tags = &self.buffered.batches[rows[row].batch()].series.tags;
+            tags.get(dimension).map_or(&[][..], Vec::as_slice)
+        };
+        let columns = project(plan, &tag, &times, columns);
+        context.consume_cpu_budget((times.len() * columns.len()) as u64 * CELL_NS).await?;
+        Ok(Some(RowBatch { series: self.series.clone(), times, columns }))
+    }
+}
+
 impl Regrouper {
     /// Returns whether `series` belongs to the buffered outer series.
     #[inline]
@@ -103,14 +137,14 @@ impl Regrouper {
         self.bytes
     }
 
-    /// Returns the outer series in chunks. Fails if a fill would produce more than `rows_max` rows.
+    /// Returns the rows of the outer series. Fails if a fill would produce more than `rows_max` rows.
     pub(crate) async fn finish(
         self,
         plan: &Plan,
         rows_max: u64,
         context: &QueryContext,
-    ) -> Result<Vec<RowBatch>> {
-        let Some(first) = self.batches.first() else { return Ok(Vec::new()) };
+    ) -> Result<Option<RegroupedRows>> {
+        let Some(first) = self.batches.first() else { return Ok(None) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
             tags: first.series.tags[..plan.outer_dimension_count].to_vec(),
@@ -124,20 +158,7 @@ impl Regrouper {
             sequence.truncate(usize::try_from(plan.merged_rows_max).unwrap_or(usize::MAX));
         }
         let types = self.column_types(context).await?;
-        let mut chunks = Vec::new();
-        for sequence in sequence.chunks(chunk_rows(plan)) {
-            let (times, columns) = self.materialize(sequence, &types, context).await?;
-            let tag = |dimension: usize, row: usize| {
-                let tags = &self.batches[sequence[row].batch()].series.tags;
-                tags.get(dimension).map_or(&[][..], Vec::as_slice)
-            };
-            let columns = project(plan, &tag, &times, columns);
-            context.consume_cpu_budget((times.len() * columns.len()) as u64 * CELL_NS).await?;
-            chunks.push(RowBatch { series: series.clone(), times, columns });
-        }
-        drop_in_steps(sequence, PASS_NS, context).await?;
-        drop_in_steps(self.batches, BATCH_NS, context).await?;
-        Ok(chunks)
+        Ok(Some(RegroupedRows { buffered: self, series, sequence, types, next_row: 0 }))
     }
 
     /// Applies OFFSET and LIMIT, which restart whenever the inner tags change.

@@ -3,7 +3,6 @@
 //! A call is a function call in the select list. A subquery is regrouped if it groups by more tags than its
 //! outer query; several of its series (inner series) are then merged into one outer series.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -15,7 +14,7 @@ use tidemark_influxql::ast::Fill;
 use super::call_streams::CallStreams;
 use super::calls::{CallState, EarlyTermination, join};
 use super::input_batch::InputBatch;
-use super::project::{chunk_rows, project};
+use super::output_queue::{CELL_NS, OutputQueue};
 use super::regroup::{self, Regrouper};
 use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
 use crate::error::{QueryError, Result};
@@ -25,8 +24,6 @@ use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
 
-/// Estimated cost of emitting one cell, in nanoseconds.
-const CELL_NS: u64 = 10;
 /// Estimated cost of one row in one call, in nanoseconds.
 const CALL_NS: u64 = 20;
 /// Estimated fixed cost per call and series, in nanoseconds.
@@ -44,7 +41,7 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     /// Empty lists whose capacity is reused from one series to the next.
     spare_calls: Vec<CallState<'a>>,
     spare_results: Vec<Points>,
-    ready_batches: VecDeque<RowBatch>,
+    output: OutputQueue,
     regrouper: Regrouper,
     /// For each call, whether and where InfluxDB would cut off its output, for example after windows with too
     /// few points for a percentile. Carries over between series; see [`CallState::first_row_outside_range`]
@@ -82,7 +79,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             aux_types: plan.aux.iter().map(input_type).collect(),
             spare_calls: Vec::new(),
             spare_results: Vec::new(),
-            ready_batches: VecDeque::new(),
+            output: OutputQueue::default(),
             regrouper: Regrouper::default(),
             terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
             ended: false,
@@ -112,7 +109,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Reads input until an output batch is ready or the input ends.
     async fn produce_batch(&mut self) -> Result<Option<RowBatch>> {
         loop {
-            if let Some(batch) = self.ready_batches.pop_front() {
+            if let Some(batch) = self.output.pop(self.plan, &self.context).await? {
                 return Ok(Some(batch));
             }
             if self.ended {
@@ -248,7 +245,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     async fn emit_raw(&mut self, batch: RowBatch) -> Result<()> {
         let plan = self.plan;
         // Without calls, the inputs are exactly the auxiliary columns.
-        let RowBatch { times, columns: mut aux_columns, .. } = batch;
+        let RowBatch { mut times, columns: mut aux_columns, .. } = batch;
+        // As in InfluxDB, the rows that OFFSET skips supply no previous values.
+        self.apply_limit(&mut times, &mut aux_columns).await?;
         fill_absent(&mut aux_columns, plan.fill, &self.context).await?;
         if let Some(state) = &mut self.current_series {
             let mut copies = StringCopies::default();
@@ -258,7 +257,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 carry_forward(column, previous, &mut copies, &self.context).await?;
             }
         }
-        self.emit_within_limit(times, aux_columns).await
+        self.emit_all(times, aux_columns).await
     }
 
     /// Computes and emits the remaining results of the current series, if there is one.
@@ -279,8 +278,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         for (call, termination) in calls.iter_mut().zip(&mut self.terminations) {
             let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.context).await;
             let points = result.map_err(|error| window_limit_error(error, windows_max, &limits))?;
-            // `windows_max` bounds only one call. The results replace the state that is already counted.
-            result_bytes += points.bytes();
+            // `windows_max` bounds only one call. The values replace the state that is already counted, and
+            // the join keeps only one list of timestamps.
+            result_bytes += rows::column_bytes(&points.values);
             self.context.check_memory(result_bytes.saturating_sub(tracked_bytes as u64))?;
             call_results.push(points);
             self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
@@ -331,6 +331,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Emits rows of the current series, applying OFFSET and LIMIT.
     async fn emit_within_limit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
+        self.apply_limit(&mut times, &mut columns).await?;
+        self.emit_all(times, columns).await
+    }
+
+    /// Removes the rows of the current series that OFFSET and LIMIT exclude.
+    async fn apply_limit(&mut self, times: &mut Vec<i64>, columns: &mut [Column]) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
         let skip = (times.len() as u64).min(state.offset_left) as usize;
         state.offset_left -= skip as u64;
@@ -341,19 +347,15 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         if let Some(left) = &mut state.limit_left {
             *left -= count as u64;
         }
-        if count == 0 {
-            return Ok(());
-        }
         if count < times.len() {
             self.context.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
-            times = times[skip..skip + count].to_vec();
-            columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
+            *times = times[skip..skip + count].to_vec();
+            columns.iter_mut().for_each(|column| *column = rows::slice(column, skip..skip + count));
         }
-        self.emit_all(times, columns).await
+        Ok(())
     }
 
-    /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
-    /// applied here.
+    /// Passes rows of the current series to the regrouper, or queues them. Ignores OFFSET and LIMIT.
     async fn emit_all(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
         let Some(series) = self.current_series.as_ref().map(|state| state.series.clone()) else {
             return Ok(());
@@ -368,29 +370,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             let bytes = self.regrouper.push(&series, times, columns);
             return self.context.track_memory(bytes as i64);
         }
-        let chunk_rows = chunk_rows(self.plan);
-        if times.len() <= chunk_rows {
-            return self.queue_chunk(&series, times, columns).await;
-        }
-        for start in (0..times.len()).step_by(chunk_rows) {
-            let rows = start..(start + chunk_rows).min(times.len());
-            let chunk = columns.iter().map(|column| rows::slice(column, rows.clone())).collect();
-            self.queue_chunk(&series, times[rows].to_vec(), chunk).await?;
-        }
-        Ok(())
-    }
-
-    /// Projects the calls' results to output columns and queues them as one chunk.
-    async fn queue_chunk(
-        &mut self,
-        series: &Rc<SeriesId>,
-        times: Vec<i64>,
-        columns: Vec<Column>,
-    ) -> Result<()> {
-        self.context.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
-        let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
-        let columns = project(self.plan, &tag, &times, columns);
-        self.ready_batches.push_back(RowBatch { series: series.clone(), times, columns });
+        self.output.push(RowBatch { series, times, columns });
         Ok(())
     }
 
@@ -403,7 +383,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let rows_max = limits.windows_max();
         let finished = Box::pin(regrouper.finish(self.plan, rows_max, &self.context)).await;
         self.context.track_memory(-buffered_bytes - sort_bytes)?;
-        self.ready_batches.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
+        if let Some(rows) = finished.map_err(|error| window_limit_error(error, rows_max, &limits))? {
+            self.output.push_regrouped(rows);
+        }
         Ok(())
     }
 }

@@ -288,11 +288,11 @@ fn outer_limit_does_not_cap_the_input_of_top() {
 fn fills_count_against_the_memory_budget() {
     let numbers: String = (1..2_000).map(|time| format!("m,h=a v=1 {time}\n")).collect();
     let source = source(&format!("m,h=a s=\"{}\" 0\n{numbers}", "x".repeat(10_000)), "");
-    let sums = ["sum(v)"; 100].join(", ");
+    let calls = (50..100).map(|rank| format!("percentile(v, {rank})")).collect::<Vec<_>>().join(", ");
     for query in [
         "SELECT last(s) FROM m WHERE RANGE GROUP BY time(1s) fill(previous)",
-        "SELECT count(x) FROM (SELECT last(s) AS x FROM m GROUP BY time(1s), h fill(previous)) WHERE RANGE",
-        &format!("SELECT {sums} FROM m WHERE RANGE AND time < 3s GROUP BY time(WINDOW)"),
+        "SELECT count(x) FROM (SELECT last(s) AS x FROM m WHERE RANGE GROUP BY time(1s), h fill(previous))",
+        &format!("SELECT {calls} FROM m WHERE RANGE AND time < 3s GROUP BY time(WINDOW)"),
     ] {
         let run = |range: &str, window: &str| {
             values_within_a_mebibyte(&source, &query.replace("RANGE", range).replace("WINDOW", window))
@@ -301,4 +301,13 @@ fn fills_count_against_the_memory_budget() {
         let error = run("time >= 0 AND time < 2000s", "1ms").err();
         assert!(matches!(error, Some(QueryError::MemoryLimitExceeded { .. })), "{query}: {error:?}");
     }
+}
+
+#[test]
+fn rows_skipped_by_offset_supply_no_previous_values() {
+    let source = source("m a=7 0\nm v=1 1\nm a=8 2\nm v=2 3", "");
+    assert_eq!(
+        values(&source, "SELECT a, v FROM m fill(previous) LIMIT 3 OFFSET 1"),
+        "[[1,null,1],[2,8,1],[3,8,2"
+    );
 }

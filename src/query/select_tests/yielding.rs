@@ -135,8 +135,8 @@ fn functions_yield_while_they_finish_a_large_window() {
 #[test]
 fn regrouped_subquery_is_projected_in_chunks() {
     let source = source("m,h=a v=1 0\nm,h=b v=2 0", "");
-    let query = "SELECT x FROM (SELECT sum(v) + 1 AS x FROM m GROUP BY time(1s), h fill(0)) \
-                 WHERE time >= 0 AND time < 10000s";
+    let query = "SELECT x FROM (SELECT sum(v) + 1 AS x FROM m WHERE time >= 0 AND time < 10000s \
+                 GROUP BY time(1s), h fill(0))";
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
     let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");

@@ -1,0 +1,67 @@
+//! Holds finished rows and projects them one chunk at a time, when the reader asks for it.
+//!
+//! Output columns can be much larger than the rows that they are computed from, for example when they repeat
+//! a long tag value.
+
+use std::collections::VecDeque;
+
+use super::project::{chunk_rows, project};
+use super::regroup::RegroupedRows;
+use crate::context::QueryContext;
+use crate::error::Result;
+use crate::plan::Plan;
+use crate::rows::{self, RowBatch};
+
+/// Estimated cost of emitting one cell, in nanoseconds.
+pub(super) const CELL_NS: u64 = 10;
+
+#[derive(Default)]
+pub(super) struct OutputQueue(VecDeque<Pending>);
+
+enum Pending {
+    Rows { batch: RowBatch, next_row: usize },
+    Regrouped(Box<RegroupedRows>),
+}
+
+impl OutputQueue {
+    /// Queues at least one row. The columns are the results of the calls, then the auxiliary columns.
+    pub(super) fn push(&mut self, batch: RowBatch) {
+        self.0.push_back(Pending::Rows { batch, next_row: 0 });
+    }
+
+    pub(super) fn push_regrouped(&mut self, rows: RegroupedRows) {
+        self.0.push_back(Pending::Regrouped(Box::new(rows)));
+    }
+
+    /// Returns the next chunk, whose columns are the plan's outputs.
+    pub(super) async fn pop(&mut self, plan: &Plan, context: &QueryContext) -> Result<Option<RowBatch>> {
+        let RowBatch { series, times, columns } = loop {
+            match self.0.pop_front() {
+                None => return Ok(None),
+                Some(Pending::Regrouped(mut rows)) => {
+                    if let Some(chunk) = Box::pin(rows.next_chunk(plan, context)).await? {
+                        self.0.push_front(Pending::Regrouped(rows));
+                        return Ok(Some(chunk));
+                    }
+                }
+                Some(Pending::Rows { batch, .. }) if batch.times.len() <= chunk_rows(plan) => break batch,
+                Some(Pending::Rows { batch, next_row }) => {
+                    let end = batch.times.len().min(next_row + chunk_rows(plan));
+                    let chunk = RowBatch {
+                        series: batch.series.clone(),
+                        times: batch.times[next_row..end].to_vec(),
+                        columns: batch.columns.iter().map(|from| rows::slice(from, next_row..end)).collect(),
+                    };
+                    if end < batch.times.len() {
+                        self.0.push_front(Pending::Rows { batch, next_row: end });
+                    }
+                    break chunk;
+                }
+            }
+        };
+        let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
+        let columns = project(plan, &tag, &times, columns);
+        context.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
+        Ok(Some(RowBatch { series, times, columns }))
+    }
+}
