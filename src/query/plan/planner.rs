@@ -366,11 +366,12 @@ impl Planner<'_> {
         read_range: (i64, i64),
     ) -> Result<Option<SubquerySource>> {
         // The subquery groups by the outer query's tags, then by its own. A subquery without function calls,
-        // LIMIT or OFFSET can ignore its own GROUP BY tags, because its rows are merged in time order for
-        // each outer tag set either way.
+        // LIMIT, OFFSET or fill(previous) can ignore its own GROUP BY tags, because its rows are merged in
+        // time order for each outer tag set either way.
         let statement = &inner.compiled.statement;
         let is_ungrouped = inner.compiled.is_raw
             && (statement.limit, statement.offset) == (0, 0)
+            && inner.compiled.fill != Fill::Previous
             && inner.sources.iter().all(|source| matches!(source, ResolvedSource::Measurement(_)));
         let mut inner_dimensions = dimensions.to_vec();
         let mut inner_only: Vec<String> = inner

@@ -67,3 +67,10 @@ fn median_does_not_depend_on_the_sign_of_nan() {
     let median = |of: &str| values(&source, &format!("SELECT median(x) FROM (SELECT {of} AS x FROM m)"));
     assert_eq!([median("sqrt(v)"), median("abs(sqrt(v))")], ["[[0,2"; 2]);
 }
+
+#[test]
+fn previous_values_stay_within_their_inner_series() {
+    let source = source("m,h=a v=1 1\nm,h=b w=2 2\nm,h=a w=3 3", "");
+    let query = "SELECT v, w FROM (SELECT v, w FROM m GROUP BY h fill(previous))";
+    assert_eq!(values(&source, query), "[[1,1,null],[2,null,2],[3,1,3");
+}
