@@ -265,7 +265,9 @@ impl Display for SelectStatement {
             Fill::Number(number) => write!(f, " fill({number:?})")?,
             Fill::Previous => f.write_str(" fill(previous)")?,
             Fill::Linear => f.write_str(" fill(linear)")?,
+            Fill::Carry => f.write_str(" fill(carry)")?,
         }
+        write_clause(f, " HAVING ", self.having.as_slice())?;
         write_clause(f, " ORDER BY ", &self.sort_fields)?;
         write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])?;
         write_limit_clauses(f, &[("SLIMIT", self.slimit), ("SOFFSET", self.soffset)])?;
@@ -347,12 +349,28 @@ impl Display for VarRef {
 
 impl Display for Call {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        if self.name == CASE {
+            return write_case(f, &self.args);
+        }
         // `distinct` is a keyword that may begin a call.
         let name = if self.name == "distinct" { self.name.clone() } else { quote_ident(&self.name) };
         write!(f, "{name}(")?;
         write_list(f, &self.args)?;
         f.write_char(')')
     }
+}
+
+fn write_case(f: &mut Formatter<'_>, arguments: &[Expr]) -> Result {
+    if arguments.is_empty() {
+        return f.write_str("NULL");
+    }
+    f.write_str("CASE")?;
+    let (branches, default) = arguments.as_chunks();
+    for [condition, value] in branches {
+        write!(f, " WHEN {condition} THEN {value}")?;
+    }
+    write_clause(f, " ELSE ", default)?;
+    f.write_str(" END")
 }
 
 impl Display for Expr {
@@ -377,6 +395,8 @@ impl Display for Expr {
             Self::String(text) => f.write_str(&quote_string(text)),
             Self::Boolean(boolean) => write!(f, "{boolean}"),
             Self::Duration(duration) => f.write_str(&format_duration(*duration)),
+            Self::Months(months) if months % 12 == 0 => write!(f, "{}y", months / 12),
+            Self::Months(months) => write!(f, "{months}mo"),
             Self::Time(nanoseconds) => write!(f, "'{}'", rfc3339(*nanoseconds)),
         }
     }

@@ -5,8 +5,12 @@ pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
 pub const SECOND: i64 = 1_000 * MILLISECOND;
 pub(crate) const MINUTE: i64 = 60 * SECOND;
 pub(crate) const HOUR: i64 = 60 * MINUTE;
-pub(crate) const DAY: i64 = 24 * HOUR;
+pub const DAY: i64 = 24 * HOUR;
 pub(crate) const WEEK: i64 = 7 * DAY;
+/// The longest month, apart from clock changes.
+pub const MONTH_MAX: i64 = 31 * DAY;
+/// The longest calendar length, in months. Twice this length still fits in a duration.
+const MONTHS_MAX: i64 = 1_200;
 
 const INVALID: &str = "invalid duration";
 
@@ -32,6 +36,16 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
             .ok_or_else(|| format!("overflowed duration {count}{unit}: choose a smaller duration or INF"))?;
     }
     Ok(if negative { -total } else { total })
+}
+
+/// Parses a calendar length such as `3mo` or `1y` into months. Returns `None` if it has another unit.
+pub(crate) fn parse_months(text: &str) -> Option<Result<i64, String>> {
+    let (count, unit) = text.strip_suffix("mo").zip(Some(1)).or(text.strip_suffix('y').zip(Some(12)))?;
+    let months = count.parse::<i64>().ok()?.saturating_mul(unit);
+    Some(match (-MONTHS_MAX..=MONTHS_MAX).contains(&months) {
+        true => Ok(months),
+        false => Err(format!("calendar length {text} is longer than {}y", MONTHS_MAX / 12)),
+    })
 }
 
 /// Two-letter units come first so that `ms` is not read as `m`.

@@ -4,8 +4,7 @@
 //! again. [`regex`] compiles regular expressions, [`redact`] keeps passwords out of logs, [`spans`]
 //! classifies text for editors, and [`resolve`] applies a request's default names.
 //!
-//! This crate depends on no other Tidemark crate. It must not know about storage, cluster metadata or how
-//! statements are executed.
+//! This crate must not know about storage, cluster metadata or how statements are executed.
 
 pub mod ast;
 pub mod display;
@@ -19,7 +18,6 @@ pub mod regex;
 mod resolve;
 mod scanner;
 pub mod spans;
-pub mod time_zone;
 mod token;
 
 #[cfg(test)]

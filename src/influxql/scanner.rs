@@ -10,6 +10,7 @@
 
 use super::token::{Lexeme, Position, Token};
 
+#[derive(Clone)]
 pub(crate) struct Scanner<'a> {
     text: &'a str,
     at: usize,

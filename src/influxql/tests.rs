@@ -89,7 +89,8 @@ fn parse_errors_match_influxdb() {
         ("SHOW TAG VALUES WITH KEY < a", "found <, expected IN, =, =~ at line 1, char 26"),
         ("SELECT a FROM b fill", "fill must be a function call"),
         ("SELECT a FROM b fill(x)", "expected number argument in fill()"),
-        ("SELECT a FROM b ORDER BY foo", "only ORDER BY time supported at this time"),
+        ("SELECT a FROM b WHERE time IN (1, 2)", "IN is not supported for time"),
+        ("SHOW SERIES ORDER BY foo", "only ORDER BY time supported at this time"),
         ("SELECT a FROM b tz('x')", "unable to find time zone x"),
         ("SELECT 99999999999999999999999 FROM b", "unable to parse integer at line 1, char 8"),
         ("SELECT *::foo FROM b", "found foo, expected field, tag at line 1, char 11"),
@@ -459,5 +460,17 @@ proptest! {
                 "{}: {}", text, error
             ),
         }
+    }
+}
+
+#[test]
+fn extensions_survive_a_display_and_parse_round_trip() {
+    for text in [
+        "SELECT case, when, not FROM having WHERE case NOT IN (1, -a) HAVING having > 1",
+        "SELECT CASE WHEN a IN ('x') THEN NULL WHEN b =~ /y/ THEN (1) ELSE c / 2 END * 2 FROM m",
+        "SELECT max(a.v) FROM a, b GROUP BY time(1y, -3mo) fill(carry) ORDER BY max DESC, host",
+    ] {
+        assert_eq!(parse_statement(text).err(), None, "{text}");
+        crate::fuzz(text);
     }
 }

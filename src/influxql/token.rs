@@ -22,6 +22,11 @@ pub(crate) struct Lexeme {
 }
 
 impl Lexeme {
+    /// Returns whether this is the identifier `word`, ignoring case. Such words are not reserved.
+    pub(crate) fn is_word(&self, word: &str) -> bool {
+        self.token == Token::Ident && self.text.eq_ignore_ascii_case(word)
+    }
+
     /// Returns the X in the error `found X, expected Y`.
     pub(crate) fn display_text(&self) -> &str {
         if self.text.is_empty() { self.token.name() } else { &self.text }

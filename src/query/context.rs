@@ -74,6 +74,36 @@ impl Drop for CleanupGuard {
     }
 }
 
+/// Memory that counts against a query's budget until this is dropped.
+pub(crate) struct Reservation {
+    context: QueryContext,
+    bytes: u64,
+}
+
+impl Reservation {
+    pub(crate) fn new(context: &QueryContext) -> Self {
+        Self { context: context.clone(), bytes: 0 }
+    }
+
+    /// Fails if the query then exceeds its budget.
+    pub(crate) fn grow(&mut self, bytes: u64) -> Result<()> {
+        self.bytes += bytes;
+        self.context.track_memory(bytes as i64)
+    }
+
+    pub(crate) fn shrink(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+        // Whatever exceeded the budget has reported it.
+        let _ = self.context.track_memory(-(bytes as i64));
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink(self.bytes);
+    }
+}
+
 /// The reason that a query was canceled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelReason {

@@ -9,10 +9,12 @@ use tidemark_influxql::ast::{
 };
 
 use super::error::Result;
+use super::exec::{PlanStream, RowStream};
 use super::plan::columns::expr_text;
 use super::plan::inputs::Input;
-use super::plan::rewrite::{collect_calls, time_range};
+use super::plan::rewrite::time_range;
 use super::plan::types::Type;
+use super::plan::walk::collect_calls;
 use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{StatementContext, prepare};
@@ -50,7 +52,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
                     format!("    ├── execution_time: {}", duration(finished_ns - planned_ns)),
                     format!("    ├── planning_time: {}", duration(planned_ns - started_ns)),
                     format!("    ├── total_time: {}", duration(finished_ns - started_ns)),
-                    format!("    ├── pushed_down: {}", plan.pushdown.is_some()),
+                    format!("    ├── pushed_down: {}", plan.is_pushed_down()),
                     format!("    ├── shards: {shards}"),
                     format!("    ├── series: {}", cost.series),
                     format!("    ├── blocks: {}", cost.blocks),
@@ -69,7 +71,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
 
 /// Executes the plan and discards its output. Returns the number of rows and of row batches produced.
 async fn run<D: DataSource>(source: &D, plan: &Plan, context: &StatementContext) -> Result<(usize, usize)> {
-    let mut stream = super::exec::SelectStream::new(plan, source, context.query.clone(), context.now as u64);
+    let mut stream = PlanStream::new(plan, source, context.query.clone(), context.now as u64);
     let (mut rows, mut batches) = (0, 0);
     while let Some(batch) = stream.next_boxed().await? {
         rows += batch.times.len();
@@ -84,6 +86,9 @@ fn duration(nanoseconds: i64) -> String {
 
 /// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
 fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCost) -> Vec<String> {
+    if let Some(source) = plan.subqueries().last().filter(|_| !plan.is_select()) {
+        return plan_lines(select, source, shards, cost);
+    }
     if let [PlannedSource::Subquery(subquery), ..] = plan.sources.as_slice()
         && let Some(Source::Subquery(inner)) =
             select.sources.iter().find(|source| matches!(source, Source::Subquery(_)))

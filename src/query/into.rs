@@ -6,7 +6,7 @@ use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
 use super::error::{QueryError, Result};
-use super::exec::SelectStream;
+use super::exec::{PlanStream, RowStream};
 use super::plan::rewrite::resolve_policy;
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
@@ -53,7 +53,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     };
     let destination = resolve_policy(source, &target.measurement)?;
     let (plan, _) = prepare(source, statement, context).await?;
-    let mut stream = SelectStream::new(&plan, source, context.query.clone(), context.now as u64);
+    let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut written = 0i64;
     while let Some(mut batch) = stream.next_boxed().await? {
@@ -75,9 +75,12 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
         for rows in equal_tag_runs(&tag_columns, batch.times.len()) {
             let mut tags = tags.clone();
             for (name, column) in plan.point_tags.iter().zip(&tag_columns) {
-                if let Some(Value::String(value)) = column.get(rows.start) {
-                    tags.push((name.clone().into_bytes(), value));
-                }
+                let value = match column.get(rows.start) {
+                    Some(Value::String(value)) => value,
+                    Some(Value::Integer(date_part)) => date_part.to_string().into_bytes(),
+                    _ => continue,
+                };
+                tags.push((name.clone().into_bytes(), value));
             }
             tags.sort();
             let columns: Vec<Column> =

@@ -5,8 +5,8 @@
 
 use std::rc::Rc;
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData};
-use tidemark_influxql::time_zone::Zone;
 
 use super::error::Result;
 use super::rows;

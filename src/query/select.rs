@@ -8,7 +8,7 @@ use tidemark_influxql::ast::{Fill, SelectStatement};
 
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result};
-use super::exec::SelectStream;
+use super::exec::PlanStream;
 use super::plan::compile::compile;
 use super::plan::prune::prune_sources;
 use super::plan::rewrite::resolve;
@@ -52,22 +52,19 @@ pub(crate) async fn prepare<D: DataSource>(
         planned => planned?,
     };
     context.query.yield_if_due().await?;
-    if let Some(interval) = interval
-        && !is_raw
-        && start > super::window::MIN_TIME
-    {
-        check_buckets(&plan, start, end, interval.every, &limits)?;
+    if interval.is_some() && !is_raw && start > super::window::MIN_TIME {
+        check_buckets(&plan, start, end, &limits)?;
     }
     Ok((plan, time_name))
 }
 
-fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits) -> Result<()> {
+fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {
     if limits.buckets_max == 0 {
         return Ok(());
     }
-    let first = plan.windows.start_of(start) as i128;
-    let last = plan.windows.start_of(end.saturating_sub(1)) as i128;
-    let buckets = (last - first + every as i128) / every as i128;
+    let first = plan.windows.start_of(start);
+    let last = plan.windows.start_of(end.saturating_sub(1));
+    let buckets = plan.windows.distance(first, last) + 1;
     if buckets > limits.buckets_max as i128 {
         return Err(QueryError::TooManyBuckets {
             requested: u64::try_from(buckets).unwrap_or(u64::MAX),
@@ -119,7 +116,7 @@ async fn execute<D: DataSource, S: ResultSink>(
     context: &StatementContext,
     sink: &mut S,
 ) -> Result<bool> {
-    let mut stream = SelectStream::new(plan, source, context.query.clone(), context.now as u64);
+    let mut stream = PlanStream::new(plan, source, context.query.clone(), context.now as u64);
     let columns = header(plan, time_name);
     let mut next = stream.next().await;
     if !source.validate_cached_schema().await {

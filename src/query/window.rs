@@ -1,13 +1,13 @@
 //! `GROUP BY time` windows, with optional time zone support.
 
+use tidemark_calendar::months::MonthWindows;
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::Window;
-use tidemark_influxql::time_zone::Zone;
+use tidemark_influxql::duration::{DAY, MONTH_MAX};
 
 /// The earliest and latest timestamps of a query, both inclusive.
 pub const MIN_TIME: i64 = i64::MIN + 2;
 pub const MAX_TIME: i64 = i64::MAX - 1;
-
-const DAY: i64 = 86_400_000_000_000;
 
 /// The longest time range that is searched for time zone transitions, with one lookup per day.
 const TRANSITION_SEARCH_MAX: i64 = 11 * 366 * DAY;
@@ -21,8 +21,32 @@ pub(crate) fn result_time(start: i64) -> i64 {
 /// `time(every, offset)` in nanoseconds. `every` is positive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
+    /// For calendar windows, the length that they would have if every month had 31 days.
     pub every: i64,
     pub offset: i64,
+    /// For calendar windows, their length and offset in months.
+    months: Option<(u16, u16)>,
+}
+
+impl Interval {
+    pub fn fixed(every: i64, offset: i64) -> Self {
+        Self { every, offset, months: None }
+    }
+
+    /// `months` must be positive.
+    pub(crate) fn calendar(months: u16, offset_months: i64, offset: i64) -> Self {
+        let first_month = offset_months.rem_euclid(months.into()) as u16;
+        Self { every: i64::from(months) * MONTH_MAX, offset, months: Some((months, first_month)) }
+    }
+
+    pub fn is_calendar(self) -> bool {
+        self.months.is_some()
+    }
+
+    /// Returns windows of length `every` with the same offset. They are these windows if the length is equal.
+    pub fn with_length(self, every: i64) -> Self {
+        if every == self.every { self } else { Self::fixed(every, self.offset) }
+    }
 }
 
 /// Maps timestamps to windows. Without an interval, the whole range is one window.
@@ -39,9 +63,13 @@ pub struct Windows {
 impl Windows {
     /// Returns the bounds `[start, end)` of the window that contains `time`.
     pub fn bounds(&self, time: i64) -> (i64, i64) {
-        let Some(Interval { every, offset }) = self.interval else {
+        let Some(Interval { every, offset, .. }) = self.interval else {
             return (self.start, self.end.saturating_add(1));
         };
+        if let Some(calendar) = self.calendar() {
+            let index = calendar.index_of(time.min(MAX_TIME));
+            return (calendar.start(index).max(MIN_TIME), calendar.start(index + 1));
+        }
         let time = time.saturating_sub(offset);
         let utc_offset = self.zone_offset(time);
         let elapsed = (time.saturating_add(utc_offset)).rem_euclid(every);
@@ -57,6 +85,45 @@ impl Windows {
             end = end.saturating_add(self.transition_shift(utc_offset, end, every));
         }
         (start, end)
+    }
+
+    #[inline]
+    pub(crate) fn calendar(&self) -> Option<MonthWindows> {
+        let Interval { offset, months, .. } = self.interval?;
+        months.map(|(months, first_month)| MonthWindows { months, first_month, offset, zone: self.zone })
+    }
+
+    /// Returns whether the windows can differ in length.
+    pub(crate) fn is_irregular(&self) -> bool {
+        self.zone.is_some() || self.calendar().is_some()
+    }
+
+    /// Returns the position of the window that starts at `start`, for interpolation.
+    pub(crate) fn position(&self, start: i64) -> i64 {
+        match self.calendar() {
+            Some(calendar) => calendar.index_of(start),
+            None => self.interval.map_or(0, |interval| start / interval.every),
+        }
+    }
+
+    /// Returns the number of windows from the start `from` to the start `to`.
+    pub(crate) fn distance(&self, from: i64, to: i64) -> i128 {
+        match self.calendar() {
+            Some(calendar) => (calendar.index_of(to) - calendar.index_of(from)).into(),
+            None => self
+                .interval
+                .map_or(0, |interval| (i128::from(to) - i128::from(from)) / i128::from(interval.every)),
+        }
+    }
+
+    /// Returns the time `count` windows after `time`. For calendar windows, it is the start of a window.
+    pub fn shift(&self, time: i64, count: i64) -> i64 {
+        match self.calendar() {
+            Some(calendar) => calendar.start(calendar.index_of(time).saturating_add(count)),
+            None => {
+                time.saturating_add(self.interval.map_or(0, |interval| interval.every.saturating_mul(count)))
+            }
+        }
     }
 
     /// Returns the start of the window that contains `time`.
@@ -75,8 +142,8 @@ impl Windows {
     /// `offset` holds the zone's UTC offset at `start` in nanoseconds, and is updated with it.
     pub(crate) fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
         let every = self.interval.map_or(0, |interval| interval.every);
-        *start = if ascending { start.saturating_add(every) } else { start.saturating_sub(every) };
-        if self.zone.is_some() {
+        *start = self.shift(*start, if ascending { 1 } else { -1 });
+        if self.zone.is_some() && self.calendar().is_none() {
             let new_offset = self.zone_offset(start.saturating_sub(1));
             if new_offset != *offset {
                 let shift = *offset - new_offset;
@@ -96,19 +163,24 @@ impl Windows {
     }
 
     /// Returns the interval as the storage engine's fixed-width [`Window`]. Returns `None` if there is no
-    /// interval, or if there is a time zone, which makes widths vary.
+    /// interval, or if the widths vary.
     pub(crate) fn fixed_window(&self) -> Option<Window> {
         match (self.interval, self.zone) {
-            (Some(Interval { every, offset }), None) => Some(Window { every, offset }),
+            (Some(Interval { every, offset, months: None }), None) => Some(Window { every, offset }),
             _ => None,
         }
     }
 
     /// Returns fixed-width windows that cross no boundary of these windows in the inclusive `range`. They are
-    /// narrower only if the time zone's offset changes. Returns `None` if there is no interval, or if the
-    /// range is too long to search for such changes.
+    /// narrower only for months, or if the time zone's offset changes. Returns `None` if there is no
+    /// interval, or if the range is too long to search for such changes.
     pub(crate) fn fixed_subdivision(&self, range: (i64, i64)) -> Option<Window> {
-        let (Some(Interval { every, offset }), Some(_)) = (self.interval, self.zone) else {
+        if let Some(calendar) = self.calendar() {
+            let days =
+                Self { interval: Some(Interval::fixed(DAY, calendar.offset.rem_euclid(DAY))), ..*self };
+            return days.fixed_subdivision(range);
+        }
+        let (Some(Interval { every, offset, .. }), Some(_)) = (self.interval, self.zone) else {
             return self.fixed_window();
         };
         let margin = every.checked_add(offset.checked_abs()?)?.checked_add(DAY)?;
@@ -149,7 +221,7 @@ impl Windows {
 }
 
 /// Returns the greatest common divisor. `a` must be positive.
-fn gcd(a: i64, b: i64) -> i64 {
+pub(crate) fn gcd(a: i64, b: i64) -> i64 {
     match b.rem_euclid(a) {
         0 => a,
         rest => gcd(rest, a),
@@ -167,13 +239,12 @@ fn zone_offset(zone: Zone, time: i64) -> i64 {
 mod tests {
     use super::*;
 
-    const DAY: i64 = 86_400_000_000_000;
     const HOUR: i64 = 3_600_000_000_000;
 
     #[test]
     fn daily_windows_follow_daylight_saving_time() {
         let windows = Windows {
-            interval: Some(Interval { every: DAY, offset: 0 }),
+            interval: Some(Interval::fixed(DAY, 0)),
             zone: Zone::from_name("America/Los_Angeles"),
             start: 0,
             end: i64::MAX - 1,
@@ -187,12 +258,8 @@ mod tests {
 
     #[test]
     fn windows_before_the_epoch_round_down() {
-        let windows = Windows {
-            interval: Some(Interval { every: 10, offset: 3 }),
-            zone: None,
-            start: MIN_TIME,
-            end: MAX_TIME,
-        };
+        let windows =
+            Windows { interval: Some(Interval::fixed(10, 3)), zone: None, start: MIN_TIME, end: MAX_TIME };
         assert_eq!(windows.bounds(-1), (-7, 3));
         assert_eq!(windows.bounds(3), (3, 13));
     }

@@ -29,9 +29,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::{block_on, or};
+use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
-use tidemark_influxql::time_zone;
 use tidemark_runtime::{headroom, host, retention_clock};
 
 use crate::cluster::RpcAuth;

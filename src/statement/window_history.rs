@@ -17,6 +17,8 @@ use tidemark_influxql::ast::{Call, Expr, Fill, SelectStatement, Source};
 
 /// A longer history is treated as unbounded. This limits the work that one late point causes.
 const WINDOWS_MAX: u64 = 1_000;
+/// The history of functions for sparse data, where a point affects every window up to the next point.
+const GAP_WINDOWS: u64 = WINDOWS_MAX / 2;
 
 /// A query's dependence on earlier windows. Every window is assumed to have a value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,9 +33,10 @@ impl History {
     /// Returns the history of a query whose windows are `interval` nanoseconds long. Returns `None` if no
     /// statement over a bounded range is certain to reproduce its results.
     pub fn of(select: &SelectStatement, interval: i64) -> Option<Self> {
-        let mut fields = Self::default();
-        for field in &select.fields {
-            fields = fields.max(Self::of_expr(&field.expr)?);
+        let mut fields =
+            Self { windows: if select.fill == Fill::Carry { GAP_WINDOWS } else { 0 }, warm_up: 0 };
+        for expr in select.fields.iter().map(|field| &field.expr).chain(&select.having) {
+            fields = fields.max(Self::of_expr(expr)?);
         }
         // In descending order, a result depends on later windows.
         if fields.windows > 0 && !select.ascending() {
@@ -58,6 +61,9 @@ impl History {
 
     fn of_expr(expr: &Expr) -> Option<Self> {
         match expr {
+            Expr::Call(call) if matches!(call.name.as_str(), "increase" | "rate" | "time_weighted_mean") => {
+                Some(Self { windows: GAP_WINDOWS, warm_up: 0 })
+            }
             Expr::Call(call) => {
                 let mut inner = Self::default();
                 for argument in &call.args {

@@ -73,10 +73,12 @@ fn modules_use_lower_layers_only() {
 }
 
 #[test]
-fn engine_and_net_use_no_other_workspace_crate() {
-    let manifests = files(|path| ["engine/Cargo.toml", "net/Cargo.toml"].contains(&path));
+fn engine_and_net_use_no_workspace_crate_but_the_calendar() {
+    let manifests =
+        files(|path| ["engine/Cargo.toml", "net/Cargo.toml", "src/calendar/Cargo.toml"].contains(&path));
     for (path, manifest) in manifests {
-        assert!(!manifest.lines().any(|line| line.starts_with("tidemark")), "{path}");
+        let mut used = manifest.lines().filter(|line| line.starts_with("tidemark"));
+        assert!(used.all(|line| line.starts_with("tidemark-calendar")), "{path}");
     }
 }
 

@@ -336,7 +336,9 @@ pub enum Expr {
         pattern: String,
         negated: bool,
     },
-    /// An InfluxQL math function, identified by its lowercase name.
+    /// An InfluxQL math function, identified by its lowercase name, or one of these:
+    /// * `CASE`, with pairs of a condition and a value, then an optional default value;
+    /// * `date_part`, with the names of the part and the time zone as literals.
     Call {
         name: String,
         arguments: Vec<Expr>,

@@ -4,7 +4,7 @@
 //! authenticated user may call the route.
 
 use serde::Serialize;
-use tidemark_influxql::time_zone::Zone;
+use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
 use tidemark_net::http1::RequestBody;
 use tidemark_query::plan::condition::{self, Bounds, TimeContext};

@@ -1,5 +1,9 @@
 //! Expression nodes of the syntax tree.
 
+/// The name of the call that represents `CASE`. Its arguments are pairs of a condition and a value, then the
+/// optional `ELSE` value. Without arguments, it is `NULL`. All other names are lower case.
+pub const CASE: &str = "CASE";
+
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
     VarRef(VarRef),
@@ -20,6 +24,8 @@ pub enum Expr {
     Boolean(bool),
     /// Nanoseconds.
     Duration(i64),
+    /// A calendar length such as `3mo` or `1y`. Occurs only in GROUP BY.
+    Months(i64),
     /// Nanoseconds since the Unix epoch. Produced only by rewrites, never by the parser.
     Time(i64),
 }
@@ -116,6 +122,11 @@ impl BinaryOp {
 
     pub fn is_comparison(self) -> bool {
         self.precedence() == 3
+    }
+
+    /// Returns whether this is a comparison, `AND` or `OR`.
+    pub fn is_condition(self) -> bool {
+        self.precedence() <= 3
     }
 
     pub(crate) fn is_regex(self) -> bool {
@@ -237,6 +248,21 @@ impl Expr {
             _ => {}
         }
         visit(self);
+    }
+
+    /// Returns the arguments if this is a call of the function `name`.
+    pub fn arguments_of(&self, name: &str) -> Option<&[Self]> {
+        match self {
+            Self::Call(call) if call.name == name => Some(&call.args),
+            _ => None,
+        }
+    }
+
+    /// Returns whether this node or a descendant calls a function whose name satisfies `is_match`.
+    pub fn contains_call(&self, is_match: &dyn Fn(&str) -> bool) -> bool {
+        let mut found = false;
+        self.walk(&mut |expr| found |= matches!(expr, Self::Call(call) if is_match(&call.name)));
+        found
     }
 
     /// Returns whether this node or a descendant refers to `time`.

@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! - The tree mirrors the source text. Nothing is resolved, folded or reordered, except that chains of the
-//!   associative `AND` and `OR` are balanced to keep the tree shallow.
+//!   associative `AND` and `OR` are balanced to keep the tree shallow, and `IN` becomes such a chain.
 //! - The parser limits depth to [`DEPTH_MAX`] and size to [`NODES_MAX`], so recursive traversal is safe.
 //! - Names are unescaped. An empty `database` or `retention_policy` is stored as `None`.
 //! - `display` formats every node as text that parses to an equal node.
@@ -13,6 +13,8 @@ mod expr;
 use std::sync::Arc;
 
 pub use expr::*;
+
+use crate::duration::MONTH_MAX;
 
 /// Deepest nesting of expressions and subqueries the parser accepts.
 pub(crate) const DEPTH_MAX: usize = 100;
@@ -138,7 +140,7 @@ pub enum Statement {
 
 // ---------------------------------------------------------------------------------------------------- SELECT
 
-/// `SELECT fields [INTO t] FROM s [WHERE] [GROUP BY] [fill] [ORDER BY] [LIMIT…] [tz]`.
+/// `SELECT fields [INTO t] FROM s [WHERE] [GROUP BY] [fill] [HAVING] [ORDER BY] [LIMIT…] [tz]`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct SelectStatement {
     pub fields: Vec<Field>,
@@ -148,6 +150,7 @@ pub struct SelectStatement {
     pub condition: Option<Arc<Expr>>,
     pub dimensions: Vec<Dimension>,
     pub fill: Fill,
+    pub having: Option<Expr>,
     /// Empty means ascending by time.
     pub sort_fields: Vec<SortField>,
     /// Rows per series; 0 is no limit.
@@ -211,6 +214,8 @@ pub enum Fill {
     Number(f64),
     Previous,
     Linear,
+    /// The last raw value before the window, even from before the time range.
+    Carry,
 }
 
 /// One item of ORDER BY. A missing name means time.
@@ -450,11 +455,18 @@ impl Privilege {
 // ------------------------------------------------------------------------------------------------- accessors
 
 impl SelectStatement {
-    pub fn ascending(&self) -> bool {
-        self.sort_fields.first().is_none_or(|field| field.ascending)
+    /// Returns whether ORDER BY names anything but the time.
+    pub fn sorts_by_values(&self) -> bool {
+        self.sort_fields.iter().any(|field| field.name.as_deref().is_some_and(|name| name != "time"))
     }
 
-    /// Returns the `GROUP BY time(interval)` interval in nanoseconds, or `None` if it is absent or 0.
+    /// Returns whether the rows are computed in ascending time order.
+    pub fn ascending(&self) -> bool {
+        self.sorts_by_values() || self.sort_fields.first().is_none_or(|field| field.ascending)
+    }
+
+    /// Returns the `GROUP BY time(interval)` interval in nanoseconds, or `None` if it is absent or 0. A
+    /// month counts as [`MONTH_MAX`].
     pub fn group_by_interval(&self) -> Result<Option<i64>, &'static str> {
         for dimension in &self.dimensions {
             let Expr::Call(call) = &dimension.expr else { continue };
@@ -464,11 +476,19 @@ impl SelectStatement {
             return match call.args.as_slice() {
                 [Expr::Duration(0)] | [Expr::Duration(0), _] => Ok(None),
                 [Expr::Duration(every)] | [Expr::Duration(every), _] => Ok(Some(*every)),
+                [Expr::Months(months)] | [Expr::Months(months), _] => Ok(Some(months * MONTH_MAX)),
                 [_] | [_, _] => Err("time dimension must have duration argument"),
                 _ => Err("time dimension expected 1 or 2 arguments"),
             };
         }
         Ok(None)
+    }
+
+    /// Returns whether the statement groups by months or years.
+    pub fn has_calendar_windows(&self) -> bool {
+        self.dimensions.iter().any(|dimension| {
+            matches!(&dimension.expr, Expr::Call(call) if matches!(call.args.first(), Some(Expr::Months(_))))
+        })
     }
 
     /// Returns whether the fields contain no function calls.

@@ -235,6 +235,10 @@ impl Parser<'_> {
         };
         self.expect(Token::EndKeyword)?;
         let interval = interval.map_err(ParseError::new)?.unwrap_or(0);
+        // Otherwise no run would fall on the end of a window, and its result would stay incomplete.
+        if select.has_calendar_windows() && resample_every > 0 && crate::duration::DAY % resample_every != 0 {
+            return Err(ParseError::new("with calendar windows, the EVERY duration must divide a day"));
+        }
         let minimum = if resample_every > interval { resample_every } else { interval };
         if resample_for != 0 && minimum > resample_for {
             return Err(ParseError::new(format!(

@@ -3,7 +3,7 @@
 use super::*;
 
 /// An operand, and the height of its tree.
-type Operand = (Expr, usize);
+pub(super) type Operand = (Expr, usize);
 
 impl Parser<'_> {
     pub(super) fn parse_expr(&mut self) -> Result<Expr> {
@@ -11,13 +11,20 @@ impl Parser<'_> {
     }
 
     /// Parses a whole expression and returns it with the height of its tree.
-    fn parse_expr_with_height(&mut self) -> Result<Operand> {
+    pub(super) fn parse_expr_with_height(&mut self) -> Result<Operand> {
         let mut operands = vec![self.parse_operand()?];
-        let mut operators = Vec::new();
+        let mut operators: Vec<BinaryOp> = Vec::new();
         loop {
             let Some(operator) = self.next().token.operator() else {
                 self.unread();
-                return group_by_precedence(operands, operators);
+                let Some(op) = self.parse_list_operator() else {
+                    return group_by_precedence(operands, operators);
+                };
+                // The left side of IN reaches back to the last AND or OR.
+                let start = operators.iter().rposition(|op| op.precedence() < 3).map_or(0, |at| at + 1);
+                let left = group_by_precedence(operands.split_off(start), operators.split_off(start))?;
+                operands.push(self.parse_list(&left, op)?);
+                continue;
             };
             let operand = if operator.is_regex() {
                 match self.parse_regex()? {
@@ -52,6 +59,9 @@ impl Parser<'_> {
                 }
                 return check_depth(Expr::Paren(Box::new(inner)), height + 1);
             }
+            Token::Ident if lexeme.is_word("case") && self.peek_token().is_word("when") => {
+                return self.descend(Self::parse_case);
+            }
             Token::Ident => {
                 if self.next_raw().token == Token::OpenParen {
                     return self.parse_call(lexeme.text.to_lowercase());
@@ -80,7 +90,10 @@ impl Parser<'_> {
             },
             Token::True => Expr::Boolean(true),
             Token::False => Expr::Boolean(false),
-            Token::Duration => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
+            Token::Duration => match parse_months(&lexeme.text).filter(|_| self.is_in_group_by) {
+                Some(months) => Expr::Months(months.map_err(ParseError::new)?),
+                None => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
+            },
             Token::Multiply => Expr::Wildcard(self.parse_wildcard_kind()?),
             Token::Regex => Expr::Regex(self.compile_regex(lexeme.text, lexeme.position)?),
             Token::BoundParameter => return Err(self.parameter_error(&lexeme.text[1..])),
@@ -111,6 +124,7 @@ impl Parser<'_> {
                 Expr::Integer(i64::MIN)
             }
             Expr::Duration(duration) if negative => Expr::Duration(duration.wrapping_neg()),
+            Expr::Months(months) => Expr::Months(if negative { -months } else { months }),
             literal @ (Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_) | Expr::Duration(_)) => literal,
             other => {
                 let sign = Expr::Integer(if negative { -1 } else { 1 });
@@ -208,11 +222,11 @@ impl Parser<'_> {
     }
 }
 
-fn check_depth(expr: Expr, height: usize) -> Result<Operand> {
+pub(super) fn check_depth(expr: Expr, height: usize) -> Result<Operand> {
     if height > DEPTH_MAX { Err(too_deep()) } else { Ok((expr, height)) }
 }
 
-fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
+pub(super) fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
     check_depth(Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1)
 }
 
@@ -251,7 +265,7 @@ fn group_by_precedence(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>)
 }
 
 /// Builds a tree of logarithmic height from a chain of one associative operator.
-fn balance(op: BinaryOp, mut operands: Vec<Operand>) -> Result<Operand> {
+pub(super) fn balance(op: BinaryOp, mut operands: Vec<Operand>) -> Result<Operand> {
     if operands.len() == 1 {
         return Ok(operands.remove(0));
     }

@@ -8,12 +8,13 @@
 //! [`Parser::descend`], so no input can exhaust the stack.
 
 mod change;
+mod conditional;
 mod expression;
 mod select;
 mod show;
 
 use super::ast::*;
-use super::duration::parse_duration;
+use super::duration::{parse_duration, parse_months};
 use super::error::ParseError;
 use super::parameter::Parameters;
 use super::scanner::{Scanner, is_space};
@@ -57,6 +58,8 @@ struct Parser<'a> {
     depth: usize,
     /// The number of syntax nodes in the query so far, limited to `NODES_MAX`.
     nodes: usize,
+    /// Whether calendar lengths such as `1mo` are allowed.
+    is_in_group_by: bool,
     /// Whether the statement so far contains `SET`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
     /// Positions of the tokens that an error must not quote.
@@ -85,6 +88,7 @@ impl<'a> Parser<'a> {
             unread_count: 0,
             depth: 0,
             nodes: 0,
+            is_in_group_by: false,
             is_in_secret_clause: false,
             secrets: Vec::new(),
             is_after_user_name: false,
@@ -176,6 +180,27 @@ impl<'a> Parser<'a> {
             self.unread();
         }
         found
+    }
+
+    /// Consumes the next token if it is the identifier `word`, and returns whether it was.
+    fn consume_word(&mut self, word: &str) -> bool {
+        let found = self.next().is_word(word);
+        if !found {
+            self.unread();
+        }
+        found
+    }
+
+    /// Returns the next token. Unlike `next` and `unread`, this leaves the whitespace before it.
+    fn peek_token(&self) -> Lexeme {
+        let mut unread = self.recent[self.recent.len() - self.unread_count..].iter().cloned();
+        let mut scanner = self.scanner.clone();
+        loop {
+            let lexeme = unread.next().unwrap_or_else(|| scanner.scan());
+            if !matches!(lexeme.token, Token::Space | Token::Comment) {
+                return lexeme;
+            }
+        }
     }
 
     fn expect(&mut self, token: Token) -> Result<()> {

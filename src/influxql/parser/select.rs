@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
+use tidemark_calendar::time_zone::Zone;
+
 use super::*;
-use crate::time_zone::Zone;
+
+/// Bounds the size of a row's sort key.
+const SORT_FIELDS_MAX: usize = 32;
 
 impl Parser<'_> {
     /// Parses the rest of a statement after the SELECT keyword.
@@ -13,9 +17,12 @@ impl Parser<'_> {
         self.expect(Token::From)?;
         let sources = self.parse_sources(true)?;
         let condition = self.parse_condition()?;
+        self.is_in_group_by = true;
         let dimensions = self.parse_dimensions()?;
+        self.is_in_group_by = false;
         let fill = self.parse_fill()?;
-        let sort_fields = self.parse_order_by()?;
+        let having = if self.consume_word("having") { Some(self.parse_expr()?) } else { None };
+        let sort_fields = self.parse_sort_fields()?;
         Ok(SelectStatement {
             fields,
             target,
@@ -23,6 +30,7 @@ impl Parser<'_> {
             condition: condition.map(Arc::new),
             dimensions,
             fill,
+            having,
             sort_fields,
             limit: self.parse_optional_count(Token::Limit)?,
             offset: self.parse_optional_count(Token::Offset)?,
@@ -158,7 +166,7 @@ impl Parser<'_> {
     fn next_is_word(&mut self, word: &str) -> bool {
         let lexeme = self.next();
         self.unread();
-        lexeme.token == Token::Ident && lexeme.text.eq_ignore_ascii_case(word)
+        lexeme.is_word(word)
     }
 
     fn parse_fill(&mut self) -> Result<Fill> {
@@ -176,6 +184,7 @@ impl Parser<'_> {
             Expr::VarRef(var) if var.name == "none" => Ok(Fill::None),
             Expr::VarRef(var) if var.name == "previous" => Ok(Fill::Previous),
             Expr::VarRef(var) if var.name == "linear" => Ok(Fill::Linear),
+            Expr::VarRef(var) if var.name == "carry" => Ok(Fill::Carry),
             Expr::Integer(integer) => Ok(Fill::Integer(*integer)),
             Expr::Number(number) => Ok(Fill::Number(*number)),
             _ => Err(ParseError::new("expected number argument in fill()")),
@@ -203,30 +212,38 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses the ORDER BY clause of a SHOW statement.
     pub(super) fn parse_order_by(&mut self) -> Result<Vec<SortField>> {
+        let fields = self.parse_sort_fields()?;
+        if fields.len() > 1
+            || fields.iter().any(|field| field.name.as_deref().is_some_and(|name| name != "time"))
+        {
+            return Err(ParseError::new("only ORDER BY time supported at this time"));
+        }
+        Ok(fields)
+    }
+
+    fn parse_sort_fields(&mut self) -> Result<Vec<SortField>> {
         if !self.consume_if(Token::Order) {
             return Ok(Vec::new());
         }
         self.expect(Token::By)?;
-        let only_time = || ParseError::new("only ORDER BY time supported at this time");
         let first = self.next();
-        let field = match first.token {
+        let mut fields = vec![match first.token {
             Token::Asc | Token::Desc => SortField { name: None, ascending: first.token == Token::Asc },
             Token::Ident => {
                 self.unread();
-                let field = self.parse_sort_field()?;
-                if first.text != "time" {
-                    return Err(only_time());
-                }
-                field
+                self.parse_sort_field()?
             }
             _ => return Err(ParseError::expected(&first, &["identifier", "ASC", "DESC"])),
-        };
-        if self.consume_if(Token::Comma) {
-            self.parse_sort_field()?;
-            return Err(only_time());
+        }];
+        while self.consume_if(Token::Comma) {
+            if fields.len() == SORT_FIELDS_MAX {
+                return Err(ParseError::new(format!("ORDER BY may have {SORT_FIELDS_MAX} items at most")));
+            }
+            fields.push(self.parse_sort_field()?);
         }
-        Ok(vec![field])
+        Ok(fields)
     }
 
     fn parse_sort_field(&mut self) -> Result<SortField> {
@@ -248,20 +265,24 @@ fn qualified(mut qualifiers: Vec<String>, name: MeasurementName) -> Measurement 
 
 /// Rejects comparison and logical operators in the field list.
 fn reject_conditions(expr: &Expr, position: Position) -> Result<()> {
-    let mut condition_op = None;
-    expr.walk(&mut |expr| {
-        if let Expr::Binary(binary) = expr
-            && binary.op.precedence() <= 3
-            && condition_op.is_none()
-        {
-            condition_op = Some(binary.op);
-        }
-    });
-    let Some(op) = condition_op else { return Ok(()) };
+    let Some(op) = condition_operator(expr) else { return Ok(()) };
     Err(ParseError::new(format!(
         "invalid operator {} in SELECT clause at line {}, char {}; operator is intended for WHERE clause",
         op.symbol(),
         position.line + 1,
         position.char + 1
     )))
+}
+
+/// Returns the first comparison or logical operator outside CASE.
+fn condition_operator(expr: &Expr) -> Option<BinaryOp> {
+    match expr {
+        Expr::Binary(binary) if binary.op.is_condition() => Some(binary.op),
+        Expr::Binary(binary) => {
+            condition_operator(&binary.left).or_else(|| condition_operator(&binary.right))
+        }
+        Expr::Paren(inner) => condition_operator(inner),
+        Expr::Call(call) if call.name != CASE => call.args.iter().find_map(condition_operator),
+        _ => None,
+    }
 }

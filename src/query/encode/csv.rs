@@ -7,9 +7,9 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::series_key::escape_tag_into;
 use tidemark_engine::model::{Column, ColumnData};
-use tidemark_influxql::time_zone::Zone;
 
 use super::Options;
 use super::encoded_rows::EncodedRows;

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData, StringColumn};
-use tidemark_influxql::time_zone::Zone;
 
 use super::Epoch;
 use super::json::{is_plain, put_float, put_integer, put_string, put_unsigned};

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::mem::take;
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::time_zone::Zone;
 
 use super::encoded_rows::EncodedRows;
 use super::json_rows::RowWriter;

@@ -1,6 +1,6 @@
 //! Formats times as RFC 3339, with up to nine fractional digits and no trailing zeros.
 
-use tidemark_influxql::time_zone::Zone;
+use tidemark_calendar::time_zone::Zone;
 
 const SECOND: i64 = 1_000_000_000;
 

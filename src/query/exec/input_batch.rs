@@ -2,10 +2,12 @@
 
 use std::rc::Rc;
 
+use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::request::ScanGroup;
 
 use super::pushed::MergedPartials;
 use crate::plan::MeasurementScan;
+use crate::plan::types::Type;
 use crate::rows::{self, RowBatch, SeriesId};
 
 /// Estimated cost of converting one column of a scanned batch, in nanoseconds.
@@ -51,4 +53,34 @@ impl InputBatch {
 
 pub(super) fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
     Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
+}
+
+/// Converts between numeric types. Any other type mismatch yields nulls.
+pub(super) fn cast(column: &Column, kind: Type) -> Column {
+    let Some(target) = kind.field_type() else { return column.clone() };
+    if column.field_type() == target {
+        return column.clone();
+    }
+    let data = match (&column.data, target) {
+        (ColumnData::Integer(values), FieldType::Float) => {
+            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
+        }
+        (ColumnData::Unsigned(values), FieldType::Float) => {
+            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
+        }
+        (ColumnData::Float(values), FieldType::Integer) => {
+            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
+        }
+        (ColumnData::Unsigned(values), FieldType::Integer) => {
+            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
+        }
+        (ColumnData::Float(values), FieldType::Unsigned) => {
+            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
+        }
+        (ColumnData::Integer(values), FieldType::Unsigned) => {
+            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
+        }
+        _ => return rows::absent(Some(target), column.len()),
+    };
+    Column { data, present: column.present.clone() }
 }

@@ -12,25 +12,30 @@
 //!   `read_mode`.
 //! - `pushed` replaces those streams if the cores compute the functions.
 //! - `by_series` replaces them for a `percentile` or `mode` that depends on the order of all rows.
-//! - [`sources`] reads the sources of each stream. A source that is a subquery is another [`SelectStream`].
+//! - [`sources`] reads the sources of each stream. A source that is a subquery is a [`PlanStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
 //!   [`go_heap`].
 //! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
 //!   output columns.
 //! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
+//! - `combine` joins several SELECTs, and `arrange` filters and sorts the rows of one.
 
+mod arrange;
 mod by_series;
 pub(crate) mod call_streams;
 pub(crate) mod calls;
+mod combine;
 pub(crate) mod go_heap;
 mod input_batch;
 pub(crate) mod merge;
 mod output_queue;
+mod plan_stream;
 mod project;
 mod pushed;
 mod read_mode;
 pub(crate) mod regroup;
+mod row_stream;
 mod scan;
 mod select_stream;
 pub(crate) mod selector_columns;
@@ -38,4 +43,6 @@ pub(crate) mod series_limit;
 pub(crate) mod sources;
 pub(crate) mod tie_order;
 
+pub(crate) use plan_stream::PlanStream;
+pub(crate) use row_stream::RowStream;
 pub(crate) use select_stream::SelectStream;

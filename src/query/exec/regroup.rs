@@ -286,9 +286,9 @@ impl Regrouper {
         context: &QueryContext,
     ) -> Result<Vec<MergedRow>> {
         let (windows, ascending) = (&plan.windows, plan.ascending);
-        let Some(every) = windows.interval.map(|interval| interval.every) else {
+        if windows.interval.is_none() {
             return Ok(sequence);
-        };
+        }
         let (from, to) = if ascending { (windows.start, windows.end) } else { (windows.end, windows.start) };
         let (begin, end) = (windows.start_of(from), windows.start_of(to));
         // Returns (batch, time, row).
@@ -346,16 +346,16 @@ impl Regrouper {
                         });
                     }
                     let value = match fill {
-                        Fill::Null | Fill::None => None,
+                        Fill::Null | Fill::None | Fill::Carry => None,
                         Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(fill, field_type),
                         Fill::Previous => previous.as_ref().and_then(|(_, value)| value.clone()),
                         Fill::Linear => match (&previous, current) {
                             (Some((before, Some(left))), Some((row_batch, after, row))) => {
                                 self.batches[row_batch].columns[0].get(row).and_then(|right| {
                                     interpolate(
-                                        window_start / every,
-                                        (before / every, left),
-                                        (after / every, &right),
+                                        windows.position(window_start),
+                                        (windows.position(*before), left),
+                                        (windows.position(after), &right),
                                     )
                                 })
                             }

@@ -3,8 +3,7 @@
 //! A call is a function call in the select list. A subquery is regrouped if it groups by more tags than its
 //! outer query; several of its series (inner series) are then merged into one outer series.
 
-use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 
 use futures_lite::future::or;
@@ -99,11 +98,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             Box::pin(self.streams.close()).await;
         }
         next
-    }
-
-    /// Works like [`Self::next`], but keeps the large future out of the caller's. Subqueries need this.
-    pub(crate) fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
-        Box::pin(self.next())
     }
 
     /// Reads input until an output batch is ready or the input ends.
@@ -392,7 +386,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
 /// Converts a "too many windows" error to a memory error if `windows_max` comes from the memory budget rather
 /// than from `max-select-buckets`.
-fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
+pub(super) fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
         QueryError::TooManyBuckets { requested, max } if max == windows_max && max != limits.buckets_max => {
             QueryError::MemoryLimitExceeded {

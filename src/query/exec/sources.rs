@@ -12,18 +12,18 @@ use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, TagFilter};
+use tidemark_engine::model::{Column, TagFilter};
 use tidemark_engine::scan::filter::selected_rows;
 
-use super::input_batch::{INPUT_NS, InputBatch, series_id};
+use super::go_heap;
+use super::input_batch::{INPUT_NS, InputBatch, cast, series_id};
 use super::merge::{MergedChunk, MergedScan};
 use super::read_mode::ReadMode;
+use super::row_stream::RowStream;
 use super::scan::open_scan;
 use super::series_limit::TopInputLimit;
-use super::{SelectStream, go_heap};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::plan::types::Type;
 use crate::plan::{MeasurementScan, Plan, PlannedSource, SubquerySource};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
@@ -68,8 +68,8 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 }
                 PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
-                    let stream = SelectStream::new(&subquery.plan, storage, context.clone(), seed);
-                    SourceState::Subquery { subquery, stream: Box::new(stream), series_rows_left: None }
+                    let stream = subquery.plan.open(storage, context, seed);
+                    SourceState::Subquery { subquery, stream, series_rows_left: None }
                 }
             };
             streams.push(SourceStream { state, head: None, next_row: 0, ended: false });
@@ -257,7 +257,7 @@ enum SourceState<'a, D: DataSource> {
     },
     Subquery {
         subquery: &'a SubquerySource,
-        stream: Box<SelectStream<'a, D>>,
+        stream: Box<dyn RowStream + 'a>,
         /// The current series and the number of rows that it may still return. Set only if the planner pushed
         /// a LIMIT down, which restricts the subquery to the first `subquery.prefix.rows` rows of each
         /// series.
@@ -391,34 +391,4 @@ fn subquery_rows_to_input(subquery: &SubquerySource, plan: &Plan, mut batch: Row
         })
         .collect();
     Some(RowBatch { series: batch.series, times: batch.times, columns })
-}
-
-/// Converts between numeric types. Any other type mismatch yields nulls.
-fn cast(column: &Column, kind: Type) -> Column {
-    let Some(target) = kind.field_type() else { return column.clone() };
-    if column.field_type() == target {
-        return column.clone();
-    }
-    let data = match (&column.data, target) {
-        (ColumnData::Integer(values), FieldType::Float) => {
-            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
-        }
-        (ColumnData::Unsigned(values), FieldType::Float) => {
-            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
-        }
-        (ColumnData::Float(values), FieldType::Integer) => {
-            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
-        }
-        (ColumnData::Unsigned(values), FieldType::Integer) => {
-            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
-        }
-        (ColumnData::Float(values), FieldType::Unsigned) => {
-            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
-        }
-        (ColumnData::Integer(values), FieldType::Unsigned) => {
-            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
-        }
-        _ => return rows::absent(Some(target), column.len()),
-    };
-    Column { data, present: column.present.clone() }
 }

@@ -48,8 +48,8 @@ pub(crate) struct WindowFiller {
     ascending: bool,
     /// Maximum number of windows to add; 0 means unlimited.
     buckets_max: u64,
-    /// The length of a window in ns; `None` if `points` need no filling.
-    interval_ns: Option<i64>,
+    /// False if `points` need no filling.
+    has_gaps: bool,
     /// The start of the next window, and the time zone's UTC offset at that time.
     next_start: i64,
     utc_offset: i64,
@@ -71,7 +71,7 @@ impl WindowFiller {
             windows,
             ascending: true,
             buckets_max: 0,
-            interval_ns: None,
+            has_gaps: false,
             next_start: 0,
             utc_offset: 0,
             last_window_start: 0,
@@ -92,7 +92,7 @@ impl WindowFiller {
     ) -> Result<Self> {
         let mut filler = Self { fill, windows, ascending, buckets_max, ..Self::unfilled(points) };
         let times = &filler.points.times;
-        let (Some(interval), Some(&first)) = (windows.interval, times.first()) else { return Ok(filler) };
+        let (Some(_), Some(&first)) = (windows.interval, times.first()) else { return Ok(filler) };
         if fill == Fill::None {
             return Ok(filler);
         }
@@ -102,7 +102,7 @@ impl WindowFiller {
         let unbounded_end = !ascending && end <= MIN_TIME;
         let expected = if unbounded_begin { windows.start_of(first) } else { begin };
         if !unbounded_end && windows.zone.is_none() {
-            let count = (end as i128 - expected as i128).unsigned_abs() / interval.every as u128 + 1;
+            let count = windows.distance(expected, end).unsigned_abs() + 1;
             if buckets_max > 0 && count.min(rows_needed.into()) > u128::from(buckets_max) {
                 return Err(QueryError::TooManyBuckets {
                     requested: u64::try_from(count).unwrap_or(u64::MAX),
@@ -114,7 +114,7 @@ impl WindowFiller {
                 return Ok(filler);
             }
         }
-        (filler.interval_ns, filler.last_window_start) = (Some(interval.every), end);
+        (filler.has_gaps, filler.last_window_start) = (true, end);
         (filler.next_start, filler.utc_offset) = (expected, windows.zone_offset(expected));
         Ok(filler)
     }
@@ -135,7 +135,7 @@ impl WindowFiller {
                 false => (&mut windows.end, &mut windows.start),
             };
             match fill {
-                Fill::Null => fill = Fill::None,
+                Fill::Null | Fill::Carry => fill = Fill::None,
                 Fill::Previous => *from = first,
                 Fill::Linear => (*from, *to) = (first, last),
                 Fill::None | Fill::Integer(_) | Fill::Number(_) => {}
@@ -147,7 +147,9 @@ impl WindowFiller {
     /// Returns up to `count` more rows, or all points at once if they need no filling. Returns no rows once
     /// the series is exhausted.
     pub(crate) async fn next(&mut self, count: u64, context: &QueryContext) -> Result<Points> {
-        let Some(every) = self.interval_ns else { return Ok(self.points.drain()) };
+        if !self.has_gaps {
+            return Ok(self.points.drain());
+        }
         let points = &self.points;
         let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
         let mut out = Points::empty(points.values.field_type(), &aux);
@@ -173,7 +175,7 @@ impl WindowFiller {
                             max: self.buckets_max,
                         });
                     }
-                    let value = self.missing_value(every);
+                    let value = self.missing_value();
                     copies.add(value.as_ref(), context).await?;
                     out.push(expected, value);
                 }
@@ -184,16 +186,20 @@ impl WindowFiller {
     }
 
     /// Returns the value of the next window, which has no point.
-    fn missing_value(&self, every: i64) -> Option<Value> {
+    fn missing_value(&self) -> Option<Value> {
         let Points { times, values, .. } = &self.points;
         match self.fill {
-            Fill::Null | Fill::None => None,
+            Fill::Null | Fill::None | Fill::Carry => None,
             Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(self.fill, values.field_type()),
             Fill::Previous => values.get(self.row.checked_sub(1)?),
             Fill::Linear => {
                 let before = self.row.checked_sub(1)?;
-                let right = (times.get(self.row)? / every, &values.get(self.row)?);
-                interpolate(self.next_start / every, (times[before] / every, &values.get(before)?), right)
+                let right = (self.windows.position(*times.get(self.row)?), &values.get(self.row)?);
+                interpolate(
+                    self.windows.position(self.next_start),
+                    (self.windows.position(times[before]), &values.get(before)?),
+                    right,
+                )
             }
         }
     }

@@ -5,6 +5,7 @@
 //!   the cores' summaries;
 //! * [`transform`]: stateful point-by-point transformations;
 //! * [`technical`]: moving averages and oscillators for technical analysis;
+//! * [`counter`]: increases, rates and time-weighted means;
 //! * `holt_winters`: forecasting;
 //! * [`fill`]: values for empty windows;
 //! * [`order`]: sorting rows by value as InfluxDB does;
@@ -13,6 +14,7 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+pub(crate) mod counter;
 pub(crate) mod distribution;
 pub(crate) mod fill;
 pub(crate) mod holt_winters;

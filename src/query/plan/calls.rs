@@ -28,10 +28,6 @@ impl Planner<'_> {
         is_sole_selector: bool,
         inputs: &mut Inputs,
     ) -> Result<Option<CallPlan>> {
-        let integer_argument = |at: usize| match call.args.get(at) {
-            Some(Expr::Integer(value)) => *value,
-            _ => 0,
-        };
         let unit = |default: i64| match call.args.get(1) {
             Some(Expr::Duration(unit)) => *unit,
             _ => default,
@@ -48,12 +44,14 @@ impl Planner<'_> {
             "difference" | "non_negative_difference" => {
                 Some(Transform::Difference { non_negative: name != "difference" })
             }
-            "moving_average" => Some(Transform::MovingAverage { size: integer_argument(1).max(1) as usize }),
+            "moving_average" => {
+                Some(Transform::MovingAverage { size: integer_argument(call, 1).max(1) as usize })
+            }
             "cumulative_sum" => Some(Transform::CumulativeSum),
             "elapsed" => Some(Transform::Elapsed { unit: unit(1) }),
             "integral" => Some(Transform::Integral { unit: unit(1_000_000_000) }),
             _ => {
-                let hold = call.args.get(2).map(|_| integer_argument(2)).filter(|hold| *hold >= 0);
+                let hold = call.args.get(2).map(|_| integer_argument(call, 2)).filter(|hold| *hold >= 0);
                 let warmup = match call.args.get(3) {
                     Some(Expr::String(text)) if text == "simple" => Some(Warmup::Simple),
                     Some(Expr::String(text)) if text == "exponential" => Some(Warmup::Exponential),
@@ -62,7 +60,7 @@ impl Planner<'_> {
                 };
                 TechnicalIndicator::by_name(
                     name,
-                    integer_argument(1).max(1) as usize,
+                    integer_argument(call, 1).max(1) as usize,
                     hold.map(|hold| hold as usize),
                     warmup,
                 )
@@ -72,17 +70,20 @@ impl Planner<'_> {
         if let Some(transform) = transform {
             let mut widened = windows;
             // A transformation of raw values has an interval only if it inherits one from an outer query.
-            if let Some(every) = every.filter(|_| matches!(argument, Expr::Call(_)))
+            if every.is_some()
+                && matches!(argument, Expr::Call(_))
                 && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
             {
                 // The first window's result depends on the previous window. InfluxDB reads exactly one extra
                 // window, regardless of the size of a moving average.
                 if self.resolved.compiled.ascending {
                     if widened.start > MIN_TIME {
-                        widened.start = widened.start.saturating_sub(every).max(MIN_TIME);
+                        widened.start = windows.shift(widened.start, -1).max(MIN_TIME);
                     }
                 } else if widened.end < MAX_TIME {
-                    widened.end = widened.end.saturating_add(every).min(MAX_TIME);
+                    let next = windows.shift(widened.end, 1).min(MAX_TIME);
+                    widened.end =
+                        if windows.calendar().is_some() { windows.bounds(next).1 - 1 } else { next };
                 }
             }
             let Some((input, input_type)) = self.plan_argument(argument, widened, inputs)? else {
@@ -105,8 +106,8 @@ impl Planner<'_> {
                 return Err(unsupported_type_error(name, input_type));
             }
             let params = HoltWinters {
-                horizon: integer_argument(1).clamp(0, 1 << 20) as usize,
-                season: integer_argument(2).clamp(0, 1 << 20) as usize,
+                horizon: integer_argument(call, 1).clamp(0, 1 << 20) as usize,
+                season: integer_argument(call, 2).clamp(0, 1 << 20) as usize,
                 with_fit: name == "holt_winters_with_fit",
                 interval: every.unwrap_or(1),
             };
@@ -116,28 +117,7 @@ impl Planner<'_> {
             }));
         }
 
-        let function = match name {
-            "count" => Reduce::Count,
-            "sum" => Reduce::Sum,
-            "mean" => Reduce::Mean,
-            "spread" => Reduce::Spread,
-            "min" => Reduce::Min,
-            "max" => Reduce::Max,
-            "first" => Reduce::First,
-            "last" => Reduce::Last,
-            "median" => Reduce::Median,
-            "mode" => Reduce::Mode,
-            "stddev" => Reduce::Stddev,
-            "distinct" => Reduce::Distinct,
-            "percentile" => Reduce::Percentile(match call.args.get(1) {
-                Some(Expr::Number(percentile)) => *percentile,
-                _ => integer_argument(1) as f64,
-            }),
-            "sample" => Reduce::Sample(integer_argument(1).clamp(1, 1 << 24) as usize),
-            "top" => Reduce::Top(integer_argument(call.args.len() - 1).clamp(1, 1 << 24) as usize),
-            "bottom" => Reduce::Bottom(integer_argument(call.args.len() - 1).clamp(1, 1 << 24) as usize),
-            _ => return Err(QueryError::statement(format!("undefined function {name}()"))),
-        };
+        let function = reduce_function(call)?;
         let Some((input, input_type)) = self.plan_argument(argument, windows, inputs)? else {
             return Ok(None);
         };
@@ -206,6 +186,39 @@ impl Planner<'_> {
             // The measurements have no field of that name, so only the subqueries supply values.
             _ => Type::String,
         }
+    }
+}
+
+/// Returns the aggregate or selector of a call.
+pub(super) fn reduce_function(call: &Call) -> Result<Reduce> {
+    Ok(match call.name.as_str() {
+        "count" => Reduce::Count,
+        "sum" => Reduce::Sum,
+        "mean" => Reduce::Mean,
+        "spread" => Reduce::Spread,
+        "min" => Reduce::Min,
+        "max" => Reduce::Max,
+        "first" => Reduce::First,
+        "last" => Reduce::Last,
+        "median" => Reduce::Median,
+        "mode" => Reduce::Mode,
+        "stddev" => Reduce::Stddev,
+        "distinct" => Reduce::Distinct,
+        "percentile" => Reduce::Percentile(match call.args.get(1) {
+            Some(Expr::Number(percentile)) => *percentile,
+            _ => integer_argument(call, 1) as f64,
+        }),
+        "sample" => Reduce::Sample(integer_argument(call, 1).clamp(1, 1 << 24) as usize),
+        "top" => Reduce::Top(integer_argument(call, call.args.len() - 1).clamp(1, 1 << 24) as usize),
+        "bottom" => Reduce::Bottom(integer_argument(call, call.args.len() - 1).clamp(1, 1 << 24) as usize),
+        name => return Err(QueryError::statement(format!("undefined function {name}()"))),
+    })
+}
+
+fn integer_argument(call: &Call, at: usize) -> i64 {
+    match call.args.get(at) {
+        Some(Expr::Integer(value)) => *value,
+        _ => 0,
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn field_name(field: &Field) -> String {
 
 fn expr_name(expr: &Expr) -> String {
     match expr {
-        Expr::Call(call) => call.name.clone(),
+        Expr::Call(call) => call.name.to_ascii_lowercase(),
         Expr::VarRef(var) => var.name.clone(),
         Expr::Paren(inner) => expr_name(inner),
         Expr::Distinct(_) => "distinct".to_string(),
@@ -36,7 +36,7 @@ fn expr_name(expr: &Expr) -> String {
 fn collect_names(expr: &Expr, names: &mut Vec<String>) {
     match expr {
         Expr::VarRef(var) => names.push(var.name.clone()),
-        Expr::Call(call) => names.push(call.name.clone()),
+        Expr::Call(call) => names.push(call.name.to_ascii_lowercase()),
         Expr::Binary(binary) => {
             collect_names(&binary.left, names);
             collect_names(&binary.right, names);

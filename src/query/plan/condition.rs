@@ -2,12 +2,12 @@
 //!
 //! As in InfluxDB, time comparisons are always intersected, even when they are joined by OR.
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{BinaryOp, Call, Expr};
-use tidemark_influxql::time_zone::Zone;
 
 use super::columns::expr_text;
 use super::time_literal::{is_time_literal, time_literal};
-use super::types::{is_math_function, math_argument_count};
+use super::types::{is_math_function, is_scalar_function, math_argument_count};
 use crate::error::{QueryError, Result};
 
 /// The inclusive time bounds of a condition. `None` means unbounded.
@@ -154,12 +154,12 @@ pub(crate) fn go_type(expr: &Expr) -> &'static str {
         Expr::Unsigned(_) => "*influxql.UnsignedLiteral",
         Expr::String(_) => "*influxql.StringLiteral",
         Expr::Boolean(_) => "*influxql.BooleanLiteral",
-        Expr::Duration(_) => "*influxql.DurationLiteral",
+        Expr::Duration(_) | Expr::Months(_) => "*influxql.DurationLiteral",
         Expr::Time(_) => "*influxql.TimeLiteral",
     }
 }
 
-/// Checks that a condition calls only math functions, each with the right number of arguments.
+/// Checks that a condition calls only scalar functions, each with the right number of arguments.
 pub(crate) fn validate(condition: &Expr) -> Result<()> {
     match condition {
         Expr::Binary(binary) => {
@@ -168,14 +168,14 @@ pub(crate) fn validate(condition: &Expr) -> Result<()> {
         }
         Expr::Paren(inner) => validate(inner),
         Expr::Call(Call { name, args }) => {
-            if !is_math_function(name) {
+            if !is_scalar_function(name) {
                 return Err(QueryError::statement(format!(
                     "invalid function call in condition: {}",
                     expr_text(condition)
                 )));
             }
             let expected = math_argument_count(name);
-            if args.len() != expected {
+            if is_math_function(name) && args.len() != expected {
                 return Err(QueryError::statement(format!(
                     "invalid number of arguments for {name}, expected {expected}, got {}",
                     args.len()

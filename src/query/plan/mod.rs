@@ -5,16 +5,23 @@
 //! - [`compile`] runs the semantic checks and finds the time range ([`condition`]) and the windows.
 //! - [`rewrite`] resolves sources, wildcards and [`types`].
 //! - [`plan`] builds the scans ([`inputs`], [`where_clause`]), the [`calls`] and the output columns
-//!   ([`columns`], [`eval`]).
+//!   ([`columns`], [`eval`]). [`combine`] and [`arrange`] build plans that read other plans.
 //! - [`subquery_limit`] passes a LIMIT down to subqueries.
 //! - [`pushdown`] decides which work the cores do.
 
+pub(crate) mod arrange;
 pub(crate) mod calls;
+mod case;
 pub(crate) mod columns;
+pub(crate) mod combine;
 pub mod compile;
 pub mod condition;
+mod date_part;
+mod derived;
 pub(crate) mod eval;
 pub(crate) mod inputs;
+mod join;
+pub(crate) mod operators;
 pub(crate) mod partials;
 pub(crate) mod placeholders;
 mod planner;
@@ -25,6 +32,7 @@ pub(crate) mod subquery_limit;
 pub(crate) mod time_literal;
 mod tree;
 pub(crate) mod types;
+pub(crate) mod walk;
 pub(crate) mod where_clause;
 
 pub(crate) use planner::plan;

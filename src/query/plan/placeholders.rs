@@ -3,30 +3,13 @@
 
 use tidemark_influxql::ast::{Expr, Field};
 
-use super::types::is_math_function;
+use super::walk::replace_outermost;
 
 /// Returns a copy of `field` with each listed call replaced by its literal.
 pub(super) fn with_placeholders(field: &Field, placeholders: &[(&Expr, Expr)]) -> Field {
     let mut field = field.clone();
-    substitute_placeholders(&mut field.expr, placeholders);
+    replace_outermost(&mut field.expr, &mut |expr| {
+        placeholders.iter().find(|(call, _)| *call == expr).map(|(_, literal)| literal.clone())
+    });
     field
-}
-
-/// Replaces only outermost calls, because a nested call is the input of the call around it.
-fn substitute_placeholders(expr: &mut Expr, placeholders: &[(&Expr, Expr)]) {
-    if let Some((_, literal)) = placeholders.iter().find(|(call, _)| **call == *expr) {
-        *expr = literal.clone();
-        return;
-    }
-    match expr {
-        Expr::Paren(inner) => substitute_placeholders(inner, placeholders),
-        Expr::Binary(binary) => {
-            substitute_placeholders(&mut binary.left, placeholders);
-            substitute_placeholders(&mut binary.right, placeholders);
-        }
-        Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter_mut().for_each(|argument| substitute_placeholders(argument, placeholders));
-        }
-        _ => {}
-    }
 }

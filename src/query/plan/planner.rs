@@ -4,31 +4,32 @@
 //! `SELECT max(v), host`.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{FieldType, TagFilter, Value};
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::ScanColumn;
-use tidemark_influxql::ast::{DataType, Expr, Field, Fill, VarRef};
+use tidemark_influxql::ast::{CASE, DataType, Expr, Field, Fill, VarRef};
 
 use super::calls::widen_read_range;
+use super::case;
 use super::columns::{column_names, expr_text, field_name, output_fields};
+use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
+use super::operators::Operator;
 use super::placeholders::with_placeholders;
 use super::pushdown::push_down_functions;
-use super::rewrite::{
-    ResolvedMeasurement, ResolvedSelect, ResolvedSource, collect_calls, collect_refs, type_in_schema,
-    type_in_sources,
-};
+use super::rewrite::{ResolvedMeasurement, ResolvedSelect, ResolvedSource, type_in_schema, type_in_sources};
 use super::subquery_limit::push_down_limit;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
-use super::types::{Type, is_selector};
+use super::types::{Type, check_cases, is_selector};
+use super::walk::{collect_calls, collect_refs};
 use super::where_clause::{split_condition, with_field_types};
 use crate::context::QueryContext;
-use crate::error::Result;
+use crate::error::{QueryError, Result};
 use crate::functions::fill::fill_value;
-use crate::window::Windows;
 
 /// Builds the plan for a top-level SELECT.
 pub(crate) async fn plan(
@@ -40,8 +41,9 @@ pub(crate) async fn plan(
     dimensions.sort();
     dimensions.dedup();
     let count = dimensions.len();
-    let mut plan =
-        Planner { resolved, outermost_dimension_count: count, context }.plan(dimensions, count, &[]).await?;
+    let mut plan = Planner { resolved, outermost_dimension_count: count, context, part_count: &Cell::new(0) }
+        .plan(dimensions, count, &[])
+        .await?;
     push_down_limit(&mut plan, context.limits().windows_max());
     context.yield_if_due().await?;
     // `max-select-point` counts the points that reach the coordinator.
@@ -57,12 +59,18 @@ pub(super) struct Planner<'a> {
     pub(super) resolved: &'a ResolvedSelect,
     outermost_dimension_count: usize,
     context: &'a QueryContext,
+    /// The number of parts that the whole statement has been split into so far.
+    pub(super) part_count: &'a Cell<usize>,
 }
 
 impl Planner<'_> {
+    pub(super) fn for_select<'b>(&'b self, resolved: &'b ResolvedSelect) -> Planner<'b> {
+        Planner { resolved, ..*self }
+    }
+
     /// Records the CPU cost of one pass over `fields` fields, and yields if the time slice is used up. Fails
     /// if the query was canceled.
-    async fn consume_cpu_budget(&self, fields: usize) -> Result<()> {
+    pub(super) async fn consume_cpu_budget(&self, fields: usize) -> Result<()> {
         self.context.consume_cpu_budget(FIELD_NS * fields as u64).await
     }
 
@@ -75,6 +83,34 @@ impl Planner<'_> {
         outer_dimension_count: usize,
         outer_tags: &[String],
     ) -> Result<Plan> {
+        match self.resolved.is_arranged() {
+            true => Box::pin(self.plan_arranged(dimensions, outer_dimension_count, outer_tags)).await,
+            false => self.plan_rows(dimensions, outer_dimension_count, outer_tags).await,
+        }
+    }
+
+    /// Works like [`Self::plan`], but ignores HAVING and sorts only by time.
+    pub(super) async fn plan_rows(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimension_count: usize,
+        outer_tags: &[String],
+    ) -> Result<Plan> {
+        if self.resolved.is_combined() {
+            return Box::pin(self.plan_combined(dimensions, outer_tags)).await;
+        }
+        let rewritten = case::with_subquery(self.resolved)?;
+        self.for_select(rewritten.as_ref().unwrap_or(self.resolved))
+            .plan_select(dimensions, outer_dimension_count, outer_tags)
+            .await
+    }
+
+    async fn plan_select(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimension_count: usize,
+        outer_tags: &[String],
+    ) -> Result<Plan> {
         let resolved = self.resolved;
         let compiled = &resolved.compiled;
         for field in &resolved.fields {
@@ -82,18 +118,16 @@ impl Planner<'_> {
             resolved.type_of(&field.expr)?;
             self.consume_cpu_budget(1).await?;
         }
+        if let Some(condition) = &compiled.condition {
+            check_cases(condition, &|var| self.var_type(var))?;
+        }
         let mut statement = compiled.statement.clone();
         statement.fields.clone_from(&resolved.fields);
         let fields = output_fields(&statement);
         self.consume_cpu_budget(2 * fields.len()).await?;
         let names = column_names(&fields, None);
         self.consume_cpu_budget(fields.len()).await?;
-        let windows = Windows {
-            interval: compiled.interval,
-            zone: compiled.zone,
-            start: compiled.start,
-            end: compiled.end,
-        };
+        let windows = compiled.windows();
 
         let mut all_calls: Vec<&Expr> = Vec::new();
         let mut refs: Vec<&VarRef> = Vec::new();
@@ -139,6 +173,15 @@ impl Planner<'_> {
             call_positions.push(planned.is_some().then_some(calls.len()));
             calls.extend(planned);
         }
+        // Tags alone select no points.
+        if call_exprs.is_empty()
+            && !refs.is_empty()
+            && !resolved.reads_subquery()
+            && refs.iter().all(|var| self.var_type(var) == Type::Tag)
+            && fields.iter().any(|field| field.expr.contains_call(&|name| matches!(name, CASE | DATE_PART)))
+        {
+            return Err(QueryError::statement("at least 1 non-time field must be queried"));
+        }
         let has_empty_result = if call_exprs.is_empty() {
             !refs.iter().any(|var| self.var_type(var) != Type::Unknown)
         } else {
@@ -173,7 +216,7 @@ impl Planner<'_> {
                 Some(Some(index)) => Output::Aux(index - calls.len()),
                 Some(None) => Output::Absent,
                 None => Output::Computed(Box::new(ColumnExpr::compile(
-                    &field.expr,
+                    case::with_empty_tags(&field.expr, &resolved.sources).as_ref().unwrap_or(&field.expr),
                     IntegerDivision::Float,
                     &column_index,
                 )?)),
@@ -221,11 +264,8 @@ impl Planner<'_> {
         }
         self.consume_cpu_budget(inputs.list.len() + calls.len()).await?;
         Ok(Plan {
-            pushdown: None,
             inputs: inputs.list,
-            dimensions,
             outer_dimension_count,
-            outermost_dimension_count: self.outermost_dimension_count,
             sources,
             calls,
             aux,
@@ -233,8 +273,32 @@ impl Planner<'_> {
             outputs,
             names,
             point_tags: point_tags.into_iter().map(|tag| tag.name.clone()).collect(),
-            windows,
             fill: compiled.fill,
+            read_range,
+            has_empty_result,
+            ..self.empty_plan(dimensions)
+        })
+    }
+
+    /// Returns a plan with the query's windows, direction and limits, but no sources or columns.
+    pub(super) fn empty_plan(&self, dimensions: Vec<String>) -> Plan {
+        let (compiled, statement) = (&self.resolved.compiled, &self.resolved.compiled.statement);
+        Plan {
+            operator: Operator::Select,
+            pushdown: None,
+            inputs: Vec::new(),
+            outer_dimension_count: dimensions.len(),
+            dimensions,
+            outermost_dimension_count: self.outermost_dimension_count,
+            sources: Vec::new(),
+            calls: Vec::new(),
+            aux: Vec::new(),
+            selected_aux_count: 0,
+            outputs: Vec::new(),
+            names: Vec::new(),
+            point_tags: Vec::new(),
+            windows: compiled.windows(),
+            fill: Fill::Null,
             ascending: compiled.ascending,
             limit: statement.limit,
             offset: statement.offset,
@@ -242,9 +306,9 @@ impl Planner<'_> {
             soffset: statement.soffset,
             merged_rows_max: u64::MAX,
             inner_series_rows_max: u64::MAX,
-            read_range,
-            has_empty_result,
-        })
+            read_range: (compiled.start, compiled.end),
+            has_empty_result: false,
+        }
     }
 
     /// Returns the tags named in `top` and `bottom`, which SELECT INTO writes as tags of the new points.
@@ -370,6 +434,7 @@ impl Planner<'_> {
         // time order for each outer tag set either way.
         let statement = &inner.compiled.statement;
         let is_ungrouped = inner.compiled.is_raw
+            && !inner.is_arranged()
             && (statement.limit, statement.offset) == (0, 0)
             && inner.compiled.fill != Fill::Previous
             && inner.sources.iter().all(|source| matches!(source, ResolvedSource::Measurement(_)));
@@ -446,7 +511,7 @@ impl Planner<'_> {
         let statement = &mut widened.compiled.statement;
         statement.slimit = statement.slimit.saturating_add(outer.slimit);
         statement.soffset = statement.soffset.saturating_add(outer.soffset);
-        let planner = Planner { resolved: &widened, ..*self };
+        let planner = self.for_select(&widened);
         let plan = planner.plan(inner_dimensions, dimensions.len(), &outer_tags).await?;
         Ok(Some(SubquerySource { plan, filter, positions, prefix: None }))
     }

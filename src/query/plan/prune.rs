@@ -23,9 +23,13 @@ pub(crate) async fn prune_sources<D: DataSource>(
         compiled.condition.as_deref().map(|condition| with_field_types(condition, &resolved.sources));
     for mut query_source in std::mem::take(&mut resolved.sources) {
         context.yield_if_due().await?;
-        match (&mut query_source, &condition) {
+        match (&query_source, &condition) {
             // Boxed, because subqueries nest.
-            (ResolvedSource::Subquery(inner), _) => Box::pin(prune_sources(source, inner, context)).await?,
+            (ResolvedSource::Subquery(inner), _) => {
+                let mut pruned = ResolvedSelect::clone(inner);
+                Box::pin(prune_sources(source, &mut pruned, context)).await?;
+                query_source = ResolvedSource::subquery(pruned);
+            }
             (ResolvedSource::Measurement(_), None) => {}
             (ResolvedSource::Measurement(measurement), Some(condition)) => {
                 let request = SchemaQuery {

@@ -18,7 +18,7 @@ use crate::functions::reduce::Reduce;
 #[derive(Debug)]
 pub(crate) struct Pushdown {
     pub reduction: Reduction,
-    /// The windows of the cores. With a time zone, several of them may make up one window of the query.
+    /// The windows of the cores. Several may make up one month, or one window in a time zone.
     pub window: Option<Window>,
     /// The subqueries between the measurement and the plan, innermost first.
     pub derivations: Vec<Derivation>,
@@ -63,7 +63,7 @@ fn choose(plan: &Plan) -> Option<Pushdown> {
         Reduction::Partials(partials) => partials.calls.iter().all(|call| !call.kind.has_summary()),
         Reduction::Candidates(_) => false,
     };
-    let may_fall_back = !has_fixed_size || !derivations.is_empty() || plan.windows.zone.is_some();
+    let may_fall_back = !has_fixed_size || !derivations.is_empty() || plan.windows.is_irregular();
     Some(Pushdown { reduction, window, derivations, may_fall_back })
 }
 
@@ -92,7 +92,7 @@ fn selection(plan: &Plan, window: Option<Window>) -> Option<Selection> {
         Reduce::First if window.is_some() && kind != Type::Boolean => (Ranking::Earliest, 1),
         Reduce::Last if window.is_some() => (Ranking::Latest, 1),
         // Samples of the parts of a window would not add up to a uniform sample.
-        Reduce::Sample(count) if plan.windows.zone.is_none() => (Ranking::Random, count),
+        Reduce::Sample(count) if !plan.windows.is_irregular() => (Ranking::Random, count),
         Reduce::Distinct => (Ranking::Distinct, 1),
         _ => return None,
     };
@@ -123,7 +123,8 @@ fn derivations(plan: &Plan) -> Option<Vec<Derivation>> {
 /// Translates a subquery whose every row depends on one input row only.
 fn derivation(outer: &Plan, subquery: &SubquerySource) -> Option<Derivation> {
     let inner = &subquery.plan;
-    let is_row_wise = inner.calls.is_empty()
+    let is_row_wise = inner.is_select()
+        && inner.calls.is_empty()
         && !inner.is_regrouped()
         && !inner.has_empty_result
         && (inner.limit, inner.offset, inner.slimit, inner.soffset) == (0, 0, 0, 0)

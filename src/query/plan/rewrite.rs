@@ -1,9 +1,12 @@
 //! Resolves a compiled SELECT against the schema: looks up sources, expands wildcards and regexes, and
 //! determines types.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::ops::Deref;
 use std::pin::Pin;
+use std::rc::Rc;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{TagFilter, TimeRange};
@@ -14,12 +17,13 @@ use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
 use super::compile::{CompiledSelect, CompiledSource};
-use super::types::{Type, data_type, is_math_function, type_of};
+use super::types::{Type, data_type, type_of};
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
 use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::regex_filter;
+use crate::window::MIN_TIME;
 
 /// Approximate CPU costs in nanoseconds, used to decide when to yield: looking up a source, handling one
 /// field or tag name, and expanding a wildcard call such as `mean(*)` for one field.
@@ -36,12 +40,36 @@ pub(crate) struct ResolvedSelect {
     /// The GROUP BY tags after wildcard expansion, in statement order.
     pub dimensions: Vec<String>,
     pub sources: Vec<ResolvedSource>,
+    /// The measurements in FROM if the query [joins](super::join) them, and empty otherwise.
+    pub joined: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum ResolvedSource {
     Measurement(ResolvedMeasurement),
-    Subquery(Box<ResolvedSelect>),
+    Subquery(Rc<ResolvedSubquery>),
+}
+
+impl ResolvedSource {
+    pub(super) fn subquery(select: ResolvedSelect) -> Self {
+        Self::Subquery(Rc::new(ResolvedSubquery { select, types: RefCell::default() }))
+    }
+}
+
+/// An immutable subquery, shared by all queries that the planner derives from its outer query.
+#[derive(Debug)]
+pub(crate) struct ResolvedSubquery {
+    select: ResolvedSelect,
+    /// Finding a column's type for every reference would take time exponential in the depth of nesting.
+    types: RefCell<HashMap<String, Type>>,
+}
+
+impl Deref for ResolvedSubquery {
+    type Target = ResolvedSelect;
+
+    fn deref(&self) -> &ResolvedSelect {
+        &self.select
+    }
 }
 
 /// A measurement with its retention policy and schema.
@@ -79,12 +107,13 @@ pub(crate) fn resolve<'a, D: DataSource>(
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
                 CompiledSource::Subquery(inner) => {
-                    let inner = resolve(source, limits, *inner).await?;
-                    sources.push(ResolvedSource::Subquery(Box::new(inner)));
+                    let inner = resolve(source, limits, CompiledSelect::clone(&inner)).await?;
+                    sources.push(ResolvedSource::subquery(inner));
                 }
                 CompiledSource::Measurement(measurement) => {
                     let policy = resolve_policy(source, &measurement)?;
-                    let time = time_range(compiled.start, compiled.end);
+                    let start = if compiled.reads_earlier_points { MIN_TIME } else { compiled.start };
+                    let time = time_range(start, compiled.end);
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
                     // InfluxDB expands wildcards from its database-wide index, but only if this retention
@@ -300,7 +329,11 @@ pub(crate) fn type_in_sources(sources: &[ResolvedSource], var: &VarRef) -> Type 
     sources.iter().fold(Type::Unknown, |var_type, source| {
         var_type.promote(match source {
             ResolvedSource::Measurement(measurement) => type_in_schema(&measurement.schema, &var.name),
-            ResolvedSource::Subquery(inner) => inner.type_of_column(&var.name),
+            ResolvedSource::Subquery(inner) => *inner
+                .types
+                .borrow_mut()
+                .entry_ref(&var.name)
+                .or_insert_with(|| inner.type_of_column(&var.name)),
         })
     })
 }
@@ -326,7 +359,7 @@ impl ResolvedSelect {
     }
 
     /// Returns the type of a column as the outer query sees it.
-    fn type_of_column(&self, name: &str) -> Type {
+    pub(super) fn type_of_column(&self, name: &str) -> Type {
         for field in &self.fields {
             if field_name(field) == name {
                 return self.type_of(&field.expr).unwrap_or(Type::Unknown);
@@ -451,7 +484,9 @@ async fn expand(
             _ => {}
         }
     }
-    Ok(ResolvedSelect { compiled, fields, dimensions, sources })
+    let mut select = ResolvedSelect { compiled, fields, dimensions, sources, joined: Vec::new() };
+    select.detect_join();
+    Ok(select)
 }
 
 async fn expand_field(
@@ -569,37 +604,5 @@ fn is_expandable(function: &str, var_type: Type) -> bool {
             "count" | "first" | "last" | "distinct" | "elapsed" | "mode" | "sample" | "min" | "max"
         ),
         Type::Tag | Type::Unknown => false,
-    }
-}
-
-/// Collects the outermost non-math calls in an expression.
-pub(crate) fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
-    match expr {
-        Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter().for_each(|argument| collect_calls(argument, calls));
-        }
-        Expr::Call(_) => calls.push(expr),
-        Expr::Binary(binary) => {
-            collect_calls(&binary.left, calls);
-            collect_calls(&binary.right, calls);
-        }
-        Expr::Paren(inner) => collect_calls(inner, calls),
-        _ => {}
-    }
-}
-
-/// Collects the references in an expression that are not arguments of a non-math call.
-pub(crate) fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
-    match expr {
-        Expr::Call(call) if is_math_function(&call.name) => {
-            call.args.iter().for_each(|argument| collect_refs(argument, refs));
-        }
-        Expr::VarRef(var) => refs.push(var),
-        Expr::Binary(binary) => {
-            collect_refs(&binary.left, refs);
-            collect_refs(&binary.right, refs);
-        }
-        Expr::Paren(inner) => collect_refs(inner, refs),
-        _ => {}
     }
 }

@@ -30,10 +30,11 @@ const PREFIX_DIVISOR: u64 = 8;
 pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     let (rows_needed, is_raw, has_one_source) =
         (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
+    let is_select = plan.is_select();
     for source in &mut plan.sources {
         let PlannedSource::Subquery(subquery) = source else { continue };
         let inner = &mut subquery.plan;
-        if rows_needed < u64::MAX {
+        if rows_needed < u64::MAX && is_select && inner.is_select() {
             if is_raw && subquery.filter.is_none() {
                 try_limit_rows(inner, rows_needed);
             } else if has_one_source
@@ -73,14 +74,14 @@ fn can_limit_each_series(plan: &Plan) -> bool {
         // With function calls, OFFSET and LIMIT apply after the merge, so they may drop any number of rows.
         let drops_merged_rows = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
         // The merge sorts by time, which could move a late row of an unordered input to the front.
-        if drops_merged_rows || !subqueries(plan).all(is_ordered_by_time) {
+        if drops_merged_rows || !plan.subqueries().all(is_ordered_by_time) {
             return false;
         }
     }
     plan.calls.iter().all(|call| match &call.node {
         // As in InfluxDB, a LIMIT restricts the rows that these functions read from a measurement.
         CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => {
-            subqueries(plan).count() == plan.sources.len()
+            plan.subqueries().count() == plan.sources.len()
         }
         // In InfluxDB, windows with too few points for a percentile move its results in the next series to
         // later rows than those of the other calls. All windows must be read to reproduce that; see
@@ -91,13 +92,6 @@ fn can_limit_each_series(plan: &Plan) -> bool {
         // A forecast's timestamps ascend even in a descending query, so the merge may reorder them.
         CallNode::HoltWinters { .. } => !plan.is_regrouped(),
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
-    })
-}
-
-fn subqueries(plan: &Plan) -> impl Iterator<Item = &Plan> {
-    plan.sources.iter().filter_map(|source| match source {
-        PlannedSource::Subquery(subquery) => Some(&subquery.plan),
-        PlannedSource::Measurement(_) => None,
     })
 }
 
@@ -113,12 +107,12 @@ fn is_ordered_by_time(plan: &Plan) -> bool {
         CallNode::HoltWinters { .. } => false,
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
     });
-    !is_reordered && are_calls_ordered && subqueries(plan).all(is_ordered_by_time)
+    !is_reordered && are_calls_ordered && plan.subqueries().all(is_ordered_by_time)
 }
 
 /// Returns the number of windows in each series, if the plan is certain to produce every window of its range.
 fn filled_windows(plan: &Plan) -> Option<u64> {
-    if plan.limit > 0 {
+    if plan.limit > 0 || !plan.is_select() {
         return None;
     }
     if plan.calls.is_empty() {

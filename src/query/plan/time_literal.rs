@@ -5,7 +5,7 @@
 //! two digits.
 
 use chrono::{NaiveDate, NaiveDateTime, TimeDelta};
-use tidemark_influxql::time_zone::Zone;
+use tidemark_calendar::time_zone::Zone;
 
 use crate::error::{QueryError, Result};
 use crate::window::{MAX_TIME, MIN_TIME};

@@ -10,6 +10,7 @@ use tidemark_influxql::ast::Fill;
 
 use super::eval::ColumnExpr;
 use super::inputs::Input;
+use super::operators::Operator;
 use super::pushdown::Pushdown;
 use super::rewrite::ResolvedMeasurement;
 use crate::functions::holt_winters::HoltWinters;
@@ -20,6 +21,7 @@ use crate::window::Windows;
 /// The plan of one SELECT.
 #[derive(Debug)]
 pub(crate) struct Plan {
+    pub operator: Operator,
     /// Columns read from the sources, in order.
     pub inputs: Vec<Input>,
     /// The GROUP BY tags, starting with those of the outer query.
@@ -113,6 +115,33 @@ pub(crate) enum Output {
 }
 
 impl Plan {
+    pub(crate) fn is_select(&self) -> bool {
+        matches!(self.operator, Operator::Select)
+    }
+
+    /// Returns whether the plan's windows or rows come from a feature that InfluxDB lacks.
+    pub(crate) fn is_extension(&self) -> bool {
+        !self.is_select() || self.windows.calendar().is_some() || self.subqueries().any(Self::is_extension)
+    }
+
+    /// Returns whether the cores reduce the rows for all of the plan's functions.
+    pub(crate) fn is_pushed_down(&self) -> bool {
+        if self.is_select() { self.pushdown.is_some() } else { self.subqueries().all(Self::is_pushed_down) }
+    }
+
+    pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
+        self.sources.iter().filter_map(|source| match source {
+            PlannedSource::Subquery(subquery) => Some(&subquery.plan),
+            PlannedSource::Measurement(_) => None,
+        })
+    }
+
+    /// Adds a source to a plan that is not a `Select`.
+    pub(super) fn push_source(&mut self, plan: Self) {
+        let source = SubquerySource { plan, filter: None, positions: Vec::new(), prefix: None };
+        self.sources.push(PlannedSource::Subquery(Box::new(source)));
+    }
+
     /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
     #[inline]
     pub(crate) fn is_regrouped(&self) -> bool {

@@ -1,8 +1,10 @@
 //! Type inference and type checking for expressions.
 
 use tidemark_engine::model::FieldType;
-use tidemark_influxql::ast::{Binary, BinaryOp, Call, DataType, Expr};
+use tidemark_engine::scan::filter::case_type;
+use tidemark_influxql::ast::{Binary, BinaryOp, CASE, Call, DataType, Expr, VarRef};
 
+use super::date_part::DATE_PART;
 use crate::error::{QueryError, Result};
 
 /// The type of an expression.
@@ -132,6 +134,16 @@ pub(crate) fn is_math_function(name: &str) -> bool {
     )
 }
 
+/// Returns whether a function's result depends on one row only.
+pub(crate) fn is_scalar_function(name: &str) -> bool {
+    is_math_function(name) || matches!(name, CASE | DATE_PART)
+}
+
+/// Returns whether a function is [computed from consecutive points](crate::functions::counter).
+pub(crate) fn is_counter_function(name: &str) -> bool {
+    matches!(name, "increase" | "rate" | "time_weighted_mean")
+}
+
 /// Returns the number of arguments that a math function takes.
 pub(crate) fn math_argument_count(name: &str) -> usize {
     if matches!(name, "atan2" | "pow" | "log") { 2 } else { 1 }
@@ -144,12 +156,10 @@ pub(crate) fn is_selector(name: &str) -> bool {
 
 /// Returns the type of an expression, or an error if its operands are incompatible. `resolve` returns the
 /// type of a reference.
-pub(crate) fn type_of(
-    expr: &Expr,
-    resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type,
-) -> Result<Type> {
+pub(crate) fn type_of(expr: &Expr, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
     Ok(match expr {
         Expr::VarRef(var) => resolve(var),
+        Expr::Call(call) if call.name == CASE => return type_of_case(&call.args, resolve),
         Expr::Call(call) => return call_type(call, resolve),
         Expr::Binary(binary) => return binary_type(binary, resolve),
         Expr::Paren(inner) => return type_of(inner, resolve),
@@ -158,12 +168,12 @@ pub(crate) fn type_of(
         Expr::Unsigned(_) => Type::Unsigned,
         Expr::String(_) => Type::String,
         Expr::Boolean(_) => Type::Boolean,
-        Expr::Distinct(name) => resolve(&tidemark_influxql::ast::VarRef::new(name.as_str())),
+        Expr::Distinct(name) => resolve(&VarRef::new(name.as_str())),
         _ => Type::Unknown,
     })
 }
 
-fn call_type(call: &Call, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
+fn call_type(call: &Call, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
     let mut types = Vec::with_capacity(call.args.len());
     for argument in &call.args {
         types.push(type_of(argument, resolve)?);
@@ -190,7 +200,8 @@ fn call_type(call: &Call, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> T
         | "chande_momentum_oscillator"
         | "holt_winters"
         | "holt_winters_with_fit" => Type::Float,
-        "count" | "elapsed" => Type::Integer,
+        name if is_counter_function(name) => Type::Float,
+        "count" | "elapsed" | DATE_PART => Type::Integer,
         _ => first,
     })
 }
@@ -211,7 +222,7 @@ fn is_integer_literal(expr: &Expr) -> bool {
     matches!(expr.unparenthesized(), Expr::Integer(_) | Expr::Unsigned(_))
 }
 
-fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type) -> Result<Type> {
+fn binary_type(binary: &Binary, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
     let left = type_of(&binary.left, resolve)?;
     let right = type_of(&binary.right, resolve)?;
     let op = binary.op;
@@ -266,11 +277,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef
 }
 
 /// Builds a type error that shows the expression with its references annotated by type.
-fn type_error(
-    binary: &Binary,
-    resolve: &dyn Fn(&tidemark_influxql::ast::VarRef) -> Type,
-    text: &str,
-) -> QueryError {
+fn type_error(binary: &Binary, resolve: &dyn Fn(&VarRef) -> Type, text: &str) -> QueryError {
     let mut annotated = Expr::binary(binary.op, binary.left.clone(), binary.right.clone());
     annotated.walk_mut(&mut |expr| {
         if let Expr::VarRef(var) = expr
@@ -280,4 +287,54 @@ fn type_error(
         }
     });
     QueryError::statement(format!("type error: {annotated}: {text}"))
+}
+
+/// Returns the values among the arguments of a `CASE`.
+pub(super) fn case_values(args: &[Expr]) -> impl Iterator<Item = &Expr> {
+    args.chunks(2).filter_map(<[Expr]>::last)
+}
+
+/// Checks the types of every `CASE` in a condition. Other type mismatches make a condition false.
+pub(super) fn check_cases(condition: &Expr, resolve: &dyn Fn(&VarRef) -> Type) -> Result<()> {
+    let mut cases = Vec::new();
+    condition.walk(&mut |expr| cases.extend(expr.arguments_of(CASE)));
+    cases.into_iter().try_for_each(|args| type_of_case(args, resolve).map(drop))
+}
+
+fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
+    let mut types = Vec::new();
+    for [condition, _] in args.as_chunks().0 {
+        let is_condition =
+            matches!(condition.unparenthesized(), Expr::Binary(binary) if binary.op.is_condition());
+        if !is_condition && !matches!(type_of(condition, resolve)?, Type::Boolean | Type::Unknown) {
+            return Err(QueryError::statement(format!("invalid condition expression: {condition}")));
+        }
+    }
+    for value in case_values(args) {
+        types.extend(match type_of(value, resolve)? {
+            _ if matches!(value, Expr::Duration(_) | Expr::Time(_)) => Type::Integer.field_type(),
+            Type::Integer if is_quotient(value) => Type::Float.field_type(),
+            kind => kind.field_type(),
+        });
+    }
+    let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
+    match types.into_iter().map(Type::from).find(|kind| *kind != result && !kind.is_number()) {
+        None => Ok(result),
+        Some(other) => Err(QueryError::statement(format!(
+            "type error: CASE has values of the types {} and {}",
+            result.name(),
+            other.name()
+        ))),
+    }
+}
+
+/// Returns whether a value is a float although [`type_of`] may call it an integer, as InfluxDB does.
+fn is_quotient(expr: &Expr) -> bool {
+    match expr.unparenthesized() {
+        Expr::Binary(binary) => {
+            binary.op == BinaryOp::Divide || is_quotient(&binary.left) || is_quotient(&binary.right)
+        }
+        Expr::Call(call) => call.name == "pow" || (call.name != CASE && call.args.iter().any(is_quotient)),
+        _ => false,
+    }
 }

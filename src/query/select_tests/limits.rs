@@ -78,7 +78,7 @@ fn windows_beyond_the_limit_are_not_generated() {
 }
 
 /// Runs a query with a memory limit of 1 MiB and returns its first value column.
-fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
+pub(super) fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let query_context = QueryContext::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
     let context = StatementContext { now: 0, query: query_context };

@@ -2,6 +2,7 @@
 //! results were recorded from influxd 1.6.7.
 
 mod by_series;
+mod extensions;
 mod limits;
 mod names;
 mod percentile;

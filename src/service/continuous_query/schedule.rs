@@ -10,12 +10,13 @@
 
 use std::sync::Arc;
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{
     BinaryOp, Expr, Measurement, MeasurementName, SelectStatement, Source, Statement,
 };
+use tidemark_influxql::duration::DAY;
 use tidemark_influxql::parse_statement;
-use tidemark_influxql::time_zone::Zone;
 use tidemark_meta::ContinuousQueryInfo;
 use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
@@ -79,7 +80,7 @@ impl Definition {
             return Err("continuous queries must be aggregate queries".to_owned());
         }
         let compiled = compile(&select, now).map_err(|error| error.to_string())?;
-        let Some(Interval { every: interval, offset }) = compiled.interval else {
+        let Some(group_by @ Interval { every: interval, .. }) = compiled.interval else {
             return Err("continuous queries need GROUP BY time".to_owned());
         };
         let every = if create.resample_every > 0 { create.resample_every } else { interval };
@@ -87,7 +88,7 @@ impl Definition {
             0 => interval.max(every),
             duration => duration,
         };
-        let windows = |every| unbounded_windows(every, offset, compiled.zone);
+        let windows = |every| unbounded_windows(group_by.with_length(every), compiled.zone);
         let (windows, run_schedule) = (windows(interval), windows(every));
         let history = History::of(&select, interval);
         Ok(Self { windows, run_schedule, select, interval, run_interval: every, look_back, history })
@@ -104,7 +105,10 @@ impl Definition {
 
     /// Returns the time range to compute for the run that was due at `run`. It may be empty.
     pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
-        let end = now.saturating_add(self.interval - self.run_interval.min(self.interval));
+        let end = match self.run_interval < self.interval {
+            true => self.windows.shift(now.saturating_sub(self.run_interval), 1),
+            false => now,
+        };
         TimeRange::new(self.range_start(run), self.windows.start_of(end))
     }
 
@@ -205,8 +209,9 @@ impl Definition {
     /// Returns a length in nanoseconds that divides the distance between any two window boundaries.
     pub(crate) fn granularity(&self) -> i64 {
         // Euclid's algorithm. Daylight saving time changes the length of some windows.
+        let length = if self.select.has_calendar_windows() { DAY } else { self.interval };
         let (mut divisor, mut remainder) =
-            (self.interval, if self.windows.zone.is_some() { ZONE_STEP_NS } else { 0 });
+            (length, if self.windows.zone.is_some() { ZONE_STEP_NS } else { 0 });
         while remainder != 0 {
             (divisor, remainder) = (remainder, divisor % remainder);
         }
@@ -215,8 +220,8 @@ impl Definition {
 
     /// Returns the newest windows of `range`, at most `windows_max`.
     pub(crate) fn newest_part(&self, range: TimeRange, windows_max: i64) -> TimeRange {
-        let span = self.interval.saturating_mul(windows_max - 1);
-        let start = self.windows.start_of(self.windows.start_of(range.end - 1).saturating_sub(span));
+        let newest = self.windows.start_of(range.end - 1);
+        let start = self.windows.start_of(self.windows.shift(newest, 1 - windows_max));
         TimeRange::new(start.max(range.start), range.end)
     }
 
@@ -262,18 +267,18 @@ impl Definition {
     }
 }
 
-/// Returns windows of length `every` that cover all of time.
-fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
-    Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
+/// Returns windows that cover all of time.
+fn unbounded_windows(interval: Interval, zone: Option<Zone>) -> Windows {
+    Windows { interval: Some(interval), zone, start: MIN_TIME, end: MAX_TIME }
 }
 
 /// Returns an upper bound on the number of windows that a statement reads before its time range. Each
 /// function applied to an aggregate, as in `derivative(mean(v))`, reads one extra window. That includes
 /// `moving_average`, although its results depend on more windows (see [`History`]).
 fn earlier_windows_read(select: &SelectStatement) -> usize {
-    let per_field = select.fields.iter().map(|field| {
+    let per_field = select.fields.iter().map(|field| &field.expr).chain(&select.having).map(|expr| {
         let mut nested = 0;
-        field.expr.walk(&mut |expr| {
+        expr.walk(&mut |expr| {
             nested += usize::from(
                 matches!(expr, Expr::Call(call) if matches!(call.args.first(), Some(Expr::Call(_)))),
             );
@@ -304,7 +309,6 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
     const MINUTE: i64 = 60 * SECOND;
     const HOUR: i64 = 60 * MINUTE;
-    const DAY: i64 = 24 * HOUR;
 
     fn query(resample: &str, dimensions: &str) -> Definition {
         let query = format!(
@@ -339,6 +343,17 @@ mod tests {
         // The query still runs after the clock moves back.
         check(&query, Some(600), 70 * 60, Some((60, 70, 70)));
         assert_eq!(query.closed_before(70 * MINUTE), 70 * MINUTE);
+    }
+
+    #[test]
+    fn monthly_query_follows_the_calendar() {
+        let [february, march, april] = [31, 59, 90].map(|days| days * 24 * 60);
+        let monthly = query("", "time(1mo)");
+        check(&monthly, Some(february), march * 60 - 1, None);
+        check(&monthly, Some(february), march * 60, Some((february, march, march)));
+        let hourly = query("RESAMPLE EVERY 1h", "time(1mo)");
+        check(&hourly, Some(february - 60), february * 60, Some((0, february, february)));
+        check(&hourly, Some(march), (march + 60) * 60, Some((march, april, march + 60)));
     }
 
     #[test]

@@ -19,28 +19,25 @@
 
 use std::borrow::Cow;
 
+use tidemark_calendar::date_part::DatePart;
+use tidemark_calendar::time_zone::Zone;
+
 use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
 #[cfg(test)]
 use crate::model::FieldType;
 use crate::model::{Bitmap, Column, ColumnData, StringColumn, Value};
 
+mod case;
 mod math;
 mod operate;
 
-use operate::Operand;
+pub use case::result_type as case_type;
+pub use operate::IntegerDivision;
+use operate::{Operand, is_comparison, is_logical, to_bitmap};
 
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
-
-/// The result type of dividing two integers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IntegerDivision {
-    /// An integer, truncated toward zero. Used in conditions.
-    Integer,
-    /// A float. Used in the select list.
-    Float,
-}
 
 /// A compiled expression that can be specialized for each series. One per query and core.
 #[derive(Debug, Clone)]
@@ -74,6 +71,8 @@ enum Node {
     Field(usize),
     Tag(Vec<u8>),
     Time,
+    DatePart(DatePart, Zone),
+    Case(Vec<Node>),
     /// `None` is an absent value.
     Constant(Option<Value>),
     Binary {
@@ -156,18 +155,6 @@ impl SeriesProgram {
     pub(crate) fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
         self.root.may_pass(bounds)
     }
-}
-
-fn to_bitmap(bits: &[bool]) -> Bitmap {
-    // The multiplication moves the lowest bit of each byte into the highest byte.
-    let pack =
-        |bits: &[bool; 8]| u64::from_le_bytes(bits.map(u8::from)).wrapping_mul(0x0102_0408_1020_4080) >> 56;
-    let word = |bits: &[bool]| {
-        let (bytes, tail) = bits.as_chunks::<8>();
-        let tail = tail.iter().rev().fold(0, |word, bit| word << 1 | u64::from(*bit));
-        bytes.iter().rev().fold(tail, |word, bits| word << 8 | pack(bits))
-    };
-    Bitmap { words: bits.chunks(64).map(word).collect(), len: bits.len() }
 }
 
 /// Removes the values that are not selected.
@@ -253,6 +240,11 @@ impl Node {
                 pattern: Box::new(compile_pattern(pattern)?),
                 negated: *negated,
             },
+            Expr::Call { name, arguments } if name == "CASE" => Self::Case(
+                arguments.iter().map(|argument| Self::compile(argument, fields)).collect::<Result<_>>()?,
+            ),
+            Expr::Call { name, arguments } if name == "date_part" => Self::date_part(arguments)
+                .ok_or_else(|| Error::Invalid("date_part: unknown part or time zone".to_owned()))?,
             Expr::Call { name, arguments } => {
                 let function = math::Function::by_name(name)
                     .filter(|function| function.arity() == arguments.len())
@@ -268,6 +260,14 @@ impl Node {
         })
     }
 
+    fn date_part(arguments: &[Expr]) -> Option<Self> {
+        let [Expr::Literal(Value::String(part)), Expr::Literal(Value::String(zone))] = arguments else {
+            return None;
+        };
+        let (part, zone) = (str::from_utf8(part).ok()?, str::from_utf8(zone).ok()?);
+        Some(Self::DatePart(DatePart::from_name(part)?, Zone::from_name(zone)?))
+    }
+
     /// Substitutes tag values, and folds every subexpression that does not depend on fields or time.
     fn specialize<'a>(
         &self,
@@ -278,7 +278,10 @@ impl Node {
             Self::Tag(name) => {
                 return Self::Constant(Some(Value::String(tag(name).unwrap_or_default().into_owned())));
             }
-            Self::Field(_) | Self::Time | Self::Constant(_) => return self.clone(),
+            Self::Field(_) | Self::Time | Self::DatePart(..) | Self::Constant(_) => return self.clone(),
+            Self::Case(arguments) => {
+                Self::Case(arguments.iter().map(|argument| argument.specialize(tag, division)).collect())
+            }
             Self::Binary { op, left, right } => {
                 let left = Box::new(left.specialize(tag, division));
                 let right = Box::new(right.specialize(tag, division));
@@ -300,7 +303,7 @@ impl Node {
         let is_constant = match &specialized {
             Self::Binary { left, right, .. } => left.is_constant() && right.is_constant(),
             Self::Matches { left, .. } => left.is_constant(),
-            Self::Call { arguments, .. } => arguments.iter().all(Self::is_constant),
+            Self::Call { arguments, .. } | Self::Case(arguments) => arguments.iter().all(Self::is_constant),
             _ => false,
         };
         if is_constant {
@@ -336,6 +339,11 @@ impl Node {
             // strings.
             Self::Tag(_) => Operand::Constant(Cow::Owned(Value::String(Vec::new()))),
             Self::Time => Operand::from_times(times),
+            Self::DatePart(part, zone) => Operand::Integer(part.of(times, Some(*zone)).into(), None),
+            Self::Case(arguments) => {
+                let arguments = arguments.iter().map(|argument| argument.evaluate(times, columns, division));
+                case::evaluate(arguments, times.len())
+            }
             Self::Constant(Some(value)) => Operand::Constant(Cow::Borrowed(value)),
             Self::Constant(None) => Operand::Absent,
             Self::Binary { op, left, right } => {
@@ -403,15 +411,6 @@ fn simplify_logical(op: BinaryOp, left: &Node, right: &Node) -> Option<Node> {
     }
 }
 
-fn is_logical(op: BinaryOp) -> bool {
-    matches!(op, BinaryOp::And | BinaryOp::Or)
-}
-
-fn is_comparison(op: BinaryOp) -> bool {
-    use BinaryOp::*;
-    matches!(op, Equal | NotEqual | Less | LessEqual | Greater | GreaterEqual)
-}
-
 /// Returns the operator to use when the operands are swapped: `a < b` is `b > a`.
 fn mirrored(op: BinaryOp) -> BinaryOp {
     match op {
@@ -435,7 +434,10 @@ fn result_type(node: &Node, types: &[Option<FieldType>], division: IntegerDivisi
     match node {
         Node::Field(at) => types.get(*at).copied().flatten(),
         Node::Tag(_) => Some(FieldType::String),
-        Node::Time => Some(FieldType::Integer),
+        Node::Time | Node::DatePart(..) => Some(FieldType::Integer),
+        Node::Case(arguments) => {
+            case_type(arguments.chunks(2).filter_map(|pair| result_type(pair.last()?, types, division)))
+        }
         Node::Constant(value) => value.as_ref().map(Value::field_type),
         Node::Matches { .. } => Some(FieldType::Boolean),
         Node::Binary { op, .. } if is_logical(*op) || is_comparison(*op) => Some(FieldType::Boolean),

@@ -6,8 +6,37 @@
 use std::borrow::Cow;
 
 use super::super::request::BinaryOp;
-use super::{IntegerDivision, is_comparison, is_logical};
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
+
+/// The result type of dividing two integers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IntegerDivision {
+    /// An integer, truncated toward zero. Used in conditions.
+    Integer,
+    /// A float. Used in the select list.
+    Float,
+}
+
+pub(super) fn to_bitmap(bits: &[bool]) -> Bitmap {
+    // The multiplication moves the lowest bit of each byte into the highest byte.
+    let pack =
+        |bits: &[bool; 8]| u64::from_le_bytes(bits.map(u8::from)).wrapping_mul(0x0102_0408_1020_4080) >> 56;
+    let word = |bits: &[bool]| {
+        let (bytes, tail) = bits.as_chunks::<8>();
+        let tail = tail.iter().rev().fold(0, |word, bit| word << 1 | u64::from(*bit));
+        bytes.iter().rev().fold(tail, |word, bits| word << 8 | pack(bits))
+    };
+    Bitmap { words: bits.chunks(64).map(word).collect(), len: bits.len() }
+}
+
+pub(super) fn is_logical(op: BinaryOp) -> bool {
+    matches!(op, BinaryOp::And | BinaryOp::Or)
+}
+
+pub(super) fn is_comparison(op: BinaryOp) -> bool {
+    use BinaryOp::*;
+    matches!(op, Equal | NotEqual | Less | LessEqual | Greater | GreaterEqual)
+}
 
 /// The value of an expression for a batch of rows.
 pub(super) enum Operand<'a> {
@@ -18,7 +47,7 @@ pub(super) enum Operand<'a> {
     Integer(Cow<'a, [i64]>, Presence<'a>),
     Unsigned(Cow<'a, [u64]>, Presence<'a>),
     Boolean(Cow<'a, [bool]>, Presence<'a>),
-    String(&'a StringColumn, Presence<'a>),
+    String(Cow<'a, StringColumn>, Presence<'a>),
 }
 
 /// The rows that have a value. `None` means all rows.
@@ -38,7 +67,7 @@ impl<'a> Operand<'a> {
             ColumnData::Integer(values) => Self::Integer(Cow::Borrowed(values), present),
             ColumnData::Unsigned(values) => Self::Unsigned(Cow::Borrowed(values), present),
             ColumnData::Boolean(values) => Self::Boolean(Cow::Borrowed(values), present),
-            ColumnData::String(values) => Self::String(values, present),
+            ColumnData::String(values) => Self::String(Cow::Borrowed(values), present),
         }
     }
 
@@ -46,7 +75,7 @@ impl<'a> Operand<'a> {
         Self::Integer(Cow::Borrowed(times), None)
     }
 
-    fn field_type(&self) -> Option<FieldType> {
+    pub(super) fn field_type(&self) -> Option<FieldType> {
         Some(match self {
             Self::Absent => return None,
             Self::Constant(value) => value.field_type(),
@@ -58,7 +87,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    fn presence(&self) -> Option<&Bitmap> {
+    pub(super) fn presence(&self) -> Option<&Bitmap> {
         match self {
             Self::Absent | Self::Constant(_) => None,
             Self::Float(_, present) => present.as_deref(),
@@ -89,7 +118,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    fn integers(&self) -> Option<OperandValues<'_, i64>> {
+    pub(super) fn integers(&self) -> Option<OperandValues<'_, i64>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
                 Value::Integer(value) => OperandValues::Scalar(*value),
@@ -101,7 +130,7 @@ impl<'a> Operand<'a> {
     }
 
     /// Converts the values to unsigned integers. Negative values wrap, as in mixed arithmetic.
-    fn unsigned(&self) -> Option<OperandValues<'_, u64>> {
+    pub(super) fn unsigned(&self) -> Option<OperandValues<'_, u64>> {
         Some(match self {
             Self::Constant(value) => OperandValues::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => *value,
@@ -134,7 +163,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    fn booleans(&self) -> Option<OperandValues<'_, bool>> {
+    pub(super) fn booleans(&self) -> Option<OperandValues<'_, bool>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
                 Value::Boolean(value) => OperandValues::Scalar(*value),
@@ -188,7 +217,7 @@ impl<'a> Operand<'a> {
             Self::Integer(values, present) => column(ColumnData::Integer(values.into_owned()), present),
             Self::Unsigned(values, present) => column(ColumnData::Unsigned(values.into_owned()), present),
             Self::Boolean(values, present) => column(ColumnData::Boolean(values.into_owned()), present),
-            Self::String(values, present) => column(ColumnData::String(values.clone()), present),
+            Self::String(values, present) => column(ColumnData::String(values.into_owned()), present),
         }
     }
 }

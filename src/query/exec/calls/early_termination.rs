@@ -96,11 +96,10 @@ impl EarlyTermination {
 
 /// Returns the number of windows in the range after the one that starts at `time`.
 fn windows_after(windows: &Windows, time: i64, ascending: bool) -> u64 {
-    let every = windows.interval.map_or(0, |interval| interval.every);
-    let length = match ascending {
-        true => windows.start_of(windows.end).saturating_sub(time),
+    let count = match ascending {
+        true => windows.distance(time, windows.start_of(windows.end)),
         false if windows.start == MIN_TIME => 0,
-        false => time.saturating_sub(windows.start_of(windows.start)),
+        false => windows.distance(windows.start_of(windows.start), time),
     };
-    if every > 0 { (length / every).max(0) as u64 } else { 0 }
+    count.clamp(0, i64::MAX.into()) as u64
 }

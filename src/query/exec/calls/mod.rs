@@ -140,7 +140,7 @@ impl<'a> CallState<'a> {
         let CallNode::Reduce { input: CallInput::Column(column), windows, .. } = &self.call.node else {
             return None;
         };
-        if windows.interval.is_some() || !plan.reads_subquery() {
+        if windows.interval.is_some() || !plan.reads_subquery() || plan.subqueries().any(Plan::is_extension) {
             return None;
         }
         (0..times.len()).find(|row| {

@@ -54,9 +54,9 @@ impl MergedPartials {
             }
         };
         let mut merged = Self { windows, columns, moments: Vec::new(), values: Vec::new() };
-        // With a time zone, these are the windows of the cores, and the query's window for each of them.
+        // If the windows are irregular: those of the cores, and the query's window for each of them.
         let mut subdivision = None;
-        if plan.windows.zone.is_some() && plan.windows.interval.is_some() {
+        if plan.windows.is_irregular() && plan.windows.interval.is_some() {
             let Some(starts) = enclosing_windows(plan, &merged.windows, context).await? else {
                 return Ok(None);
             };

@@ -39,11 +39,11 @@ pub(super) fn catch_up(
     let mut select = (*create.select).clone();
     // The server reports a query that it cannot run.
     let Ok(compiled) = compile(&select, now) else { return Ok(None) };
-    let (Some(Interval { every: interval, offset }), zone) = (compiled.interval, compiled.zone) else {
+    let (Some(group_by @ Interval { every: interval, .. }), zone) = (compiled.interval, compiled.zone) else {
         return Ok(None);
     };
     let windows_of =
-        |every| Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME };
+        |every| Windows { interval: Some(group_by.with_length(every)), zone, start: MIN_TIME, end: MAX_TIME };
     let windows = windows_of(interval);
     // `last_run` is the lowest value if the query has never run.
     if (MIN_TIME..now).contains(&last_run) {

@@ -1,0 +1,118 @@
+//! Joins the results of the [parts of a query](crate::plan::combine), one group at a time.
+//!
+//! A group is one series of the result. Every source returns its series in the order of their groups.
+
+mod parts;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tidemark_engine::model::{Column, ColumnData};
+use tidemark_influxql::ast::Fill;
+
+use self::parts::PartReader;
+use super::calls::{EarlyTermination, join};
+use super::output_queue::OutputQueue;
+use super::row_stream::Cursor;
+use crate::context::{QueryContext, Reservation};
+use crate::error::Result;
+use crate::functions::Points;
+use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
+use crate::plan::Plan;
+use crate::plan::operators::Combination;
+use crate::rows::{RowBatch, SeriesId};
+
+/// The values of the date parts in GROUP BY.
+type DateKey = Vec<i64>;
+
+/// Estimated fixed cost per call and date key, in nanoseconds.
+const CALL_NS: u64 = 200;
+
+/// Streams rows ordered by group, date key and time.
+pub(crate) struct CombineStream<'a> {
+    plan: &'a Plan,
+    combination: &'a Combination,
+    sources: Vec<Cursor<'a>>,
+    context: QueryContext,
+    output: OutputQueue,
+}
+
+impl<'a> CombineStream<'a> {
+    pub(super) fn new(
+        plan: &'a Plan,
+        combination: &'a Combination,
+        sources: Vec<Cursor<'a>>,
+        context: QueryContext,
+    ) -> Self {
+        Self { plan, combination, sources, context, output: OutputQueue::default() }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
+        loop {
+            if let Some(batch) = self.output.pop(self.plan, &self.context).await? {
+                return Ok(Some(batch));
+            }
+            let Some(group) = self.next_group().await? else { return Ok(None) };
+            self.compute(Rc::new(group)).await?;
+        }
+    }
+
+    async fn next_group(&mut self) -> Result<Option<SeriesId>> {
+        let mut groups = Vec::new();
+        for source in &mut self.sources {
+            groups.extend(source.peek().await?.map(|series| SeriesId {
+                name: self.combination.name.as_ref().unwrap_or(&series.name).clone(),
+                tags: series.tags[..self.plan.dimensions.len()].to_vec(),
+            }));
+        }
+        Ok(first_in_order(groups, self.plan))
+    }
+
+    async fn compute(&mut self, group: Rc<SeriesId>) -> Result<()> {
+        let (plan, combination, context) = (self.plan, self.combination, self.context.clone());
+        let types = &combination.types;
+        let mut results: BTreeMap<DateKey, Vec<Points>> = BTreeMap::new();
+        let mut memory = Reservation::new(&context);
+        for part in &combination.parts {
+            let reader = PartReader { plan, combination, part, group: &group, context: &context };
+            for (key, points) in reader.read(&mut self.sources).await? {
+                let calls = results
+                    .entry(key)
+                    .or_insert_with(|| types.iter().map(|kind| Points::empty(*kind, &[])).collect());
+                for (call, points) in part.calls.iter().zip(points) {
+                    memory.grow(points.bytes() + size_of::<Points>() as u64)?;
+                    calls[*call] = points;
+                }
+                context.consume_cpu_budget(CALL_NS * types.len() as u64).await?;
+            }
+        }
+        for (key, calls) in results {
+            self.emit(&group, &key, calls).await?;
+        }
+        Ok(())
+    }
+
+    async fn emit(&mut self, group: &Rc<SeriesId>, key: &[i64], mut calls: Vec<Points>) -> Result<()> {
+        let (plan, context) = (self.plan, &self.context);
+        context.consume_cpu_budget(CALL_NS * calls.len() as u64).await?;
+        let mut terminations = vec![EarlyTermination::default(); calls.len()];
+        let (times, mut columns) = join(&mut calls, &mut terminations, plan, context).await?;
+        fill_absent(&mut columns, plan.fill, context).await?;
+        let mut copies = StringCopies::default();
+        for column in columns.iter_mut().filter(|_| plan.fill == Fill::Previous) {
+            carry_forward(column, &mut None, &mut copies, context).await?;
+        }
+        columns.extend(
+            key.iter()
+                .map(|part| Column { data: ColumnData::Integer(vec![*part; times.len()]), present: None }),
+        );
+        if !times.is_empty() {
+            self.output.push(RowBatch { series: group.clone(), times, columns });
+        }
+        Ok(())
+    }
+}
+
+fn first_in_order<T: Ord>(series: Vec<T>, plan: &Plan) -> Option<T> {
+    if plan.ascending { series.into_iter().min() } else { series.into_iter().max() }
+}

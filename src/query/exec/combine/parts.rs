@@ -1,0 +1,189 @@
+//! Computes the calls of one part for one group.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_influxql::ast::Fill;
+
+use super::{CALL_NS, DateKey, first_in_order};
+use crate::context::{QueryContext, Reservation};
+use crate::error::Result;
+use crate::exec::input_batch::cast;
+use crate::exec::row_stream::Cursor;
+use crate::exec::select_stream::window_limit_error;
+use crate::functions::Points;
+use crate::functions::counter::{Counter, CounterFunction};
+use crate::functions::fill::{StringCopies, WindowFiller};
+use crate::functions::reduce::{Reduce, Reducer};
+use crate::functions::steps::collect;
+use crate::plan::Plan;
+use crate::plan::operators::{Combination, Part, PartKind};
+use crate::rows::{self, SeriesId};
+use crate::window::result_time;
+
+/// Estimated cost of one row, in nanoseconds.
+const ROW_NS: u64 = 30;
+
+pub(super) struct PartReader<'a> {
+    pub plan: &'a Plan,
+    pub combination: &'a Combination,
+    pub part: &'a Part,
+    pub group: &'a SeriesId,
+    pub context: &'a QueryContext,
+}
+
+impl PartReader<'_> {
+    /// Consumes the group's rows from the part's sources, and returns the results of each call.
+    pub(super) async fn read(&self, sources: &mut [Cursor<'_>]) -> Result<Vec<(DateKey, Vec<Points>)>> {
+        let source = &mut sources[self.part.source];
+        let types: Vec<FieldType> =
+            self.part.calls.iter().map(|call| self.combination.types[*call]).collect();
+        let results = match &self.part.kind {
+            PartKind::ByDateParts(functions) => return self.reduce_by_date(source, functions).await,
+            PartKind::Results => self.read_results(source, &types).await?,
+            PartKind::Counter(function) => vec![self.count(sources, *function).await?],
+            PartKind::Carry => vec![self.carry(sources, types[0]).await?],
+        };
+        Ok(vec![(DateKey::new(), results)])
+    }
+
+    fn is_in_group(&self, series: &SeriesId) -> bool {
+        (self.combination.name.is_some() || series.name == self.group.name)
+            && series.tags.starts_with(&self.group.tags)
+    }
+
+    async fn read_results(&self, source: &mut Cursor<'_>, types: &[FieldType]) -> Result<Vec<Points>> {
+        let mut results: Vec<Points> = types.iter().map(|kind| Points::empty(*kind, &[])).collect();
+        while let Some(mut batch) = source.next_if(|series| self.is_in_group(series)).await? {
+            // A selector that is alone in its part has the time of its point.
+            if self.plan.windows.interval.is_none() {
+                batch.times.fill(result_time(self.plan.windows.start));
+            }
+            for ((points, column), kind) in results.iter_mut().zip(&batch.columns).zip(types) {
+                points.reserve_step(self.context).await?;
+                points.append(&batch.times, &cast(column, (*kind).into()), [], 0..batch.times.len());
+            }
+            self.context.check_memory(results.iter().map(Points::bytes).sum())?;
+        }
+        Ok(results)
+    }
+
+    async fn reduce_by_date(
+        &self,
+        source: &mut Cursor<'_>,
+        functions: &[(Reduce, FieldType)],
+    ) -> Result<Vec<(DateKey, Vec<Points>)>> {
+        let (windows, context) = (self.plan.windows, self.context);
+        let new_reducer = |(function, input): &(Reduce, FieldType)| {
+            Reducer::new(function.clone(), windows, true, *input, &[], 0)
+        };
+        let mut by_key: BTreeMap<DateKey, Vec<Reducer>> = BTreeMap::new();
+        let mut memory = Reservation::new(context);
+        while let Some(batch) = source.next_if(|series| self.is_in_group(series)).await? {
+            let times = &batch.times;
+            let parts: Vec<Vec<i64>> =
+                self.combination.date_parts.iter().map(|part| part.of(times, windows.zone)).collect();
+            let inputs = batch.columns.iter().zip(functions);
+            let inputs: Vec<Column> =
+                inputs.map(|(column, (_, input))| cast(column, (*input).into())).collect();
+            let mut start = 0;
+            while start < times.len() {
+                let has_other_key = |row: &usize| parts.iter().any(|part| part[*row] != part[start]);
+                let end = (start..times.len()).find(has_other_key).unwrap_or(times.len());
+                let reducers = by_key.entry(parts.iter().map(|part| part[start]).collect()).or_default();
+                if reducers.is_empty() {
+                    memory.grow((functions.len() * size_of::<Reducer>()) as u64)?;
+                    *reducers = functions.iter().map(new_reducer).collect();
+                }
+                for (reducer, input) in reducers.iter_mut().zip(&inputs) {
+                    memory.shrink(reducer.bytes());
+                    reducer.push(times, input, &[], start..end, context).await?;
+                    memory.grow(reducer.bytes())?;
+                }
+                start = end;
+            }
+        }
+        let mut results = Vec::with_capacity(by_key.len());
+        for (key, mut reducers) in by_key {
+            for reducer in &mut reducers {
+                reducer.close_window(context).await?;
+                context.consume_cpu_budget(CALL_NS).await?;
+            }
+            results.push((key, reducers.iter_mut().map(|reducer| reducer.out.drain()).collect()));
+        }
+        Ok(results)
+    }
+
+    async fn count(&self, sources: &mut [Cursor<'_>], function: CounterFunction) -> Result<Points> {
+        let mut counter = Counter::new(function, self.plan.windows, self.plan.ascending, self.context);
+        let mut order: Vec<usize> = self.part.earlier.into_iter().chain([self.part.source]).collect();
+        if !self.plan.ascending {
+            order.reverse();
+        }
+        loop {
+            let mut heads = Vec::new();
+            for source in &order {
+                heads.extend(sources[*source].peek().await?.filter(|series| self.is_in_group(series)));
+            }
+            let Some(stored) = first_in_order(heads, self.plan) else { break };
+            for source in &order {
+                while let Some(batch) = sources[*source].next_if(|series| *series == *stored).await? {
+                    for (row, time) in batch.times.iter().enumerate() {
+                        if let Some(value) = batch.columns[0].get(row) {
+                            counter.push((*time, value)).await?;
+                        }
+                    }
+                }
+            }
+            counter.finish_series().await?;
+        }
+        self.fill(counter.finish().await?, self.plan.fill).await
+    }
+
+    async fn carry(&self, sources: &mut [Cursor<'_>], kind: FieldType) -> Result<Points> {
+        let mut previous: Option<Value> = None;
+        if let Some(earlier) = self.part.earlier {
+            let points = self.read_results(&mut sources[earlier], &[kind]).await?.remove(0);
+            previous = points.times.first().and_then(|_| points.values.get(0));
+        }
+        let mut results = self.read_results(&mut sources[self.part.source], &[kind, kind]).await?;
+        let mut points = results.remove(0);
+        points.aux.push(results.remove(0).values);
+        if points.times.is_empty() && previous.is_some() {
+            points.push(self.plan.windows.start_of(self.plan.windows.start), None);
+        }
+        let points = self.reverse_if_descending(self.fill(points, Fill::Null).await?).await?;
+        let (mut values, mut copies) =
+            (rows::with_capacity(&points.values, points.times.len()), StringCopies::default());
+        for row in 0..points.times.len() {
+            if let Some(last) = points.aux[0].get(row) {
+                rows::append(&mut values, &points.values, row..row + 1);
+                previous = Some(last);
+            } else {
+                copies.add(previous.as_ref(), self.context).await?;
+                values.push(previous.as_ref());
+            }
+            self.context.consume_cpu_budget(ROW_NS).await?;
+        }
+        self.reverse_if_descending(Points { times: points.times, values, aux: Vec::new() }).await
+    }
+
+    async fn reverse_if_descending(&self, points: Points) -> Result<Points> {
+        if self.plan.ascending {
+            return Ok(points);
+        }
+        let length = points.times.len();
+        let order = collect(length, self.context, |row| length - 1 - row).await?;
+        let mut reversed = points.with_same_types(length);
+        reversed.append_picked(&points, &order, None, self.context).await?;
+        Ok(reversed)
+    }
+
+    async fn fill(&self, points: Points, fill: Fill) -> Result<Points> {
+        let (plan, limits) = (self.plan, self.context.limits());
+        let filler =
+            WindowFiller::new(points, fill, plan.windows, plan.ascending, limits.windows_max(), u64::MAX);
+        let filled = async { filler?.next(u64::MAX, self.context).await };
+        filled.await.map_err(|error| window_limit_error(error, limits.windows_max(), &limits))
+    }
+}

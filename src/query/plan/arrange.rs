@@ -1,0 +1,148 @@
+//! Plans the steps that follow the computation of a query's rows: HAVING, ORDER BY and the limits.
+//!
+//! The query without these clauses becomes the only source. Values that the clauses need but the query does
+//! not select are added to it as hidden columns.
+
+use std::collections::HashMap;
+
+use tidemark_engine::scan::filter::IntegerDivision;
+use tidemark_influxql::ast::{DataType, Expr, Field, VarRef};
+
+use super::columns::{column_names, expr_text, output_fields};
+use super::date_part::DATE_PART;
+use super::eval::ColumnExpr;
+use super::operators::{Arrangement, Operator, SortKey};
+use super::planner::Planner;
+use super::rewrite::{ResolvedSelect, ResolvedSource};
+use super::tree::{Output, Plan};
+use super::types::{Type, check_cases, is_scalar_function};
+use super::walk::{collect_refs, replace_outermost};
+use crate::error::{QueryError, Result};
+
+impl ResolvedSelect {
+    pub(super) fn is_arranged(&self) -> bool {
+        let statement = &self.compiled.statement;
+        // SLIMIT is otherwise passed down to the scans, before a subquery has chosen its series.
+        self.chooses_series()
+            || ((statement.slimit, statement.soffset) != (0, 0) && self.has_choosing_subquery())
+    }
+
+    fn chooses_series(&self) -> bool {
+        let statement = &self.compiled.statement;
+        statement.having.is_some() || statement.sorts_by_values() || self.is_combined()
+    }
+
+    fn has_choosing_subquery(&self) -> bool {
+        self.sources.iter().any(|source| {
+            let ResolvedSource::Subquery(inner) = source else { return false };
+            inner.chooses_series() || inner.has_choosing_subquery()
+        })
+    }
+}
+
+impl Planner<'_> {
+    pub(super) async fn plan_arranged(
+        &self,
+        dimensions: Vec<String>,
+        outer_dimension_count: usize,
+        outer_tags: &[String],
+    ) -> Result<Plan> {
+        let (compiled, statement) = (&self.resolved.compiled, &self.resolved.compiled.statement);
+        let mut inner = self.resolved.clone();
+        inner.clear_limits();
+        inner.compiled.statement.fields.clone_from(&inner.fields);
+        let names = column_names(&output_fields(&inner.compiled.statement), None);
+        self.consume_cpu_budget(3 * names.len()).await?;
+
+        let having = statement.having.clone().map(|having| with_hidden_calls(having, &mut inner.fields));
+        let mut refs = Vec::new();
+        having.iter().for_each(|having| collect_refs(having, &mut refs));
+        having.iter().try_for_each(|having| check_cases(having, &|var| inner.type_of_column(&var.name)))?;
+        let is_tag = |var: &VarRef| var.data_type == Some(DataType::Tag) && !names.contains(&var.name);
+        if let Some(var) = refs.iter().find(|var| var.data_type.is_some() && !is_tag(var)) {
+            return Err(QueryError::statement(format!("{var} is not supported in HAVING; use an alias")));
+        }
+        // Hidden columns alone make no result.
+        if names.is_empty() {
+            inner.sources.clear();
+        }
+        let sorted = || statement.sort_fields.iter().filter_map(|field| field.name.as_ref());
+        for name in
+            sorted().filter(|name| compiled.is_raw && !names.contains(name) && !dimensions.contains(name))
+        {
+            if inner.type_of(&Expr::var(name))? == Type::Tag {
+                inner.fields.push(Field { expr: Expr::var(name), alias: Some(name.clone()) });
+            }
+        }
+        let is_used =
+            |tag: &&String| refs.iter().map(|var| &var.name).chain(sorted()).any(|name| name == *tag);
+        let tags: Vec<String> = outer_tags.iter().chain(dimensions.iter().filter(is_used)).cloned().collect();
+        let source = self.for_select(&inner).plan_rows(dimensions.clone(), dimensions.len(), &tags).await?;
+
+        let mut positions: HashMap<&str, usize> = HashMap::new();
+        for (at, name) in source.names.iter().chain(&source.point_tags).chain(&tags).enumerate() {
+            positions.entry(name).or_insert(at);
+        }
+        // Without data, a wildcard has no columns and no name is known.
+        let has_schema = !self.resolved.sources.is_empty() && !names.is_empty();
+        let column = |clause: &str, name: &str| match positions.get(name) {
+            None if has_schema => Err(QueryError::statement(format!(
+                "{name} in {clause} is neither an output column nor a GROUP BY tag"
+            ))),
+            position => Ok(position.copied()),
+        };
+        refs.iter().try_for_each(|var| column("HAVING", &var.name).map(drop))?;
+        let having = having.as_ref().map(|having| {
+            ColumnExpr::compile(having, IntegerDivision::Float, &|expr| match expr {
+                Expr::VarRef(var) => Some(positions.get(var.name.as_str()).copied()),
+                _ => None,
+            })
+        });
+        let mut series_order = Vec::new();
+        for field in statement.sort_fields.iter().filter(|_| statement.sorts_by_values()) {
+            let name = field.name.as_ref().filter(|name| *name != "time" && **name != compiled.time_name);
+            let column = name.map(|name| column("ORDER BY", name)).transpose()?.flatten();
+            series_order.push(SortKey { column, ascending: field.ascending });
+        }
+        let mut row_order = series_order.clone();
+        if !compiled.date_parts.is_empty() {
+            row_order.push(SortKey { column: None, ascending: compiled.ascending });
+        }
+        let is_resorted = outer_dimension_count < dimensions.len()
+            || (compiled.outer_ascending.is_some() && !series_order.is_empty());
+        let tag_columns = (source.names.len()..).take(source.point_tags.len() + outer_tags.len());
+        let mut plan = Plan {
+            operator: Operator::Arrange(Arrangement {
+                having: having.transpose()?,
+                row_order,
+                series_order,
+                is_resorted,
+            }),
+            outer_dimension_count,
+            outputs: (0..names.len()).chain(tag_columns).map(Output::Aux).collect(),
+            names,
+            point_tags: source.point_tags.clone(),
+            ascending: compiled.outer_ascending.unwrap_or(compiled.ascending),
+            ..self.empty_plan(dimensions)
+        };
+        plan.push_source(source);
+        Ok(plan)
+    }
+}
+
+/// Appends the calls of a condition to `fields`, and replaces them with references to those columns.
+fn with_hidden_calls(mut condition: Expr, fields: &mut Vec<Field>) -> Expr {
+    let mut names = HashMap::new();
+    replace_outermost(&mut condition, &mut |expr| {
+        if !matches!(expr, Expr::Call(call) if call.name == DATE_PART || !is_scalar_function(&call.name)) {
+            return None;
+        }
+        let name = names.entry(expr_text(expr)).or_insert_with(|| {
+            let name = format!("\0{}", fields.len());
+            fields.push(Field { expr: expr.clone(), alias: Some(name.clone()) });
+            name
+        });
+        Some(Expr::var(name.clone()))
+    });
+    condition
+}

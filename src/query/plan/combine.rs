@@ -1,0 +1,339 @@
+//! Plans a SELECT whose functions cannot share one scan: a join, counter functions, `fill(carry)` or
+//! `GROUP BY date_part()`.
+//!
+//! Such a query is split into parts. Each part reads an ordinary SELECT, which keeps its own pushdown, and
+//! computes some of the calls. The results are joined on the tags, the date parts and the window.
+
+use std::collections::HashMap;
+
+use tidemark_calendar::date_part::DatePart;
+use tidemark_engine::model::FieldType;
+use tidemark_engine::scan::filter::IntegerDivision;
+use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill};
+use tidemark_influxql::duration::SECOND;
+
+use super::calls::reduce_function;
+use super::case::raw_argument;
+use super::columns::{column_names, expr_text};
+use super::date_part::part_of;
+use super::eval::ColumnExpr;
+use super::operators::{Combination, Operator, Part, PartKind};
+use super::planner::Planner;
+use super::rewrite::{ResolvedSelect, ResolvedSource};
+use super::tree::{Output, Plan};
+use super::types::{Type, is_counter_function, is_scalar_function};
+use super::walk::{collect_calls, collect_refs, replace_outermost};
+use crate::error::{QueryError, Result};
+use crate::functions::counter::CounterFunction;
+use crate::functions::reduce::Reduce;
+use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
+
+/// The most SELECTs that one query is split into. All of them run at once.
+pub(super) const SOURCES_MAX: usize = 128;
+/// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
+const PARTIAL_WINDOW_MIN: i64 = 900 * SECOND;
+
+impl ResolvedSelect {
+    pub(super) fn is_combined(&self) -> bool {
+        !self.joined.is_empty()
+            || !self.compiled.date_parts.is_empty()
+            || self.compiled.fill == Fill::Carry
+            || self.fields.iter().any(|field| field.expr.contains_call(&is_counter_function))
+    }
+
+    pub(super) fn reads_subquery(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, ResolvedSource::Subquery(_)))
+    }
+
+    fn unsupported(&self, what: impl std::fmt::Display) -> QueryError {
+        let feature = match self.compiled.fill {
+            _ if !self.compiled.date_parts.is_empty() => "GROUP BY date_part()",
+            Fill::Carry => "fill(carry)",
+            _ if !self.joined.is_empty() => "math across measurements",
+            _ => "increase(), rate() or time_weighted_mean()",
+        };
+        QueryError::statement(format!("{what} is not supported with {feature}"))
+    }
+}
+
+/// The calls of one part, without qualifiers.
+struct CallGroup<'a> {
+    measurement: Option<&'a str>,
+    is_shared: bool,
+    indexes: Vec<usize>,
+    calls: Vec<Call>,
+}
+
+impl Planner<'_> {
+    pub(super) async fn plan_combined(&self, dimensions: Vec<String>, outer_tags: &[String]) -> Result<Plan> {
+        let (select, compiled) = (self.resolved, &self.resolved.compiled);
+        let mut exprs = Vec::with_capacity(select.fields.len());
+        for field in &select.fields {
+            select.type_of(&field.expr)?;
+            check_column(select, &field.expr)?;
+            exprs.push(field.expr.clone());
+            self.consume_cpu_budget(1).await?;
+        }
+        if let Some(tag) =
+            dimensions.iter().find(|tag| compiled.date_parts.iter().any(|part| part.name() == *tag))
+        {
+            return Err(select.unsupported(format!("grouping by a tag named {tag}")));
+        }
+        let partial_interval = partial_interval(select);
+        if partial_interval.is_some() {
+            exprs.iter_mut().for_each(|expr| replace_outermost(expr, &mut split_mean));
+        }
+        let (groups, positions) = self.group_calls(&exprs).await?;
+        let mut builder = Builder {
+            planner: self,
+            plan: self.empty_plan(dimensions),
+            types: vec![FieldType::Float; positions.len()],
+            partial_interval,
+        };
+        let mut parts = Vec::new();
+        for group in groups {
+            parts.push(builder.plan_part(group).await?);
+        }
+        let Builder { mut plan, types, .. } = builder;
+        let column = |expr: &Expr| match (part_of(expr), expr) {
+            (Some(part), _) => {
+                compiled.date_parts.iter().position(|other| *other == part).map(|at| types.len() + at)
+            }
+            (None, Expr::Call(call)) if !is_scalar_function(&call.name) => {
+                positions.get(&expr_text(expr)).copied()
+            }
+            _ => None,
+        };
+        for expr in &exprs {
+            let expr = ColumnExpr::compile(expr, IntegerDivision::Float, &|expr| column(expr).map(Some))?;
+            plan.outputs.push(Output::Computed(Box::new(expr)));
+            self.consume_cpu_budget(1).await?;
+        }
+        if compiled.statement.target.is_some() {
+            plan.point_tags = compiled.date_parts.iter().map(|part| part.name().to_owned()).collect();
+            plan.outputs.extend((types.len()..).take(plan.point_tags.len()).map(Output::Aux));
+        }
+        for tag in outer_tags {
+            plan.outputs.push(
+                plan.dimensions.iter().position(|name| name == tag).map_or(Output::Absent, Output::Dimension),
+            );
+        }
+        let name = (!select.joined.is_empty()).then(|| select.joined.join("_").into_bytes());
+        let operator =
+            Operator::Combine(Combination { parts, types, date_parts: compiled.date_parts.clone(), name });
+        Ok(Plan { operator, names: column_names(&select.fields, None), fill: compiled.fill, ..plan })
+    }
+
+    /// Assigns the distinct calls to parts. Also returns the index of each call by its text.
+    async fn group_calls(&self, exprs: &[Expr]) -> Result<(Vec<CallGroup<'_>>, HashMap<String, usize>)> {
+        let select = self.resolved;
+        let (mut calls, mut groups, mut positions) =
+            (Vec::new(), Vec::<CallGroup<'_>>::new(), HashMap::new());
+        exprs.iter().for_each(|expr| collect_calls(expr, &mut calls));
+        for expr in calls {
+            self.consume_cpu_budget(1).await?;
+            let index = positions.len();
+            if *positions.entry(expr_text(expr)).or_insert(index) != index {
+                continue;
+            }
+            let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };
+            if measurement.is_none() && !select.joined.is_empty() {
+                return Err(select.unsupported(format!("the field without a measurement in {expr}")));
+            }
+            let is_shared = select.compiled.fill != Fill::Carry && !is_counter_function(&call.name);
+            match groups
+                .iter_mut()
+                .find(|group| is_shared && group.is_shared && group.measurement == measurement)
+            {
+                Some(group) => {
+                    group.indexes.push(index);
+                    group.calls.push(call);
+                }
+                None => {
+                    groups.push(CallGroup { measurement, is_shared, indexes: vec![index], calls: vec![call] })
+                }
+            }
+            if 2 * (self.part_count.get() + groups.len()) > SOURCES_MAX {
+                return Err(select.unsupported(format!("computing more than {} functions", SOURCES_MAX / 2)));
+            }
+        }
+        // Every part reads its own copy of a subquery, so the parts of nested queries multiply.
+        self.part_count.set(self.part_count.get() + groups.len());
+        select.check_qualifiers(&|name| groups.iter().any(|group| group.measurement == Some(name)))?;
+        Ok((groups, positions))
+    }
+}
+
+/// Fails unless a column has one value for each window and group.
+fn check_column(select: &ResolvedSelect, expr: &Expr) -> Result<()> {
+    let (mut refs, mut calls, mut ungrouped) = (Vec::new(), Vec::new(), None);
+    collect_refs(expr, &mut refs);
+    if let Some(var) = refs.first() {
+        return Err(select.unsupported(format!("selecting {} outside a function", var.name)));
+    }
+    let date_parts = &select.compiled.date_parts;
+    replace_outermost(&mut expr.clone(), &mut |expr| {
+        ungrouped =
+            ungrouped.or(part_of(expr).filter(|part| !date_parts.is_empty() && !date_parts.contains(part)));
+        None
+    });
+    if let Some(name) = ungrouped.map(DatePart::name) {
+        return Err(QueryError::statement(format!(
+            "date_part: SELECT date_part('{name}', time) requires '{name}' to be a \
+             GROUP BY date_part dimension"
+        )));
+    }
+    collect_calls(expr, &mut calls);
+    for expr in calls {
+        let Expr::Call(call) = expr else { continue };
+        let is_nested = call.args[0].contains_call(&|name| !is_scalar_function(name));
+        let is_supported = match call.name.as_str() {
+            _ if call.args[0].contains_call(&is_counter_function) => false,
+            "mean" | "median" | "mode" | "min" | "max" | "first" | "last" => true,
+            "time_weighted_mean" => date_parts.is_empty(),
+            _ if select.compiled.fill == Fill::Carry => false,
+            "count" | "sum" | "spread" | "stddev" | "percentile" if !is_nested => true,
+            "increase" | "rate" | "integral" => date_parts.is_empty(),
+            _ => is_nested && date_parts.is_empty(),
+        };
+        if !is_supported {
+            return Err(select.unsupported(expr));
+        }
+    }
+    Ok(())
+}
+
+/// For `GROUP BY date_part()`, returns windows that each lie within one group, if the results of all
+/// functions can be derived from their results for those windows.
+fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
+    let windows = select.compiled.windows();
+    let resolution = select.compiled.date_parts.iter().map(|part| part.resolution()).min()?;
+    let needs_rows = |name: &str| {
+        !is_scalar_function(name)
+            && !matches!(name, "count" | "sum" | "mean" | "min" | "max" | "first" | "last")
+    };
+    if select.reads_subquery() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
+        return None;
+    }
+    let range = (windows.start, windows.end);
+    let parts =
+        Windows { interval: Some(Interval::fixed(resolution, 0)), ..windows }.fixed_subdivision(range)?;
+    let query = if windows.interval.is_some() { windows.fixed_subdivision(range)? } else { parts };
+    let every = gcd(gcd(parts.every, query.every), query.offset.checked_sub(parts.offset)?);
+    (every >= PARTIAL_WINDOW_MIN).then(|| Interval::fixed(every, parts.offset % every))
+}
+
+/// Turns `mean(x)` into `1.0 * sum(x) / count(x)`.
+fn split_mean(expr: &Expr) -> Option<Expr> {
+    let args = expr.arguments_of("mean")?;
+    let sum = Expr::binary(BinaryOp::Multiply, Expr::Number(1.0), Expr::call("sum", args.to_vec()));
+    Some(Expr::binary(BinaryOp::Divide, sum, Expr::call("count", args.to_vec())))
+}
+
+struct Builder<'a> {
+    planner: &'a Planner<'a>,
+    plan: Plan,
+    types: Vec<FieldType>,
+    partial_interval: Option<Interval>,
+}
+
+impl Builder<'_> {
+    async fn plan_part(&mut self, group: CallGroup<'_>) -> Result<Part> {
+        let whole = self.planner.resolved;
+        let mut select = whole.without_result_clauses();
+        if let Some(measurement) = group.measurement {
+            whole.restrict(&mut select, measurement)?;
+        }
+        let mut exprs: Vec<Expr> = group.calls.iter().cloned().map(Expr::Call).collect();
+        for (index, expr) in group.indexes.iter().zip(&exprs) {
+            self.types[*index] = select.type_of(expr)?.field_type().unwrap_or(FieldType::Float);
+        }
+        let (call, mut dimensions) = (&group.calls[0], self.plan.dimensions.clone());
+        let last = Expr::call("last", vec![call.args[0].clone()]);
+        let kind = if !whole.compiled.date_parts.is_empty() {
+            let reducers = self.reducers(&select, &group.calls, &mut exprs)?;
+            select = select.into_raw();
+            if self.partial_interval.is_some() {
+                (select.compiled.interval, select.compiled.zone) = (self.partial_interval, None);
+            }
+            PartKind::ByDateParts(reducers)
+        } else if is_counter_function(&call.name) {
+            exprs = vec![raw_argument(&call.args[0], &select.sources)?];
+            dimensions
+                .extend(select.tag_keys().into_iter().filter(|tag| !self.plan.dimensions.contains(tag)));
+            select = select.into_raw();
+            PartKind::Counter(counter_function(&select, call)?)
+        } else if whole.compiled.fill == Fill::Carry {
+            exprs.push(last.clone());
+            select.compiled.fill = Fill::None;
+            PartKind::Carry
+        } else {
+            PartKind::Results
+        };
+        let mut earlier = None;
+        if !group.is_shared
+            && !select.reads_subquery()
+            && (MIN_TIME + 1..=select.compiled.end).contains(&select.compiled.start)
+        {
+            let mut before = select.clone().into_raw();
+            (before.compiled.start, before.compiled.end) = (MIN_TIME, select.compiled.start - 1);
+            earlier = Some(self.add_source(before, vec![last], dimensions.clone()).await?);
+        }
+        let source = self.add_source(select, exprs, dimensions).await?;
+        Ok(Part { kind, calls: group.indexes, source, earlier })
+    }
+
+    /// Returns the function that computes each call from its source column. Unless those columns are partial
+    /// results, replaces the calls in `exprs` with their arguments.
+    fn reducers(
+        &self,
+        select: &ResolvedSelect,
+        calls: &[Call],
+        exprs: &mut [Expr],
+    ) -> Result<Vec<(Reduce, FieldType)>> {
+        let mut reducers = Vec::new();
+        for (call, expr) in calls.iter().zip(exprs) {
+            let (mut function, argument) = (reduce_function(call)?, select.type_of(&call.args[0])?);
+            let mut input = argument.field_type().unwrap_or(FieldType::Float);
+            if argument == Type::Tag || !function.accepts(input) {
+                return Err(wrong_type(call, argument));
+            }
+            match self.partial_interval {
+                None => *expr = raw_argument(&call.args[0], &select.sources)?,
+                Some(_) if function == Reduce::Count => (function, input) = (Reduce::Sum, FieldType::Integer),
+                Some(_) => {}
+            }
+            reducers.push((function, input));
+        }
+        Ok(reducers)
+    }
+
+    async fn add_source(
+        &mut self,
+        mut select: ResolvedSelect,
+        exprs: Vec<Expr>,
+        dimensions: Vec<String>,
+    ) -> Result<usize> {
+        select.fields = exprs.into_iter().map(|expr| Field { expr, alias: None }).collect();
+        let (planner, count) = (self.planner.for_select(&select), dimensions.len());
+        self.plan.push_source(Box::pin(planner.plan_rows(dimensions, count, &[])).await?);
+        Ok(self.plan.sources.len() - 1)
+    }
+}
+
+fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunction> {
+    let (kind, compiled) = (select.type_of(&call.args[0])?, &select.compiled);
+    Ok(match (call.name.as_str(), call.args.get(1)) {
+        _ if kind != Type::Unknown && !kind.is_number() => return Err(wrong_type(call, kind)),
+        ("increase", _) => CounterFunction::Increase,
+        ("rate", Some(Expr::Duration(unit))) => CounterFunction::Rate { unit: *unit },
+        ("rate", _) => CounterFunction::Rate { unit: SECOND },
+        _ => CounterFunction::TimeWeightedMean {
+            until: if compiled.end < MAX_TIME { compiled.end + 1 } else { compiled.now },
+        },
+    })
+}
+
+fn wrong_type(call: &Call, kind: Type) -> QueryError {
+    QueryError::statement(format!("the argument {} has the unsupported type {}", call.args[0], kind.name()))
+}

@@ -1,0 +1,397 @@
+//! Semantic checks of a SELECT that need no data. The checks run in InfluxDB's order and use its error
+//! messages, because the order determines which of several errors is reported.
+//!
+//! The result holds the time range, interval, fill and sort direction of the query and its subqueries. `time`
+//! is removed from the fields, and `DISTINCT f` becomes `distinct(f)`.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
+
+mod calls;
+mod dimensions;
+mod extensions;
+
+use std::sync::Arc;
+
+use tidemark_calendar::date_part::DatePart;
+use tidemark_calendar::time_zone::Zone;
+use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
+
+use self::dimensions::compile_dimensions;
+use self::extensions::{uses_calendar, validate_cases};
+use super::columns::{column_names, output_fields};
+use super::condition::{self, Bounds, TimeContext, fold_constants};
+use super::date_part;
+use super::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
+use crate::error::{QueryError, Result};
+use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
+
+/// A SELECT that has passed the semantic checks.
+#[derive(Debug, Clone)]
+pub struct CompiledSelect {
+    /// The statement without its `time` field and with constants folded. Its condition and sources are moved
+    /// to `condition` and `sources`.
+    pub statement: SelectStatement,
+    /// The name of the time column.
+    pub time_name: String,
+    /// The WHERE clause without its time comparisons.
+    pub condition: Option<Arc<Expr>>,
+    /// The inclusive start of the time range, in nanoseconds.
+    pub start: i64,
+    /// The inclusive end of the time range, in nanoseconds.
+    pub end: i64,
+    /// The GROUP BY time() interval, which a subquery may inherit from the outer query.
+    pub interval: Option<Interval>,
+    pub zone: Option<Zone>,
+    pub fill: Fill,
+    pub ascending: bool,
+    /// For a subquery, the direction of the outer query. It differs if the subquery sorts by values.
+    pub outer_ascending: Option<bool>,
+    pub is_raw: bool,
+    /// The date parts in GROUP BY.
+    pub date_parts: Vec<DatePart>,
+    /// Whether the last point before the time range affects the result.
+    pub reads_earlier_points: bool,
+    pub now: i64,
+    pub sources: Vec<CompiledSource>,
+}
+
+impl CompiledSelect {
+    pub(crate) fn windows(&self) -> Windows {
+        Windows { interval: self.interval, zone: self.zone, start: self.start, end: self.end }
+    }
+
+    /// Returns the names of the columns besides the time, or `None` if they depend on the data.
+    pub fn column_names(&self) -> Option<Vec<String>> {
+        let mut has_wildcard = false;
+        for field in &self.statement.fields {
+            field.expr.walk(&mut |expr| has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
+        }
+        (!has_wildcard).then(|| column_names(&output_fields(&self.statement), None))
+    }
+}
+
+#[derive(Debug, Clone)]
+pub enum CompiledSource {
+    Measurement(Measurement),
+    Subquery(Arc<CompiledSelect>),
+}
+
+/// Checks a statement. `now` is in nanoseconds since the Unix epoch.
+pub fn compile(statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {
+    Compiler::preprocess(statement, now, None)?.compile(statement)
+}
+
+fn fail<T>(text: impl Into<String>) -> Result<T> {
+    Err(QueryError::Statement(text.into()))
+}
+
+struct Compiler {
+    now: i64,
+    zone: Option<Zone>,
+    /// The name of the zone of this query, or else of the nearest outer query that has one.
+    calendar_zone: Option<String>,
+    date_parts: Vec<DatePart>,
+    condition: Option<Arc<Expr>>,
+    start: i64,
+    end: i64,
+    interval: Option<Interval>,
+    /// Whether `interval` comes from the outer query rather than this statement's GROUP BY.
+    inherited_interval: bool,
+    dimensions: Vec<tidemark_influxql::ast::Dimension>,
+    fill: Fill,
+    ascending: bool,
+    limit: u64,
+    has_target: bool,
+    // The remaining fields describe the select list.
+    field_count: usize,
+    calls: Vec<Call>,
+    only_selectors: bool,
+    has_distinct: bool,
+    has_auxiliary: bool,
+    /// Whether there is a `CASE` or `date_part`, which need not refer to any field.
+    has_row_function: bool,
+    /// The function name, if the select list calls `top` or `bottom`.
+    top_bottom: Option<String>,
+}
+
+impl Compiler {
+    fn preprocess(statement: &SelectStatement, now: i64, outer_zone: Option<&String>) -> Result<Self> {
+        let calendar_zone = statement.time_zone.as_ref().or(outer_zone).cloned();
+        // In InfluxDB, a subquery does not inherit the zone.
+        let zone = match statement.time_zone.as_ref().or(outer_zone.filter(|_| uses_calendar(statement))) {
+            None => None,
+            Some(name) => match Zone::from_name(name) {
+                Some(zone) => Some(zone),
+                None => return fail(format!("unable to find time zone {name}")),
+            },
+        };
+        let time_context = TimeContext { now, zone };
+        let (condition, bounds) = match &statement.condition {
+            // There is no time range to extract. Share the clause, which may be a long list of OR terms,
+            // instead of copying it.
+            Some(clause) if condition::is_simple(clause) => (Some(Arc::clone(clause)), Bounds::default()),
+            clause => {
+                let (mut condition, bounds) = condition::split(clause.as_deref(), time_context)?;
+                if let Some(condition) = &mut condition {
+                    date_part::rewrite(condition, calendar_zone.as_deref())?;
+                    validate_cases(condition)?;
+                    condition::validate(condition)?;
+                }
+                (condition.map(Arc::new), bounds)
+            }
+        };
+        let (dimensions, interval, date_parts) = compile_dimensions(statement, time_context)?;
+        // Windowed aggregates end at `now` by default. Otherwise they would produce empty windows forever.
+        let end_default = if interval.is_some() { now } else { MAX_TIME };
+        Ok(Self {
+            now,
+            zone,
+            calendar_zone,
+            date_parts,
+            condition,
+            start: bounds.min.unwrap_or(MIN_TIME),
+            end: bounds.max.unwrap_or(end_default),
+            interval,
+            inherited_interval: false,
+            dimensions,
+            fill: statement.fill,
+            ascending: statement.ascending(),
+            limit: statement.limit,
+            has_target: statement.target.is_some(),
+            field_count: 0,
+            calls: Vec::new(),
+            only_selectors: true,
+            has_distinct: false,
+            has_auxiliary: false,
+            has_row_function: false,
+            top_bottom: None,
+        })
+    }
+
+    fn prepare_expr(&self, expr: &Expr) -> Result<Expr> {
+        let mut expr = fold_constants(expr, None)?;
+        date_part::rewrite(&mut expr, self.calendar_zone.as_deref())?;
+        validate_cases(&expr)?;
+        Ok(expr)
+    }
+
+    fn compile(mut self, statement: &SelectStatement) -> Result<CompiledSelect> {
+        let mut time_name = "time".to_string();
+        let mut fields = Vec::with_capacity(statement.fields.len());
+        for field in &statement.fields {
+            if let Expr::VarRef(var) = &field.expr
+                && var.name == "time"
+            {
+                if let Some(alias) = &field.alias {
+                    time_name.clone_from(alias);
+                }
+                continue;
+            }
+            let expr = self.prepare_expr(&field.expr)?;
+            self.field_count += 1;
+            let mut wildcard_allowed = true;
+            self.check_expr(&expr, &mut wildcard_allowed)?;
+            fields.push(Field { expr: with_distinct_calls(expr), alias: field.alias.clone() });
+        }
+        let having = statement.having.as_ref().map(|having| self.compile_having(having)).transpose()?;
+        self.validate_fields()?;
+        self.validate_extensions(statement)?;
+        self.add_date_part_columns(&mut fields)?;
+        let mut sources = Vec::with_capacity(statement.sources.len());
+        for source in &statement.sources {
+            sources.push(match source {
+                Source::Measurement(measurement) => CompiledSource::Measurement(measurement.clone()),
+                Source::Subquery(inner) => CompiledSource::Subquery(Arc::new(self.compile_subquery(inner)?)),
+            });
+        }
+        let is_raw = self.calls.is_empty();
+        // SELECT INTO does not write empty windows.
+        if self.has_target && self.fill == Fill::Null && !is_raw {
+            self.fill = Fill::None;
+        }
+        Ok(CompiledSelect {
+            // Copied field by field, because the sources and the condition can be large.
+            statement: SelectStatement {
+                fields,
+                target: statement.target.clone(),
+                sources: Vec::new(),
+                condition: None,
+                dimensions: self.dimensions,
+                fill: statement.fill,
+                having,
+                sort_fields: statement.sort_fields.clone(),
+                limit: statement.limit,
+                offset: statement.offset,
+                slimit: statement.slimit,
+                soffset: statement.soffset,
+                time_zone: statement.time_zone.clone(),
+            },
+            time_name,
+            condition: self.condition,
+            start: self.start,
+            end: self.end,
+            interval: self.interval,
+            zone: self.zone,
+            fill: self.fill,
+            ascending: self.ascending,
+            outer_ascending: None,
+            is_raw,
+            date_parts: self.date_parts,
+            reads_earlier_points: self.fill == Fill::Carry
+                || self.calls.iter().any(|call| is_counter_function(&call.name)),
+            now: self.now,
+            sources,
+        })
+    }
+
+    fn compile_subquery(&self, statement: &SelectStatement) -> Result<CompiledSelect> {
+        let mut inner = Self::preprocess(statement, self.now, self.calendar_zone.as_ref())?;
+        if !statement.sort_fields.is_empty()
+            && !statement.sorts_by_values()
+            && inner.ascending != self.ascending
+        {
+            return fail("subqueries must be ordered in the same direction as the query itself");
+        }
+        inner.ascending = self.ascending || statement.sorts_by_values();
+        inner.start = inner.start.max(self.start);
+        inner.end = inner.end.min(self.end);
+        if inner.interval.is_some() && inner.fill == Fill::Null {
+            inner.fill = Fill::None;
+        }
+        if inner.interval.is_none() && self.interval.is_some() {
+            inner.interval = self.interval;
+            inner.inherited_interval = true;
+            if self.has_calendar_windows() {
+                inner.zone = inner.zone.or(self.zone);
+            }
+        }
+        let mut compiled = inner.compile(statement)?;
+        compiled.outer_ascending = Some(self.ascending);
+        // The outer query skips empty windows anyway.
+        if !compiled.is_raw && compiled.fill == Fill::Null {
+            compiled.fill = Fill::None;
+        }
+        Ok(compiled)
+    }
+
+    fn validate_fields(&self) -> Result<()> {
+        if self.field_count == 0 || (self.has_row_function && self.calls.is_empty() && !self.has_auxiliary) {
+            return fail("at least 1 non-time field must be queried");
+        }
+        if let Some(name) = &self.top_bottom
+            && self.calls.len() > 1
+        {
+            return fail(format!("selector function {name}() cannot be combined with other functions"));
+        }
+        if self.calls.is_empty() {
+            match self.fill {
+                Fill::None => return fail("fill(none) must be used with a function"),
+                Fill::Linear => return fail("fill(linear) must be used with a function"),
+                _ => {}
+            }
+            if self.interval.is_some() && !self.inherited_interval {
+                return fail("GROUP BY requires at least one aggregate function");
+            }
+        }
+        if self.has_distinct && (self.calls.len() != 1 || self.has_auxiliary) {
+            return fail("aggregate function distinct() cannot be combined with other functions or fields");
+        }
+        if self.has_auxiliary {
+            if !self.only_selectors {
+                return fail("mixing aggregate and non-aggregate queries is not supported");
+            }
+            if self.calls.len() > 1 {
+                return fail("mixing multiple selector functions with tags or fields is not supported");
+            }
+        }
+        Ok(())
+    }
+
+    fn check_expr(&mut self, expr: &Expr, wildcard_allowed: &mut bool) -> Result<()> {
+        match expr {
+            Expr::VarRef(_) => {
+                self.has_auxiliary = true;
+                Ok(())
+            }
+            Expr::Wildcard(_) => {
+                self.has_auxiliary = true;
+                if *wildcard_allowed { Ok(()) } else { fail("unable to use wildcard in a binary expression") }
+            }
+            Expr::Regex(_) => {
+                if !*wildcard_allowed {
+                    return fail("unable to use regex in a binary expression");
+                }
+                self.has_auxiliary = true;
+                Ok(())
+            }
+            Expr::Call(call) if is_math_function(&call.name) => {
+                let (expected, got) = (math_argument_count(&call.name), call.args.len());
+                if expected != got {
+                    return fail(format!(
+                        "invalid number of arguments for {}, expected {expected}, got {got}",
+                        call.name
+                    ));
+                }
+                for argument in call.args.iter().filter(|argument| !is_literal(argument)) {
+                    self.check_expr(argument, wildcard_allowed)?;
+                }
+                Ok(())
+            }
+            Expr::Call(call) if is_scalar_function(&call.name) => {
+                self.has_row_function = true;
+                call.args
+                    .iter()
+                    .filter(|argument| !is_literal(argument))
+                    .try_for_each(|argument| self.check_expr(argument, &mut false))
+            }
+            Expr::Call(call) => {
+                self.calls.push(call.clone());
+                self.check_call(call, *wildcard_allowed)
+            }
+            Expr::Distinct(name) => {
+                let call = Call { name: "distinct".to_string(), args: vec![Expr::var(name.clone())] };
+                self.calls.push(call.clone());
+                self.check_distinct(&call.args, false)
+            }
+            Expr::Binary(binary) => {
+                *wildcard_allowed = false;
+                match (is_literal(&binary.left), is_literal(&binary.right)) {
+                    (true, true) => fail("cannot perform a binary expression on two literals"),
+                    (true, false) => self.check_expr(&binary.right, wildcard_allowed),
+                    (false, true) => self.check_expr(&binary.left, wildcard_allowed),
+                    (false, false) => {
+                        self.check_expr(&binary.left, wildcard_allowed)?;
+                        self.check_expr(&binary.right, wildcard_allowed)
+                    }
+                }
+            }
+            Expr::Paren(inner) => self.check_expr(inner, wildcard_allowed),
+            _ => fail("field must contain at least one variable"),
+        }
+    }
+}
+
+/// Replaces `DISTINCT f` with `distinct(f)`.
+fn with_distinct_calls(mut expr: Expr) -> Expr {
+    expr.walk_mut(&mut |expr| {
+        if let Expr::Distinct(name) = expr {
+            *expr = Expr::call("distinct", vec![Expr::var(name.clone())]);
+        }
+    });
+    expr
+}
+
+fn is_literal(expr: &Expr) -> bool {
+    matches!(
+        expr,
+        Expr::Number(_)
+            | Expr::Integer(_)
+            | Expr::Unsigned(_)
+            | Expr::String(_)
+            | Expr::Boolean(_)
+            | Expr::Duration(_)
+            | Expr::Time(_)
+            | Expr::Regex(_)
+    )
+}

@@ -1,0 +1,56 @@
+//! Checks calls of `date_part`, and rewrites `date_part('DOW', time)` to `date_part('dow', 'zone name')`.
+//!
+//! The rewritten call refers to no column, and any node can evaluate it. The error messages are InfluxDB's.
+
+use tidemark_calendar::date_part::DatePart;
+use tidemark_influxql::ast::Expr;
+
+use crate::error::{QueryError, Result};
+
+pub(crate) const DATE_PART: &str = "date_part";
+
+/// Returns the part that the arguments of a call name.
+pub(super) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
+    let error = |text: &str| QueryError::statement(format!("date_part: {text}"));
+    match args {
+        [Expr::String(name), Expr::VarRef(var)] if var.is_time() => {
+            DatePart::from_name(name).ok_or_else(|| {
+                let names = DatePart::ALL.map(|(_, name)| name).join(", ");
+                error(&format!("first argument must be one of the following: [{names}]"))
+            })
+        }
+        [Expr::String(_), Expr::VarRef(_)] => Err(error("second argument must be time VarRef")),
+        [Expr::String(_), _] => Err(error("second argument must be a variable reference")),
+        [_, _] => Err(error("first argument must be a string")),
+        _ => Err(QueryError::statement(format!(
+            "invalid number of arguments for date_part, expected 2, got {}",
+            args.len()
+        ))),
+    }
+}
+
+pub(super) fn rewritten_call(part: DatePart, zone: Option<&str>) -> Expr {
+    Expr::call(DATE_PART, [part.name(), zone.unwrap_or("UTC")].map(|name| Expr::String(name.into())).into())
+}
+
+/// Rewrites all calls in an expression.
+pub(super) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
+    let mut result = Ok(());
+    expr.walk_mut(&mut |expr| {
+        if let Some(args) = expr.arguments_of(DATE_PART) {
+            match parse_arguments(args) {
+                Ok(part) => *expr = rewritten_call(part, zone),
+                Err(error) => result = Err(error),
+            }
+        }
+    });
+    result
+}
+
+/// Returns the part if `expr` is a call of `date_part`.
+pub(super) fn part_of(expr: &Expr) -> Option<DatePart> {
+    match expr.arguments_of(DATE_PART)? {
+        [Expr::String(name), ..] => DatePart::from_name(name),
+        _ => None,
+    }
+}

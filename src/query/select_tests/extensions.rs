@@ -1,0 +1,86 @@
+//! Tests the features that InfluxDB lacks. `scripts/differential-sql` checks their combinations.
+
+use super::limits::values_within_a_mebibyte;
+use super::*;
+use crate::error::QueryError;
+
+fn sample() -> MemorySource {
+    source(
+        "m,h=a v=1,case=7 10\nm,h=a v=5 20\nm,h=a v=2 40\nm,h=b v=9,having=3 10\nm,h=b v=10 2678400\n\
+         n,h=a w=4 10\ndots m.v=8,x=1.5 10",
+        "",
+    )
+}
+
+#[test]
+fn extensions_return_the_documented_rows() {
+    let source = sample();
+    for (query, expected) in [
+        ("case, having FROM m WHERE case = 7 OR not = 'x'", "[[10,7,null"),
+        ("sum(v) FROM m WHERE time < 60d GROUP BY time(1mo)", "[[0,17],[2678400,10],[5097600,null"),
+        ("sum(v) FROM m WHERE time < 60d GROUP BY time(1y) tz('Europe/Berlin')", "[[-3600,27"),
+        ("max(sum) FROM (SELECT sum(v) FROM m GROUP BY time(1y)) WHERE time > 15s", "[[0,17"),
+        ("mean(v) FROM m GROUP BY date_part('dow', time)", "[[0,10,0],[0,4.25,4"),
+        ("v FROM m WHERE date_part('month', time) IN (2, 3)", "[[2678400,10"),
+        ("v FROM m WHERE h NOT IN ('b') AND v + 1 IN (2, 3)", "[[10,1],[40,2"),
+        ("sum(v) AS s FROM m GROUP BY h ORDER BY s DESC SLIMIT 1", "[[0,19"),
+        ("sum(v) FROM m GROUP BY h HAVING count(v) > 2", "[[0,8"),
+        ("v FROM (SELECT v FROM m ORDER BY v DESC LIMIT 2)", "[[10,9],[2678400,10"),
+        ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
+        ("sum(m.v) FROM m, dots", "[[0,8"),
+        ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
+        ("sum(CASE WHEN x > 1 THEN 1 END), sum(x::integer), sum(x) FROM dots", "[[0,1,1,1.5"),
+        ("sum(CASE WHEN v > 1 THEN 1 END), count(h) FROM m", "[[0,4,null"),
+        ("top(v, m.h, 1) FROM m, n", "[[2678400,10,null"),
+        ("increase(v), rate(v) FROM m WHERE time >= 15s AND time < 1m", "[[15,6,0.2"),
+        ("time_weighted_mean(v) FROM m WHERE h = 'a' AND time >= 30s AND time < 50s", "[[30,3.5"),
+        ("max(v) FROM m WHERE time >= 1m AND time < 3m GROUP BY time(1m) fill(carry)", "[[60,2],[120,2"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
+    }
+}
+
+#[test]
+fn unsupported_combinations_are_errors() {
+    let source = sample();
+    for (query, expected) in [
+        ("derivative(sum(v)) FROM m GROUP BY time(1mo)", "needs a unit"),
+        ("date_part('dow', time), h FROM m", "at least 1 non-time field"),
+        ("top(v, 2) FROM m GROUP BY date_part('dow', time)", "not supported with GROUP BY date_part()"),
+        ("sum(v) FROM m HAVING x > 1", "x in HAVING is neither"),
+        ("sum(v) FROM m ORDER BY h", "h in ORDER BY is neither"),
+        ("m.v + n.w FROM m, n", "outside a function"),
+        ("sum(m.v) + rate(w) FROM m, n", "without a measurement"),
+        ("sum(m.v), sum(n.w) FROM m, n WHERE m.v > n.w", "cannot be combined"),
+        ("CASE WHEN v > 1 THEN 1 ELSE 'x' END FROM m", "types integer and string"),
+        ("sum(m.v) FROM m, n WHERE n.w > 1", "no function reads it"),
+        ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
+        ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
+        ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
+        ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
+    ] {
+        let response = query_json(&source, &format!("SELECT {query}"));
+        assert!(response.contains(expected), "{query}: {response}");
+    }
+}
+
+#[test]
+fn limits_bound_the_memory_of_sorting() {
+    let lines: String = (0..12_000).map(|at| format!("m,h={} v={at} {at}\n", at % 100)).collect();
+    let source = source(&lines, "");
+    let run = |clauses: &str| values_within_a_mebibyte(&source, &format!("SELECT v FROM m {clauses}"));
+    assert!(matches!(run("ORDER BY v"), Err(QueryError::MemoryLimitExceeded { .. })));
+    assert_eq!(run("ORDER BY v DESC LIMIT 1"), Ok(vec![Cell::Float(11_999.0)]));
+    assert_eq!(run("GROUP BY h ORDER BY v SLIMIT 2").map(|rows| rows.len()), Ok(240));
+}
+
+#[test]
+fn nesting_does_not_multiply_the_work() {
+    let nested = |column: &str, depth: usize| {
+        let source =
+            (0..depth).fold("n".to_owned(), |source, _| format!("(SELECT {column} AS w FROM {source})"));
+        values(&sample(), &format!("SELECT w FROM {source}"))
+    };
+    assert_eq!(nested(&["w"; 64].join(" + "), 6), format!("[[10,{}", 4 * 64i64.pow(6)));
+    assert!(nested("increase(w) + rate(w)", 7).contains("more than 64 functions"));
+}
