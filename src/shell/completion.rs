@@ -26,6 +26,9 @@ const FUNCTIONS: &[(&str, &str)] = &[
     ("spread", "aggregate"),
     ("stddev", "aggregate"),
     ("sum", "aggregate"),
+    ("increase", "aggregate"),
+    ("rate", "aggregate"),
+    ("time_weighted_mean", "aggregate"),
     ("bottom", "selector"),
     ("first", "selector"),
     ("last", "selector"),
@@ -42,6 +45,7 @@ const FUNCTIONS: &[(&str, &str)] = &[
     ("ceil", "transformation"),
     ("cos", "transformation"),
     ("cumulative_sum", "transformation"),
+    ("date_part", "transformation"),
     ("derivative", "transformation"),
     ("difference", "transformation"),
     ("elapsed", "transformation"),
@@ -76,6 +80,7 @@ const FUNCTIONS: &[(&str, &str)] = &[
     ("none", "fill"),
     ("previous", "fill"),
     ("linear", "fill"),
+    ("carry", "fill"),
 ];
 
 /// Keywords that start a statement.
@@ -330,7 +335,8 @@ impl CursorContext<'_> {
             return values;
         }
         match self.clause().as_str() {
-            "SELECT" => self.columns(true),
+            "SELECT" | "HAVING" => self.columns(true),
+            "BY" if self.is_in_order_by() => self.order_by(last),
             "WHERE" => self.condition(last),
             "BY" => self.group_by(last),
             "KEY" => self.tags(),
@@ -341,8 +347,10 @@ impl CursorContext<'_> {
 
     /// Returns the keyword of the clause that contains the cursor.
     fn clause(&self) -> String {
-        let clause_keywords =
-            ["SELECT", "FROM", "INTO", "WHERE", "BY", "KEY", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "ORDER"];
+        let clause_keywords = [
+            "SELECT", "FROM", "INTO", "WHERE", "BY", "KEY", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "ORDER",
+            "HAVING",
+        ];
         let found =
             self.preceding.iter().rev().find_map(|token| clause_keywords.iter().find(|word| token.is(word)));
         found.map(|word| (*word).to_owned()).unwrap_or_default()
@@ -462,7 +470,17 @@ impl CursorContext<'_> {
             candidates
                 .extend(function_candidates(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
         }
-        candidates.extend(keyword_candidates(&["FROM", "AS", "INTO", "DISTINCT"]));
+        candidates.extend(keyword_candidates(&[
+            "FROM",
+            "AS",
+            "INTO",
+            "DISTINCT",
+            "CASE WHEN",
+            "WHEN",
+            "THEN",
+            "ELSE",
+            "END",
+        ]));
         candidates
     }
 
@@ -473,21 +491,45 @@ impl CursorContext<'_> {
             let mut candidates = vec![candidate("time", "timestamp")];
             candidates.extend(self.tags());
             candidates.extend(self.fields());
-            candidates.push(candidate("now()", "time"));
+            candidates.extend([candidate("now()", "time"), candidate("date_part(", "calendar")]);
             return candidates;
         }
-        keyword_candidates(&["AND", "OR", "GROUP BY", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"])
+        keyword_candidates(&[
+            "AND",
+            "OR",
+            "IN (",
+            "NOT IN (",
+            "GROUP BY",
+            "ORDER BY time DESC",
+            "LIMIT",
+            "SLIMIT",
+            "OFFSET",
+        ])
+    }
+
+    fn is_in_order_by(&self) -> bool {
+        self.preceding.windows(2).rfind(|pair| pair[1].is("BY")).is_some_and(|pair| pair[0].is("ORDER"))
+    }
+
+    fn order_by(&self, last: &Token) -> Vec<Candidate> {
+        if !last.is("BY") && !last.is(",") {
+            return keyword_candidates(&["DESC", "ASC", "LIMIT", "SLIMIT", "OFFSET"]);
+        }
+        let aliases = self.preceding.windows(2).filter(|pair| pair[0].is("AS"));
+        let aliases = aliases.map(|pair| candidate(quote_ident(&pair[1].name()), "column"));
+        [candidate("time", "timestamp")].into_iter().chain(aliases).chain(self.tags()).collect()
     }
 
     fn group_by(&self, last: &Token) -> Vec<Candidate> {
         if last.is("BY") || last.is(",") {
             let mut candidates = vec![candidate("time(", "windows"), candidate("*", "all tags")];
             candidates.extend(self.tags());
+            candidates.push(candidate("date_part(", "calendar"));
             return candidates;
         }
         let mut candidates =
             function_candidates(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
-        candidates.extend(keyword_candidates(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
+        candidates.extend(keyword_candidates(&["HAVING", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
         candidates
     }
 
@@ -524,7 +566,7 @@ fn keyword_candidates(words: &[&str]) -> Vec<Candidate> {
 }
 
 fn function_candidates(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
-    let fill_options = ["null", "none", "previous", "linear"];
+    let fill_options = ["null", "none", "previous", "linear", "carry"];
     FUNCTIONS
         .iter()
         .filter(|(_, kind)| include(kind))
@@ -608,6 +650,8 @@ mod tests {
         check("SELECT x FROM cpu GROUP BY |", &["time(", "*", "host", "region"]);
         check("SELECT x FROM cpu GROUP BY time(1m) f|", &["fill("]);
         check("SHOW TAG VALUES FROM cpu WITH KEY = |", &["host", "region"]);
+        check("SELECT mean(x) AS m FROM cpu ORDER BY |", &["time", "m", "host"]);
+        check("SELECT mean(x) FROM cpu GROUP BY host HAVING inc|", &["increase("]);
         check("SHOW TAG KEYS ON |", &["d", "other"]);
         check("SHOW DATABASES; DROP MEASUREMENT c|", &["cpu"]);
     }

@@ -10,7 +10,7 @@ const KEYWORDS = (
   'SELECT FROM WHERE GROUP BY ORDER LIMIT OFFSET SLIMIT SOFFSET FILL AND OR AS INTO DESC ASC SHOW DATABASES MEASUREMENTS SERIES CARDINALITY ' +
   'EXACT TAG FIELD KEYS VALUES WITH KEY IN RETENTION POLICIES POLICY ON CREATE DATABASE DROP DELETE ALTER DURATION REPLICATION DEFAULT QUERIES ' +
   'KILL QUERY USERS USER PASSWORD GRANT REVOKE ALL PRIVILEGES CONTINUOUS SUBSCRIPTIONS STATS DIAGNOSTICS SHARDS SERVERS EXPLAIN ANALYZE ' +
-  'ESTIMATE BEGIN END TIME'
+  'ESTIMATE BEGIN END TIME HAVING NOT CASE WHEN THEN ELSE'
 ).split(' ')
 
 const FUNCTIONS: Record<string, string> = {
@@ -36,6 +36,10 @@ const FUNCTIONS: Record<string, string> = {
   moving_average: '(field, N)',
   integral: 'area under the curve',
   elapsed: 'time between rows',
+  increase: 'growth of a counter',
+  rate: 'growth of a counter per second',
+  time_weighted_mean: 'average over time',
+  date_part: "('dow', time)",
   holt_winters: 'forecast',
 }
 
@@ -60,7 +64,7 @@ export const influxql = StreamLanguage.define({
     if (stream.match(/^'(?:\\.|[^'\\])*'?/)) return 'string'
     if (stream.match(/^\$\w+/)) return 'parameter'
     if (stream.match(/^\/(?:\\.|[^/\\])+\//)) return 'string'
-    if (stream.match(/^\d+(?:\.\d+)?(?:ns|us|µ|u|ms|s|m|h|d|w)?/)) return 'number'
+    if (stream.match(/^\d+(?:\.\d+)?(?:ns|us|µ|u|ms|mo|s|m|h|d|w|y)?/)) return 'number'
     const word = stream.match(/^[A-Za-z_]\w*/) as RegExpMatchArray | null
     if (!word) {
       stream.next()
