@@ -1,0 +1,95 @@
+"""Generates conditions, CASE and arithmetic, in InfluxQL and SQL at once."""
+
+from dataclasses import dataclass
+from random import Random
+
+from .data import SQL_TYPES, STRINGS, TAGS
+from .model import Expr, Kind, Precision
+from .oracle import PARTS, part_sql
+
+
+def date_part(part: str, zone: str) -> Expr:
+    return Expr(f"date_part('{part}', time)", part_sql(part, zone), "integer")
+
+
+def tag(name: str) -> Expr:
+    return Expr(name, name, "string")
+
+
+def combine(template: str, operands: list[Expr], kind: Kind = "boolean", sql: str = "") -> Expr:
+    """Formats operands with a template. `sql` is the template for SQL, if it differs."""
+    return Expr(
+        template.format(*(operand.influxql for operand in operands)),
+        (sql or template).format(*(operand.sql for operand in operands)),
+        kind,
+        Precision.EXACT if kind == "boolean" else max(operand.precision for operand in operands),
+        tuple(field for operand in operands for field in operand.fields),
+    )
+
+
+@dataclass
+class Expressions:
+    random: Random
+
+    def literal(self, kind: Kind) -> Expr:
+        text = {
+            "float": str(self.random.randint(-8, 160) / 4),
+            "integer": str(self.random.randint(-1, 8)),
+            "string": repr(self.random.choice(STRINGS)),
+            "boolean": self.random.choice(["true", "false"]),
+        }[kind]
+        return Expr(text, f"({text})::{SQL_TYPES[kind]}", kind)
+
+    def likely_value(self, operand: Expr) -> str:
+        if operand.influxql in TAGS:
+            return repr(self.random.choice([*TAGS[operand.influxql], "unknown"]))
+        if operand.influxql.startswith("date_part"):
+            return str(self.random.randint(*PARTS[operand.influxql.split("'")[1]]))
+        return self.literal(operand.kind).influxql
+
+    def comparison(self, operand: Expr) -> Expr:
+        random = self.random
+        if operand.precision == Precision.APPROXIMATE:
+            # No result is close enough to this threshold for rounding to matter.
+            return combine(f"{{}} {random.choice('<>')} {random.randrange(30)}.0137", [operand])
+        if random.random() < 0.3:
+            values = ", ".join(self.likely_value(operand) for _ in range(random.randint(1, 4)))
+            return combine(f"{{}} {random.choice(['IN', 'NOT IN'])} ({values})", [operand])
+        operator = random.choice(["=", "!="] + ["<", "<=", ">", ">="] * 2 * operand.numeric)
+        return combine(f"{{}} {operator} {self.likely_value(operand)}", [operand])
+
+    def condition(self, required: Expr, others: list[Expr]) -> Expr:
+        first = self.comparison(required)
+        if self.random.random() < 0.7:
+            return first
+        second = self.condition(self.random.choice(others), others)
+        return combine(f"({{}} {self.random.choice(['AND', 'OR', 'OR'])} {{}})", [first, second])
+
+    def case(self, required: Expr, values: list[Expr], others: list[Expr], numeric: bool = False) -> Expr:
+        """Returns a CASE that tests `required`. It may test `others`, and test or return `values`."""
+        random = self.random
+        families: list[list[Kind]] = [["integer"], ["integer", "float"], ["string"], ["boolean"]]
+        kinds = random.choice(families[:2] if numeric else families)
+        choices = [self.literal(kind) for kind in kinds * 3] + [v for v in values if v.kind in kinds]
+        template = "CASE WHEN {} THEN {}"
+        operands = [self.condition(required, values + others), random.choice(choices)]
+        choices.append(Expr("NULL", "NULL"))
+        if random.random() < 0.4:
+            template += " WHEN {} THEN {}"
+            operands += [self.comparison(random.choice(values + others)), random.choice(choices)]
+        if random.random() < 0.7:
+            template += " ELSE {}"
+            operands.append(random.choice(choices))
+        is_float = any(operand.kind == "float" for operand in operands)
+        return combine(template + " END", operands, "float" if is_float else kinds[0])
+
+    def arithmetic(self, left: Expr, right: Expr, nested: bool) -> Expr:
+        kind: Kind = "integer" if left.kind == right.kind == "integer" else "float"
+        # An outer query would truncate an integer quotient, and an approximate divisor may or may not be 0.
+        divisible = not (nested and kind == "integer") and right.precision != Precision.APPROXIMATE
+        if not divisible or self.random.random() < 0.6:
+            return combine(f"({{}} {self.random.choice('+-*')} {{}})", [left, right], kind)
+        sql = "CASE WHEN {1} = 0 THEN {0} * 0 ELSE {0} / {1} END"
+        result = combine("({} / {})", [left, right], "float", sql)
+        precision = max(result.precision, Precision.ROUNDED)
+        return Expr(result.influxql, result.sql, "float", precision, result.fields)

@@ -1,0 +1,77 @@
+"""The DuckDB connection and its calendar arithmetic."""
+
+import duckdb  # type: ignore[import-not-found]
+
+from .model import Row, Window
+
+ZONES = [
+    "UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Lord_Howe", "America/Asuncion",
+]
+PARTS = {
+    "year": (2022, 2024), "quarter": (1, 4), "month": (1, 12), "day": (1, 31), "hour": (0, 23),
+    "minute": (0, 59), "second": (0, 59), "dow": (0, 6), "isodow": (1, 7), "doy": (1, 366), "week": (1, 53),
+    "millisecond": (0, 6 * 10**4), "microsecond": (0, 6 * 10**7), "nanosecond": (0, 6 * 10**10),
+    "epoch": (1_660_000_000, 1_720_000_000),
+}
+
+# `instant` does not use DuckDB's conversion, because the first occurrence of a repeated time must win.
+SETUP = """
+SET threads = 1;
+SET TimeZone = 'UTC';
+CREATE MACRO wall(t, z) AS timezone(z, make_timestamptz(t // 1000));
+CREATE MACRO utc_offset(t, z) AS epoch_ns(wall(t, z)) - t;
+CREATE MACRO candidate(clock, z, shift) AS epoch_ns(clock) - utc_offset(epoch_ns(clock + to_days(shift)), z);
+CREATE MACRO instant(clock, z) AS CASE
+    WHEN wall(candidate(clock, z, -2), z) != clock AND wall(candidate(clock, z, 2), z) = clock
+    THEN candidate(clock, z, 2) ELSE candidate(clock, z, -2) END;
+"""
+
+
+def part_sql(part: str, zone: str) -> str:
+    """Returns the SQL for a date part of the column `t`."""
+    if part == "epoch":
+        return "(t // 1000000000)"
+    if part == "nanosecond":
+        return "(t % 60000000000)"
+    return f"date_part('{part}', wall(t, '{zone}'))"
+
+
+class Oracle:
+    def __init__(self) -> None:
+        self.connection = duckdb.connect(config={"autoinstall_known_extensions": False})
+        self.connection.execute(SETUP)
+        # On tables this small, the other optimizers cost more time than they save.
+        useful = {"filter_pushdown", "unused_columns"}
+        unused = [name for (name,) in self.run("FROM duckdb_optimizers()") if name not in useful]
+        self.run(f"SET disabled_optimizers = '{','.join(unused)}'")
+        self.window_tables: dict[tuple[Window, str], str] = {}
+
+    def run(self, sql: str) -> list[Row]:
+        return list(self.connection.execute(sql).fetchall())
+
+    def windows(self, window: Window, zone: str) -> str:
+        """Returns the name of a table with each window's number `n`, start `lo` and exclusive end `hi`."""
+        if (window, zone) not in self.window_tables:
+            name = self.window_tables[window, zone] = f"windows{len(self.window_tables)}"
+            if window.months:
+                step, per_year = f"to_months(n::INT * {window.months})", 12 / window.months
+            else:
+                step, per_year = f"to_hours(n * {window.hours})", 8766 / window.hours
+            first_year = 48 if window.months else 52
+            self.run(f"""
+                CREATE TABLE {name} AS SELECT n, lo, lead(lo) OVER (ORDER BY n) hi FROM (
+                    SELECT n, instant(clock, '{zone}') lo FROM (
+                        SELECT n, TIMESTAMP '1970-01-01' + {step} + INTERVAL '{window.sql_offset}' AS clock
+                        FROM range({int(first_year * per_year) - 2}, {int(55 * per_year) + 4}) r(n)))""")
+        return self.window_tables[window, zone]
+
+    def boundaries(self, zone: str, start: int, end: int) -> list[int]:
+        """Returns a zone's month starts and, three times each to give them weight, its clock changes."""
+        months = self.windows(Window("1mo", months=1), zone)
+        rows = self.run(f"""
+            SELECT lo FROM {months} WHERE lo BETWEEN {start} AND {end}
+            UNION ALL SELECT t FROM range(3), (
+                SELECT t FROM range({start}, {end}, 1800000000000) r(t)
+                WHERE utc_offset(t, '{zone}') != utc_offset(t - 1000, '{zone}'))
+            ORDER BY 1""")
+        return [row[0] for row in rows]

@@ -1,0 +1,72 @@
+"""Translates a query to SQL that returns the series name, the tags, the time and the columns, in order."""
+
+from .aggregates import Aggregation
+from .model import Query
+from .oracle import Oracle
+
+
+def source(oracle: Oracle, query: Query) -> str:
+    """Returns the points that satisfy WHERE, apart from its time range."""
+    terms = " AND ".join(term.sql for term in query.where) or "true"
+    if query.subquery:
+        return f"FROM ({translate(oracle, query.subquery)}) WHERE {terms}"
+    name = repr("_".join(query.measurements)) if query.join else "m"
+    measurements = ", ".join(map(repr, query.measurements))
+    return f"SELECT *, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+
+
+def unordered_rows(oracle: Oracle, query: Query) -> str:
+    sql = source(oracle, query)
+    if query.calls:
+        sql = Aggregation(oracle, query, sql).sql()
+        return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+    if query.subquery:
+        # Every row of a subquery is returned, even if the selected columns are null.
+        return sql
+    if query.time_range:
+        sql += f" AND t >= {query.time_range[0]} AND t < {query.time_range[1]}"
+    present = [f"{field} IS NOT NULL" for column in query.columns.values() for field in column.fields]
+    return f"{sql} AND ({' OR '.join(present)})"
+
+
+def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
+    if not limit:
+        return sql
+    count, offset = limit
+    return f"FROM ({sql}) QUALIFY {rank} BETWEEN {offset + 1} AND {offset + count}"
+
+
+def translate(oracle: Oracle, query: Query) -> str:
+    sql = unordered_rows(oracle, query)
+    identity = ["series", *query.tags]
+    parts = [f"p{n}" for n in range(len(query.parts))]
+    # As in InfluxDB, ORDER BY time DESC also reverses the series.
+    reverse = " DESC" if query.descending else ""
+    # DuckDB sorts nulls last in both directions.
+    keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
+    row_order = ", ".join([*keys, f"t{reverse}", *parts])
+    series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in identity])
+    in_series = f"OVER (PARTITION BY {', '.join(identity)} ORDER BY {row_order})"
+    if keys:
+        values = ", ".join(f"{key.sql} AS key{n}" for n, (key, _) in enumerate(query.order))
+        sql = f"SELECT *, {values} FROM ({sql})"
+    sql = keep(sql, f"row_number() {in_series}", query.row_limit)
+    if keys:
+        firsts = ", ".join(f"first_value(key{n}) {in_series} first_key{n}" for n in range(len(keys)))
+        sql = f"SELECT *, {firsts} FROM ({sql})"
+    sql = keep(sql, f"dense_rank() OVER (ORDER BY {series_order})", query.series_limit)
+    columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
+    sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
+    if query.into:
+        return written_points(query, sql)
+    return sql if query.nested else f"{sql} ORDER BY {series_order}, {row_order}"
+
+
+def written_points(query: Query, sql: str) -> str:
+    """Returns the points that INTO writes: date parts become tags, and rows of only nulls are skipped."""
+    tags = {name: name for name in query.tags}
+    tags |= {part: f"p{n}::VARCHAR" for n, part in enumerate(query.parts)}
+    fields = [f'"{name}"' for name in query.columns]
+    columns = [repr(query.into), *(tags[name] for name in sorted(tags)), "t", *fields]
+    present = " OR ".join(f"{field} IS NOT NULL" for field in fields)
+    return f"SELECT {', '.join(columns)} FROM ({sql}) WHERE {present} ORDER BY ALL"
