@@ -169,6 +169,10 @@ pub(crate) async fn create_continuous_query(
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
+    // InfluxDB accepts queries that can never run, so only those that it cannot parse are checked.
+    if create.select.has_extended_clauses() {
+        tidemark_query::plan::compile::compile(&create.select, now)?;
+    }
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());

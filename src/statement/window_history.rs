@@ -140,6 +140,8 @@ mod tests {
         check("sum(d)", "(SELECT difference(sum(v)) AS d FROM m GROUP BY time(10s))", Some((1, 0)));
         check("sum(d)", "(SELECT difference(sum(v)) AS d FROM m GROUP BY time(5m))", Some((5, 0)));
         check("sum(a)", "(SELECT moving_average(v, 3) AS a FROM m)", None);
+        check("increase(v)", "m", Some((GAP_WINDOWS, 0)));
+        check_with_fill("max(v)", "m", "fill(carry)", Some((GAP_WINDOWS, 0)));
         check("sum(v), cumulative_sum(sum(v))", "m", None);
         check("exponential_moving_average(sum(v), 3)", "m", None);
         check("moving_average(sum(v), 100000000)", "m", None);

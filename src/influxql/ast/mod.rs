@@ -484,6 +484,18 @@ impl SelectStatement {
         Ok(None)
     }
 
+    /// Returns whether the statement or a subquery has a clause that InfluxDB cannot parse.
+    pub fn has_extended_clauses(&self) -> bool {
+        self.has_calendar_windows()
+            || self.having.is_some()
+            || self.sorts_by_values()
+            || self.fill == Fill::Carry
+            || self
+                .sources
+                .iter()
+                .any(|source| matches!(source, Source::Subquery(inner) if inner.has_extended_clauses()))
+    }
+
     /// Returns whether the statement groups by months or years.
     pub fn has_calendar_windows(&self) -> bool {
         self.dimensions.iter().any(|dimension| {

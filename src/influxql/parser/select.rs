@@ -248,6 +248,9 @@ impl Parser<'_> {
 
     fn parse_sort_field(&mut self) -> Result<SortField> {
         let name = Some(self.parse_ident()?);
+        if self.peek_token().token == Token::OpenParen {
+            return Err(ParseError::new("ORDER BY takes column names, not calls; name the column with AS"));
+        }
         let ascending = !self.consume_if(Token::Desc);
         if ascending {
             self.consume_if(Token::Asc);

@@ -2,19 +2,26 @@
 
 use std::sync::Arc;
 
-use tidemark_influxql::ast::{BinaryOp, CASE, Expr, MeasurementName, VarRef};
+use tidemark_influxql::ast::{BinaryOp, CASE, Expr, Field, MeasurementName, VarRef};
 
 use super::combine::SOURCES_MAX;
 use super::compile::CompiledSource;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, data_type, is_counter_function};
-use super::walk::collect_refs;
+use super::walk::{collect_calls, collect_refs};
 use crate::error::{QueryError, Result};
 
 impl ResolvedSelect {
-    /// Sets `joined` if every column has a qualified field and at least one such field exists. Adds their
-    /// types to those references, for outer queries.
-    pub(super) fn detect_join(&mut self) {
+    /// Sets `joined` if the query is a join. Fails if it would be one with other sources or columns.
+    pub(super) fn detect_join(&mut self) -> Result<()> {
+        let having = self.compiled.statement.having.clone();
+        let mut has_dot = false;
+        for expr in self.fields.iter().map(|field| &field.expr).chain(&having) {
+            expr.walk(&mut |expr| has_dot |= matches!(expr, Expr::VarRef(var) if var.name.contains('.')));
+        }
+        if !has_dot {
+            return Ok(());
+        }
         let name = |source: &CompiledSource| match source {
             CompiledSource::Measurement(measurement) => match &measurement.name {
                 MeasurementName::Name(name) => Some(name.clone()),
@@ -22,10 +29,37 @@ impl ResolvedSelect {
             },
             CompiledSource::Subquery(_) => None,
         };
-        if !(2..=SOURCES_MAX).contains(&self.compiled.sources.len()) {
-            return;
+        let listed: Option<Vec<String>> = self.compiled.sources.iter().map(name).collect();
+        let can_join = listed.as_ref().is_some_and(|names| names.len() <= SOURCES_MAX);
+        self.joined = listed.unwrap_or_else(|| measurement_names(&self.sources));
+        // In other raw queries, a dotted name that is not stored is simply a missing field.
+        let may_join = !self.compiled.is_raw || (can_join && self.joined.len() > 1);
+        if may_join && let Some(fields) = self.qualified_fields() {
+            self.fields = fields;
+            return can_join.then_some(()).ok_or_else(|| QueryError::statement(format!(
+                "measurement.field needs a FROM clause that lists at most {SOURCES_MAX} measurements by name"
+            )));
         }
-        self.joined = self.compiled.sources.iter().map(name).collect::<Option<_>>().unwrap_or_default();
+        let mut calls = Vec::new();
+        having.iter().for_each(|having| collect_calls(having, &mut calls));
+        for call in calls.into_iter().filter(|_| self.selects_plain_field()) {
+            if self.unqualify(call)?.0.is_some() {
+                return Err(QueryError::statement(format!(
+                    "{call} in HAVING needs a join, in which every column names its measurement"
+                )));
+            }
+        }
+        self.joined.clear();
+        Ok(())
+    }
+
+    fn selects_plain_field(&self) -> bool {
+        self.fields.iter().any(|field| matches!(self.unqualify(&field.expr), Ok((None, _))))
+    }
+
+    /// Returns the select list if every column has a qualified field and at least one such field exists. Adds
+    /// their types to those references, for outer queries.
+    fn qualified_fields(&self) -> Option<Vec<Field>> {
         let (mut fields, mut has_field) = (Vec::new(), false);
         for mut field in self.fields.iter().cloned() {
             let (mut has_reference, mut is_qualified, mut has_plain_field) = (false, false, false);
@@ -46,14 +80,11 @@ impl ResolvedSelect {
             // Such a column can have values in InfluxDB.
             let is_extension = field.expr.contains_call(&|name| name == CASE || is_counter_function(name));
             if (has_reference && !is_qualified) || (has_plain_field && !is_extension) {
-                return self.joined.clear();
+                return None;
             }
             fields.push(field);
         }
-        match has_field {
-            true => self.fields = fields,
-            false => self.joined.clear(),
-        }
+        has_field.then_some(fields)
     }
 
     /// Returns the measurement and the unqualified reference. The longest measurement name wins.
@@ -129,6 +160,20 @@ impl ResolvedSelect {
     }
 }
 
+/// Returns whether a source reads the measurement, directly or in a subquery.
 fn is_named(source: &ResolvedSource, name: &str) -> bool {
-    matches!(source, ResolvedSource::Measurement(source) if source.schema.measurement == name.as_bytes())
+    match source {
+        ResolvedSource::Measurement(source) => source.schema.measurement == name.as_bytes(),
+        ResolvedSource::Subquery(inner) => inner.sources.iter().any(|source| is_named(source, name)),
+    }
+}
+
+fn measurement_names(sources: &[ResolvedSource]) -> Vec<String> {
+    let names = |source: &ResolvedSource| match source {
+        ResolvedSource::Measurement(source) => {
+            vec![String::from_utf8_lossy(&source.schema.measurement).into()]
+        }
+        ResolvedSource::Subquery(inner) => measurement_names(&inner.sources),
+    };
+    sources.iter().flat_map(names).collect()
 }

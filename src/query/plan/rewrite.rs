@@ -485,7 +485,7 @@ async fn expand(
         }
     }
     let mut select = ResolvedSelect { compiled, fields, dimensions, sources, joined: Vec::new() };
-    select.detect_join();
+    select.detect_join()?;
     Ok(select)
 }
 
