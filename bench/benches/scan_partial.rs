@@ -99,7 +99,7 @@ fn scans(c: &mut Criterion) {
     let mut group = c.benchmark_group("scan_partial");
     group.sample_size(10).measurement_time(Duration::from_secs(3));
     group.throughput(Throughput::Elements((HOSTS * ROWS * FIELDS) as u64));
-    let hour = Some(Window { every: 3600 * SECOND, offset: 0 });
+    let hour = Some(Window::Fixed { every: 3600 * SECOND, offset: 0 });
     let cases = [
         ("sum by time(1h), host", request(PartialKind::Sum, hour, &["host"])),
         ("max by time(1h)", request(PartialKind::Max, hour, &[])),

@@ -67,8 +67,8 @@ impl Windows {
             return (self.start, self.end.saturating_add(1));
         };
         if let Some(calendar) = self.calendar() {
-            let index = calendar.index_of(time.min(MAX_TIME));
-            return (calendar.start(index).max(MIN_TIME), calendar.start(index + 1));
+            let (start, end) = calendar.bounds(time.min(MAX_TIME));
+            return (start.max(MIN_TIME), end);
         }
         let time = time.saturating_sub(offset);
         let utc_offset = self.zone_offset(time);
@@ -162,19 +162,25 @@ impl Windows {
         if shift != 0 && shift.abs() < every { shift } else { 0 }
     }
 
-    /// Returns the interval as the storage engine's fixed-width [`Window`]. Returns `None` if there is no
-    /// interval, or if the widths vary.
-    pub(crate) fn fixed_window(&self) -> Option<Window> {
-        match (self.interval, self.zone) {
-            (Some(Interval { every, offset, months: None }), None) => Some(Window { every, offset }),
-            _ => None,
+    /// Returns the interval, unless the widths vary.
+    pub(crate) fn fixed_window(&self) -> Option<Interval> {
+        self.interval.filter(|_| !self.is_irregular())
+    }
+
+    /// Returns windows for the storage engine that cross no boundary of these windows in the inclusive `range`.
+    pub(crate) fn for_scan(&self, range: (i64, i64)) -> Option<Window> {
+        match self.calendar() {
+            Some(months) => Some(Window::Months(months)),
+            None => self
+                .fixed_subdivision(range)
+                .map(|Interval { every, offset, .. }| Window::Fixed { every, offset }),
         }
     }
 
     /// Returns fixed-width windows that cross no boundary of these windows in the inclusive `range`. They are
     /// narrower only for months, or if the time zone's offset changes. Returns `None` if there is no
     /// interval, or if the range is too long to search for such changes.
-    pub(crate) fn fixed_subdivision(&self, range: (i64, i64)) -> Option<Window> {
+    pub(crate) fn fixed_subdivision(&self, range: (i64, i64)) -> Option<Interval> {
         if let Some(calendar) = self.calendar() {
             let days =
                 Self { interval: Some(Interval::fixed(DAY, calendar.offset.rem_euclid(DAY))), ..*self };
@@ -197,7 +203,7 @@ impl Windows {
                 width = gcd(gcd(width, utc_offset - first_offset), transition);
             }
         }
-        Some(Window { every: width, offset: (offset - first_offset).rem_euclid(width) })
+        Some(Interval::fixed(width, (offset - first_offset).rem_euclid(width)))
     }
 
     /// Returns the first time after `before` at which the zone has the offset that it has at `after`.

@@ -64,8 +64,8 @@ use remote::{Peers, RemoteShards, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 
-/// The feature level that adds summaries, candidates and derivations to scans.
-const EXTENDED_SCANS_LEVEL: u32 = 3;
+/// The feature level that has all kinds of windows, summaries, candidates and derivations in scans.
+const EXTENDED_SCANS_LEVEL: u32 = 4;
 
 /// The memory limit per core for building a [`TagCoreIndex`].
 const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;

@@ -1,5 +1,7 @@
 //! Timestamps (nanoseconds since the Unix epoch), half-open time ranges and `GROUP BY` windows.
 
+use tidemark_calendar::months::MonthWindows;
+
 /// The minimum valid timestamp of a point.
 pub const TIME_MIN: i64 = i64::MIN + 2;
 /// The maximum valid timestamp of a point. It is below `i64::MAX` so that a half-open range can include it.
@@ -36,19 +38,26 @@ impl TimeRange {
     }
 }
 
-/// `GROUP BY time(every, offset)`: windows start at `offset + k * every`. Both in nanoseconds, `every > 0`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Window {
-    pub every: i64,
-    pub offset: i64,
+/// The windows of `GROUP BY time()`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Window {
+    /// Windows start at `offset + k * every`. Both are in nanoseconds, and `every` is positive.
+    Fixed {
+        every: i64,
+        offset: i64,
+    },
+    Months(MonthWindows),
 }
 
 impl Window {
     /// Returns the start of the window that contains `timestamp`, saturating at `i64::MIN`.
     #[cfg(test)]
     pub(crate) fn start_of(&self, timestamp: i64) -> i64 {
-        let shifted = timestamp as i128 - self.offset as i128;
-        let start = shifted.div_euclid(self.every as i128) * self.every as i128 + self.offset as i128;
+        let (every, offset) = match *self {
+            Self::Fixed { every, offset } => (i128::from(every), i128::from(offset)),
+            Self::Months(months) => return months.bounds(timestamp).0,
+        };
+        let start = (i128::from(timestamp) - offset).div_euclid(every) * every + offset;
         start.max(i64::MIN as i128) as i64
     }
 }

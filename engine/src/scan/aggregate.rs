@@ -20,7 +20,7 @@ use super::partial::PartialTable;
 use super::projection::{Output, Projection, SeriesProjection, convert_column};
 use super::request::{PartialCall, PartialKind};
 use super::source::{ColumnStats, MatchedSeries, Sources};
-use super::window::common_window_start;
+use super::window::BlockWindows;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::rows_max;
@@ -43,6 +43,7 @@ pub(crate) struct PartialAggregator<'a, D: Disk> {
 pub(crate) struct AggregationState {
     pub table: PartialTable,
     pub reserved_bytes: u64,
+    block_windows: BlockWindows,
 }
 
 /// A list with at most one item per call. Most queries have few calls, and then need no allocation.
@@ -80,7 +81,7 @@ const STATS_NS: u64 = 60;
 impl<D: Disk> PartialAggregator<'_, D> {
     pub(crate) fn new_state(&self) -> AggregationState {
         let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types);
-        AggregationState { table, reserved_bytes: 0 }
+        AggregationState { table, reserved_bytes: 0, block_windows: BlockWindows::default() }
     }
 
     /// Adds one series to the aggregates.
@@ -235,7 +236,10 @@ impl<D: Disk> PartialAggregator<'_, D> {
             return Ok(());
         }
         let block = &unread.block;
-        let start = common_window_start(self.window, self.time.start, block.time_min, block.time_max);
+        let start = match self.window {
+            Some(window) => state.block_windows.common_start(window, block.time_min, block.time_max),
+            None => Some(self.time.start),
+        };
         let is_unchanged = series.filter().is_none() && !self.projection.has_derivations();
         let Some(start) = start.filter(|_| self.uses_stats && is_unchanged && unread.is_fully_in_range)
         else {
@@ -414,7 +418,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let (earliest, latest) = (block.time_min, block.time_max);
         let has_no_nulls = count == block.rows;
         match kind {
-            PartialKind::Moments | PartialKind::Values => StatsOutcome::Read,
+            PartialKind::Moments | PartialKind::Values | PartialKind::Segments => StatsOutcome::Read,
             PartialKind::Count => {
                 state.table.add_count(slot, call, count as u64);
                 StatsOutcome::Applied

@@ -68,11 +68,11 @@ impl ScanRequest {
                 "an aggregate refers to column {column}, but there are only {count} columns"
             ));
         }
-        match window.filter(|window| window.every <= 0) {
-            Some(window) => {
-                invalid(format!("the window length must be positive, but is {} ns", window.every))
+        match window {
+            Some(Window::Fixed { every: every @ ..=0, .. }) => {
+                invalid(format!("the window length must be positive, but is {every} ns"))
             }
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 }
@@ -187,12 +187,15 @@ pub enum PartialKind {
     Moments,
     /// A count, accompanied by [`ValueCounts`](super::summary::ValueCounts).
     Values,
+    /// A count, accompanied by a [`Segment`](super::summary::Segment) for each block. The core does not join
+    /// them, because another core may hold the points between them.
+    Segments,
 }
 
 impl PartialKind {
     /// Returns whether the aggregate also produces [`ScanChunk::Summaries`].
     pub fn has_summary(self) -> bool {
-        matches!(self, Self::Moments | Self::Values)
+        matches!(self, Self::Moments | Self::Values | Self::Segments)
     }
 }
 

@@ -45,11 +45,12 @@ impl Iterator for Runs<'_> {
             self.at = self.times.len();
             return Some(Run { start: self.range_start, rows: first..self.times.len() });
         };
-        let (start, end) =
-            match self.next_window_start.and_then(|start| Some((start, start.checked_add(window.every)?))) {
-                Some((start, end)) if time < end => (start, Some(end)),
-                _ => window_bounds(window, time),
-            };
+        let (start, end) = match (window, self.next_window_start) {
+            (Window::Fixed { every, .. }, Some(start)) if time < start.saturating_add(every) => {
+                (start, start.checked_add(every))
+            }
+            _ => window_bounds(window, time),
+        };
         self.next_window_start = end;
         self.at = match end {
             Some(end) => first + count_below(&self.times[first..], end),
@@ -61,30 +62,40 @@ impl Iterator for Runs<'_> {
 
 /// Returns the start and end of the window that contains `time`. The end is `None` if it exceeds `i64::MAX`.
 pub(crate) fn window_bounds(window: Window, time: i64) -> (i64, Option<i64>) {
+    let (every, offset) = match window {
+        Window::Fixed { every, offset } => (every, offset),
+        Window::Months(months) => {
+            let (start, end) = months.bounds(time);
+            return (start, (time < end && end < i64::MAX).then_some(end));
+        }
+    };
     let fast = time
-        .checked_sub(window.offset)
-        .and_then(|shifted| time.checked_sub(shifted.rem_euclid(window.every)))
-        .and_then(|start| Some((start, start.checked_add(window.every)?)));
+        .checked_sub(offset)
+        .and_then(|shifted| time.checked_sub(shifted.rem_euclid(every)))
+        .and_then(|start| Some((start, start.checked_add(every)?)));
     if let Some((start, end)) = fast {
         return (start, Some(end));
     }
-    let shifted = i128::from(time) - i128::from(window.offset);
-    let start = i128::from(time) - shifted.rem_euclid(i128::from(window.every));
-    let end = start + i128::from(window.every);
+    let shifted = i128::from(time) - i128::from(offset);
+    let start = i128::from(time) - shifted.rem_euclid(i128::from(every));
+    let end = start + i128::from(every);
     (start.max(i128::from(i64::MIN)) as i64, i64::try_from(end).ok())
 }
 
-/// Returns the start of the window that contains both `first` and `last`, if there is one. Without windows,
-/// returns `range_start`.
-pub(crate) fn common_window_start(
-    window: Option<Window>,
-    range_start: i64,
-    first: i64,
-    last: i64,
-) -> Option<i64> {
-    let Some(window) = window else { return Some(range_start) };
-    let (start, end) = window_bounds(window, first);
-    end.is_none_or(|end| last < end).then_some(start)
+/// Finds the windows of blocks. It remembers the last one, because a month takes longer to compute than a
+/// block's statistics take to apply.
+#[derive(Default)]
+pub(crate) struct BlockWindows(Range<i64>);
+
+impl BlockWindows {
+    /// Returns the start of the window that contains both `first` and `last`, if there is one.
+    pub(crate) fn common_start(&mut self, window: Window, first: i64, last: i64) -> Option<i64> {
+        if !self.0.contains(&first) {
+            let (start, end) = window_bounds(window, first);
+            self.0 = start..end.unwrap_or(i64::MAX);
+        }
+        self.0.contains(&last).then_some(self.0.start)
+    }
 }
 
 /// Counts the ascending `times` that are less than `end`. `times[0]` must be less than `end`.
@@ -116,12 +127,12 @@ mod tests {
 
     #[test]
     fn windows_at_the_limits_of_time_do_not_overflow() {
-        let window = Window { every: i64::MAX, offset: 5 };
+        let window = Window::Fixed { every: i64::MAX, offset: 5 };
         let all_runs: Vec<Run> = runs(Some(window), 0, &[TIME_MIN, 0, 5, TIME_MAX]).collect();
         assert_eq!(all_runs.iter().map(|run| run.rows.len()).collect::<Vec<_>>(), vec![1, 1, 2]);
         assert_eq!(all_runs[0].start, window.start_of(TIME_MIN));
-        assert_eq!(common_window_start(Some(window), 0, 5, TIME_MAX), Some(5));
-        assert_eq!(common_window_start(Some(window), 0, 4, 5), None);
+        assert_eq!(BlockWindows::default().common_start(window, 5, TIME_MAX), Some(5));
+        assert_eq!(BlockWindows::default().common_start(window, 4, 5), None);
     }
 
     proptest! {
@@ -133,7 +144,7 @@ mod tests {
         ) {
             times.sort();
             times.dedup();
-            let window = Window { every, offset };
+            let window = Window::Fixed { every, offset };
             let mut expected: Vec<Run> = Vec::new();
             for (at, time) in times.iter().enumerate() {
                 let start = window.start_of(*time);

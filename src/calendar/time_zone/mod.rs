@@ -39,6 +39,16 @@ impl Zone {
         system_zone.or_else(|| name.parse().ok().map(Self::BuiltIn))
     }
 
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::BuiltIn(zone) => zone.name(),
+            Self::System(rules) => {
+                let mut zones = SYSTEM_ZONES.get().into_iter().flatten();
+                zones.find(|(_, other)| std::ptr::eq(*other, rules)).map_or("", |(name, _)| name)
+            }
+        }
+    }
+
     /// Returns the UTC offset in seconds at `time`, a Unix time in seconds.
     #[inline]
     pub fn offset_at(self, time: i64) -> i64 {

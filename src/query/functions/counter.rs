@@ -1,10 +1,13 @@
 //! `increase`, `rate` and `time_weighted_mean`, which are computed from pairs of consecutive points.
 //!
-//! A pair never spans two stored series. The results of a group's series are added per window.
+//! A pair never spans two stored series. The results of a group's series are added per window. The input
+//! consists of points, or of [`Segment`]s that each lie within one window.
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{FieldType, Value};
+use tidemark_engine::model::binary::BinaryCodec;
+use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::scan::summary::Segment;
 use tidemark_influxql::duration::SECOND;
 
 use super::Points;
@@ -41,8 +44,8 @@ pub(crate) struct Counter<'a> {
     windows: Windows,
     ascending: bool,
     context: &'a QueryContext,
-    /// The previous point of the current series, in the query's direction.
-    previous: Option<(i64, Value)>,
+    /// The previous segment of the current series, in the query's direction.
+    previous: Option<Segment>,
     /// The bounds of the current window, and the total of the current series in it.
     window: Option<((i64, i64), Total)>,
     totals: BTreeMap<i64, Total>,
@@ -58,13 +61,27 @@ impl<'a> Counter<'a> {
         Self { function, windows, ascending, context, previous: None, window: None, totals: BTreeMap::new() }
     }
 
-    /// Adds the next point of the current series.
-    pub(crate) async fn push(&mut self, point: (i64, Value)) -> Result<()> {
-        match (self.previous.replace(point.clone()), self.ascending) {
-            (Some(previous), true) => self.add_pair(previous, Some(point)).await,
-            (None, true) => Ok(()),
-            (previous, false) => self.add_pair(point, previous).await,
+    /// Adds the next numbers or [encoded segments](encode_segment) of the current series.
+    pub(crate) async fn push(&mut self, times: &[i64], column: &Column) -> Result<()> {
+        for row in (0..times.len()).filter(|row| column.is_present(*row)) {
+            let segment = match &column.data {
+                ColumnData::String(encoded) => Segment::take(&mut encoded.get(row)).ok(),
+                _ => Segment::of(times, column, row..row + 1),
+            };
+            let Some(segment) = segment else { continue };
+            match (self.previous.replace(segment), self.ascending) {
+                (Some(previous), true) => self.add_pair(previous, Some(segment)).await?,
+                (None, true) => {}
+                (previous, false) => self.add_pair(segment, previous).await?,
+            }
+            if segment.first.0 < segment.last.0 {
+                let is_mean = matches!(self.function, CounterFunction::TimeWeightedMean { .. });
+                let (_, total) = self.open_window(segment.first.0)?;
+                total.amount += if is_mean { segment.area } else { segment.increase };
+                total.nanoseconds += segment.last.0.abs_diff(segment.first.0) as f64;
+            }
         }
+        Ok(())
     }
 
     pub(crate) async fn finish_series(&mut self) -> Result<()> {
@@ -74,23 +91,24 @@ impl<'a> Counter<'a> {
         self.close_window()
     }
 
-    /// Adds a point and the one that follows it in time, if any.
-    async fn add_pair(&mut self, (time, value): (i64, Value), next: Option<(i64, Value)>) -> Result<()> {
+    /// Adds the gap between a segment and the one that follows it in time, if any.
+    async fn add_pair(&mut self, segment: Segment, next: Option<Segment>) -> Result<()> {
         if let CounterFunction::TimeWeightedMean { until } = self.function {
-            let (mut from, until) = (time.max(self.windows.start), next.map_or(until, |next| next.0));
+            let (mut from, until) =
+                (segment.last.0.max(self.windows.start), next.map_or(until, |next| next.first.0));
             while from < until {
                 let (end, total) = self.open_window(from)?;
                 // At a clock change, a window may not contain the time that it was computed for.
                 let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);
-                total.amount += to_float(&value) * to.abs_diff(from) as f64;
+                total.amount += segment.last_value() * to.abs_diff(from) as f64;
                 total.nanoseconds += to.abs_diff(from) as f64;
                 from = to;
                 self.context.consume_cpu_budget(PAIR_NS).await?;
             }
-        } else if let Some((next_time, next_value)) = next {
-            let (_, total) = self.open_window(next_time)?;
-            total.amount += step(&value, &next_value);
-            total.nanoseconds += next_time.abs_diff(time) as f64;
+        } else if let Some(next) = next {
+            let (_, total) = self.open_window(next.first.0)?;
+            total.amount += segment.step_to(&next);
+            total.nanoseconds += next.first.0.abs_diff(segment.last.0) as f64;
         }
         self.context.consume_cpu_budget(PAIR_NS).await
     }
@@ -136,21 +154,9 @@ impl<'a> Counter<'a> {
     }
 }
 
-/// Subtracts integers before converting them, because large counters have more digits than a float.
-fn step(from: &Value, to: &Value) -> f64 {
-    let difference = match (from, to) {
-        (Value::Integer(from), Value::Integer(to)) => (i128::from(*to) - i128::from(*from)) as f64,
-        (Value::Unsigned(from), Value::Unsigned(to)) => (i128::from(*to) - i128::from(*from)) as f64,
-        _ => to_float(to) - to_float(from),
-    };
-    if difference < 0.0 { to_float(to) } else { difference }
-}
-
-fn to_float(value: &Value) -> f64 {
-    match value {
-        Value::Float(value) => *value,
-        Value::Integer(value) => *value as f64,
-        Value::Unsigned(value) => *value as f64,
-        Value::Boolean(_) | Value::String(_) => f64::NAN,
-    }
+/// Turns a segment into a string, in which form it passes from one plan to another.
+pub(crate) fn encode_segment(segment: Segment) -> Value {
+    let mut bytes = Vec::with_capacity(size_of::<Segment>());
+    segment.put(&mut bytes);
+    Value::String(bytes)
 }

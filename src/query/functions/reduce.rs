@@ -7,8 +7,10 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::scan::summary::Segment;
 
 use super::Points;
+use super::counter::encode_segment;
 use super::statistics::{
     best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
 };
@@ -24,6 +26,8 @@ pub(crate) enum Reduce {
     Sum,
     Mean,
     Spread,
+    /// The input of the [counter functions](super::counter).
+    Segment,
     Min,
     Max,
     First,
@@ -44,6 +48,7 @@ impl Reduce {
         match self {
             Self::Count => FieldType::Integer,
             Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
+            Self::Segment => FieldType::String,
             _ => input,
         }
     }
@@ -86,6 +91,7 @@ pub(crate) struct Reducer {
 #[derive(Debug, Clone, Default)]
 struct Accumulator {
     count: i64,
+    segment: Option<Segment>,
     /// `float`, `integer` and `unsigned` are running sums. Only the one for the input's type is used.
     float: f64,
     integer: i64,
@@ -165,6 +171,12 @@ impl Reducer {
                     Some(_) => rows.filter(|row| values.is_present(*row)).count() as i64,
                 };
             }
+            Reduce::Segment => {
+                // One at a time, because the rows may descend.
+                let points = rows.filter_map(|row| Segment::of(times, values, row..row + 1));
+                self.accumulator.segment =
+                    self.accumulator.segment.into_iter().chain(points).reduce(Segment::join);
+            }
             Reduce::Sum | Reduce::Mean => self.accumulator.add(values, rows),
             Reduce::Spread => self.accumulator.update_min_max(values, rows),
             _ if values.present.is_none() => self.buffer.append(times, values, aux.iter().copied(), rows),
@@ -205,6 +217,7 @@ impl Reducer {
         match self.function {
             Reduce::Count | Reduce::Sum | Reduce::Mean | Reduce::Spread if self.accumulator.count == 0 => {}
             Reduce::Count => self.out.push(start, Some(Value::Integer(self.accumulator.count))),
+            Reduce::Segment => self.out.push(start, self.accumulator.segment.map(encode_segment)),
             Reduce::Sum => self.out.push(start, self.accumulator.sum(input)),
             Reduce::Mean => self.out.push(start, self.accumulator.mean(input)),
             Reduce::Spread => self.out.push(start, self.accumulator.spread()),

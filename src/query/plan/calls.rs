@@ -7,7 +7,7 @@ use super::inputs::Inputs;
 use super::planner::Planner;
 use super::rewrite::ResolvedSource;
 use super::tree::{CallInput, CallNode, CallPlan};
-use super::types::{Type, type_of};
+use super::types::{SEGMENT, Type, type_of};
 use crate::error::{QueryError, Result};
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
@@ -196,6 +196,7 @@ pub(super) fn reduce_function(call: &Call) -> Result<Reduce> {
         "sum" => Reduce::Sum,
         "mean" => Reduce::Mean,
         "spread" => Reduce::Spread,
+        SEGMENT => Reduce::Segment,
         "min" => Reduce::Min,
         "max" => Reduce::Max,
         "first" => Reduce::First,

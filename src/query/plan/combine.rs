@@ -21,7 +21,7 @@ use super::operators::{Combination, Operator, Part, PartKind};
 use super::planner::Planner;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
 use super::tree::{Output, Plan};
-use super::types::{Type, is_counter_function, is_scalar_function};
+use super::types::{SEGMENT, Type, is_counter_function, is_scalar_function};
 use super::walk::{collect_calls, collect_refs, replace_outermost};
 use crate::error::{QueryError, Result};
 use crate::functions::counter::CounterFunction;
@@ -31,7 +31,7 @@ use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
 /// The most SELECTs that one query is split into. All of them run at once.
 pub(super) const SOURCES_MAX: usize = 128;
 /// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
-const PARTIAL_WINDOW_MIN: i64 = 900 * SECOND;
+const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 
 impl ResolvedSelect {
     pub(super) fn is_combined(&self) -> bool {
@@ -223,6 +223,20 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
     (every >= PARTIAL_WINDOW_MIN).then(|| Interval::fixed(every, parts.offset % every))
 }
 
+/// Returns the windows in which the cores summarize the points of a counter function, if they do.
+fn segment_windows(select: &ResolvedSelect) -> Option<Windows> {
+    let windows = Some(select.compiled.windows()).filter(|_| !select.reads_subquery())?;
+    if windows.interval.is_none_or(Interval::is_calendar) {
+        return Some(windows);
+    }
+    let interval = windows.fixed_subdivision((windows.start, windows.end))?;
+    (interval.every >= PARTIAL_WINDOW_MIN).then_some(Windows {
+        interval: Some(interval),
+        zone: None,
+        ..windows
+    })
+}
+
 /// Turns `mean(x)` into `1.0 * sum(x) / count(x)`.
 fn split_mean(expr: &Expr) -> Option<Expr> {
     let args = expr.arguments_of("mean")?;
@@ -261,8 +275,16 @@ impl Builder<'_> {
             exprs = vec![raw_argument(&call.args[0], &select.sources)?];
             dimensions
                 .extend(select.tag_keys().into_iter().filter(|tag| !self.plan.dimensions.contains(tag)));
-            select = select.into_raw();
-            PartKind::Counter(counter_function(&select, call)?)
+            let function = counter_function(&select, call)?;
+            match segment_windows(&select).filter(|_| matches!(exprs[0], Expr::VarRef(_))) {
+                None => select = select.into_raw(),
+                Some(Windows { interval, zone, .. }) => {
+                    let compiled = &mut select.compiled;
+                    (compiled.interval, compiled.zone, compiled.fill) = (interval, zone, Fill::None);
+                    exprs = vec![Expr::call(SEGMENT, exprs)];
+                }
+            }
+            PartKind::Counter(function)
         } else if whole.compiled.fill == Fill::Carry {
             exprs.push(last.clone());
             select.compiled.fill = Fill::None;

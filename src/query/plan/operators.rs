@@ -43,7 +43,7 @@ pub(crate) enum PartKind {
     Results,
     /// The source returns the input of each function, which has the given type.
     ByDateParts(Vec<(Reduce, FieldType)>),
-    /// The source returns the points of each stored series.
+    /// The source returns the points, or the encoded segments, of each stored series.
     Counter(CounterFunction),
     /// The source returns the result and the last raw value of each window.
     Carry,

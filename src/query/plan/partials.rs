@@ -66,6 +66,7 @@ fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])
         Reduce::First if kind.is_number() || is_one_string => &[PartialKind::First],
         Reduce::Last if kind != Type::String || is_one_string => &[PartialKind::Last],
         _ if !kind.is_number() => return None,
+        Reduce::Segment => &[PartialKind::Segments],
         Reduce::Sum => &[PartialKind::Sum],
         Reduce::Mean => &[PartialKind::Sum, PartialKind::Count],
         Reduce::Spread => &[PartialKind::Min, PartialKind::Max],

@@ -18,7 +18,7 @@ use crate::functions::reduce::Reduce;
 #[derive(Debug)]
 pub(crate) struct Pushdown {
     pub reduction: Reduction,
-    /// The windows of the cores. Several may make up one month, or one window in a time zone.
+    /// The windows of the cores. Several may make up one window in a time zone.
     pub window: Option<Window>,
     /// The subqueries between the measurement and the plan, innermost first.
     pub derivations: Vec<Derivation>,
@@ -53,7 +53,7 @@ fn choose(plan: &Plan) -> Option<Pushdown> {
     let derivations = derivations(plan)?;
     let window = match plan.windows.interval {
         None => None,
-        Some(_) => Some(plan.windows.fixed_subdivision(plan.read_range)?),
+        Some(_) => Some(plan.windows.for_scan(plan.read_range)?),
     };
     let reduction = match PartialAggregates::for_plan(plan) {
         Some(partials) => Reduction::Partials(partials),

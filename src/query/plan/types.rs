@@ -139,6 +139,9 @@ pub(crate) fn is_scalar_function(name: &str) -> bool {
     is_math_function(name) || matches!(name, CASE | DATE_PART)
 }
 
+/// The internal aggregate that summarizes points for a counter function. Parsed names are lower case.
+pub(super) const SEGMENT: &str = "SEGMENT";
+
 /// Returns whether a function is [computed from consecutive points](crate::functions::counter).
 pub(crate) fn is_counter_function(name: &str) -> bool {
     matches!(name, "increase" | "rate" | "time_weighted_mean")
@@ -183,6 +186,7 @@ fn call_type(call: &Call, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
         return Ok(math_type(&call.name, &types));
     }
     Ok(match call.name.as_str() {
+        SEGMENT => Type::String,
         "mean"
         | "median"
         | "integral"

@@ -27,6 +27,7 @@ fn extensions_return_the_documented_rows() {
         ("sum(v) FROM m GROUP BY h HAVING count(v) > 2", "[[0,8"),
         ("v FROM (SELECT v FROM m ORDER BY v DESC LIMIT 2)", "[[10,9],[2678400,10"),
         ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
+        ("sum(m.v) FROM m", "[[0,27"),
         ("sum(m.v) FROM m, dots", "[[0,8"),
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
         ("sum(CASE WHEN x > 1 THEN 1 END), sum(x::integer), sum(x) FROM dots", "[[0,1,1,1.5"),
@@ -49,6 +50,9 @@ fn unsupported_combinations_are_errors() {
         ("top(v, 2) FROM m GROUP BY date_part('dow', time)", "not supported with GROUP BY date_part()"),
         ("sum(v) FROM m HAVING x > 1", "x in HAVING is neither"),
         ("sum(v) FROM m ORDER BY h", "h in ORDER BY is neither"),
+        ("sum(m.v) / sum(n.w) FROM /^[mn]$/", "measurements by name"),
+        ("sum(m.v) / sum(n.w) FROM (SELECT v FROM m), n", "measurements by name"),
+        ("sum(v) FROM m, n HAVING sum(n.w) > 1", "in HAVING needs a join"),
         ("m.v + n.w FROM m, n", "outside a function"),
         ("sum(m.v) + rate(w) FROM m, n", "without a measurement"),
         ("sum(m.v), sum(n.w) FROM m, n WHERE m.v > n.w", "cannot be combined"),
@@ -61,6 +65,23 @@ fn unsupported_combinations_are_errors() {
     ] {
         let response = query_json(&source, &format!("SELECT {query}"));
         assert!(response.contains(expected), "{query}: {response}");
+    }
+}
+
+#[test]
+fn counters_and_months_are_reduced_on_the_cores() {
+    let lines: String =
+        (0..2_000).map(|at| format!("m,h={} v={}i {}\n", at % 2, at % 77, at * 3_600)).collect();
+    let mut source = source(&lines, "");
+    for clauses in ["", "GROUP BY time(1w) ORDER BY time DESC", "GROUP BY time(1mo) tz('Europe/Berlin')"] {
+        let query =
+            format!("SELECT increase(v), rate(v), sum(v) FROM m WHERE time > 1d AND time < 90d {clauses}");
+        let [pushed, from_rows] = [false, true].map(|reads_rows| {
+            source.lacks_extended_scans = reads_rows;
+            (query_json(&source, &query), query_chunks(&source, &query).1)
+        });
+        assert_eq!(pushed.0, from_rows.0, "{query}");
+        assert!(pushed.1 < from_rows.1 / 10, "{query} read {} of {} points", pushed.1, from_rows.1);
     }
 }
 

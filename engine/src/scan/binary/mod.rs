@@ -9,14 +9,13 @@ mod pushdown;
 use super::request::*;
 use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 use crate::model::column_binary::{put_numbers, take_numbers};
-use crate::model::{Column, FieldType, ShardRef, Window};
+use crate::model::{Column, FieldType, ShardRef};
 use crate::{binary_enum, binary_struct};
 
 /// Expressions nested deeper than this are rejected as malformed. The nesting limit for InfluxQL statements
 /// is lower, so valid queries never reach this one.
 const EXPR_DEPTH_MAX: u32 = 256;
 
-binary_struct!(Window { every, offset });
 binary_struct!(ShardRef { shard, group });
 binary_struct!(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
 binary_struct!(ScanGroup { values });
@@ -31,6 +30,7 @@ binary_enum!(PartialKind {
     5 => Last,
     6 => Moments,
     7 => Values,
+    8 => Segments,
 });
 binary_enum!(BinaryOp {
     0 => Or,
@@ -444,7 +444,7 @@ impl PartialColumn {
     fn matches_call(&self, call: &PartialCall, types: &[FieldType]) -> bool {
         let column_type = types.get(call.column).copied();
         let (expected_type, has_times) = match call.kind {
-            PartialKind::Count | PartialKind::Moments | PartialKind::Values => {
+            PartialKind::Count | PartialKind::Moments | PartialKind::Values | PartialKind::Segments => {
                 (Some(FieldType::Integer), false)
             }
             PartialKind::Sum => (column_type, false),

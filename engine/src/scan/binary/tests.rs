@@ -2,12 +2,15 @@
 //! value.
 
 use proptest::prelude::*;
+use tidemark_calendar::months::MonthWindows;
+use tidemark_calendar::time_zone::Zone;
 
 use super::*;
 use crate::Error;
+use crate::model::Window;
 use crate::model::binary::{decode_exact, encode};
 use crate::model::{ColumnData, ShardGroupId, ShardId, StringColumn, TagFilter, TimeRange, Value};
-use crate::scan::summary::{Moments, Summary, ValueCounts, WindowSummary};
+use crate::scan::summary::{Moments, Segment, Summary, ValueCounts, WindowSummary};
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..4)
@@ -113,12 +116,16 @@ fn expr() -> impl Strategy<Value = Expr> {
 }
 
 fn output() -> impl Strategy<Value = ScanOutput> {
-    let kind = (0u8..8).prop_map(|number| {
+    let kind = (0u8..9).prop_map(|number| {
         decode_exact::<PartialKind>(&[number]).expect("failed to decode an aggregate kind")
     });
     let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });
-    let window = prop::option::of((any::<i64>(), any::<i64>()))
-        .prop_map(|window| window.map(|(every, offset)| Window { every, offset }));
+    let fixed = (1..i64::MAX, any::<i64>()).prop_map(|(every, offset)| Window::Fixed { every, offset });
+    let months = (2..u16::MAX, any::<(i64, bool)>()).prop_map(|(months, (offset, has_zone))| {
+        let zone = Zone::from_name("Europe/Berlin").filter(|_| has_zone);
+        Window::Months(MonthWindows { months, first_month: 1, offset, zone })
+    });
+    let window = prop::option::of(prop_oneof![fixed, months]);
     let selection = (window.clone(), 0u8..6, any::<(u32, u32, Vec<u32>, u64)>()).prop_map(
         |(window, ranking, (column, count, best_per_tags, seed))| {
             let ranking = decode_exact(&[ranking]).expect("failed to decode a ranking");
@@ -151,7 +158,11 @@ fn summaries_chunk() -> impl Strategy<Value = ScanChunk> {
     });
     let values = any::<(Vec<u64>, Vec<(u64, u64)>)>()
         .prop_map(|(singles, counted)| Summary::Values(ValueCounts { singles, counted }));
-    (any::<(u32, i64)>(), prop_oneof![moments, values]).prop_map(|((call, window), summary)| {
+    let segment =
+        (field_type(), any::<[(i64, u64); 2]>(), -1e9..1e9).prop_map(|(field_type, [first, last], area)| {
+            Summary::Segment(Segment { field_type, first, last, increase: 0.5, area })
+        });
+    (any::<(u32, i64)>(), prop_oneof![moments, values, segment]).prop_map(|((call, window), summary)| {
         ScanChunk::Summaries {
             group: ScanGroup { values: Vec::new() },
             summaries: vec![WindowSummary { call, window, summary }],

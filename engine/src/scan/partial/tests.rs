@@ -98,7 +98,7 @@ proptest! {
         every in 1i64..40,
         split_index in 0usize..6,
     ) {
-        let window = Window { every, offset: 3 };
+        let window = Window::Fixed { every, offset: 3 };
         let (windows, partials) = build_table(&series, window).finish(false);
         check(&series, window, &windows, &partials);
 
@@ -128,7 +128,7 @@ fn interleaved_float_sums_match_per_window_sums_exactly() {
         times.iter().map(|at| (at * 7919 % 1000) as f64 / 7.0 * 1e3f64.powi((at % 5) as i32)).collect();
     let floats = Column { data: ColumnData::Float(values.clone()), present: None };
     for every in [1_000, 400, 333, 90, 7] {
-        let window = Window { every, offset: 60 };
+        let window = Window::Fixed { every, offset: 60 };
         let mut table = PartialTable::new(Some(window), 0, &calls()[1..2], &[FieldType::Float]);
         table.add_rows(&times, std::slice::from_ref(&floats));
         let (windows, partials) = table.finish(false);
@@ -155,7 +155,7 @@ fn strings_support_every_aggregate_except_sum() {
 
 #[test]
 fn descending_result_omits_empty_windows() {
-    let window = Some(Window { every: 10, offset: 0 });
+    let window = Some(Window::Fixed { every: 10, offset: 0 });
     let mut table = PartialTable::new(window, 0, &calls(), &[FieldType::Integer]);
     let values = [Some(Value::Integer(1)), None, Some(Value::Integer(2))];
     table.add_rows(&[5, 15, 25], &[column(FieldType::Integer, &values)]);

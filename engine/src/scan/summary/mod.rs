@@ -1,13 +1,17 @@
-//! Partial aggregates whose state is more than one value: [`Moments`] for `stddev`, and [`ValueCounts`] for
-//! `median`, `percentile`, `mode` and `count(distinct())`.
+//! Partial aggregates whose state is more than one value: [`Moments`] for `stddev`, [`ValueCounts`] for
+//! `median`, `percentile`, `mode` and `count(distinct())`, and a [`Segment`] for counter functions.
 
 mod moments;
+mod segment;
 mod value_counts;
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 pub use self::moments::Moments;
 pub(crate) use self::moments::Sums;
+pub use self::segment::Segment;
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
 use super::request::PartialKind;
@@ -17,6 +21,7 @@ use crate::model::{Column, ColumnData, kernel};
 pub enum Summary {
     Moments(Moments),
     Values(ValueCounts),
+    Segment(Segment),
 }
 
 impl Summary {
@@ -24,6 +29,7 @@ impl Summary {
         match self {
             Self::Moments(_) => PartialKind::Moments,
             Self::Values(_) => PartialKind::Values,
+            Self::Segment(_) => PartialKind::Segments,
         }
     }
 }
@@ -43,6 +49,7 @@ impl WindowSummary {
         let allocated = match &self.summary {
             Summary::Moments(moments) => moments.bytes(),
             Summary::Values(values) => values.bytes(),
+            Summary::Segment(_) => 0,
         };
         size_of::<Self>() + allocated
     }
@@ -64,6 +71,7 @@ enum Slots {
         floats: Vec<f64>,
     },
     Values(Vec<ValueCollector>),
+    Segments(Vec<SmallVec<[Segment; 1]>>),
 }
 
 impl SummaryBuilder {
@@ -72,6 +80,7 @@ impl SummaryBuilder {
         let slots = match kind {
             PartialKind::Moments => Slots::Moments { moments: Vec::new(), floats: Vec::new() },
             PartialKind::Values => Slots::Values(Vec::new()),
+            PartialKind::Segments => Slots::Segments(Vec::new()),
             _ => return None,
         };
         Some(Self { call, slots, bytes: 0 })
@@ -82,6 +91,7 @@ impl SummaryBuilder {
         match &mut self.slots {
             Slots::Moments { moments, .. } => moments.push(Moments::default()),
             Slots::Values(collectors) => collectors.push(ValueCollector::default()),
+            Slots::Segments(segments) => segments.push(SmallVec::new()),
         }
     }
 
@@ -98,6 +108,10 @@ impl SummaryBuilder {
                 collectors[slot].add(column, rows);
                 self.bytes += collectors[slot].bytes();
             }
+            Slots::Segments(segments) => {
+                segments[slot].extend(Segment::of(times, column, rows));
+                self.bytes += size_of::<Segment>() + size_of::<WindowSummary>();
+            }
         }
     }
 
@@ -108,6 +122,7 @@ impl SummaryBuilder {
             Slots::Values(collectors) => {
                 std::mem::take(&mut collectors[slot]).finish().map(Summary::Values).for_each(emit);
             }
+            Slots::Segments(segments) => segments[slot].drain(..).map(Summary::Segment).for_each(emit),
         }
     }
 }

@@ -63,7 +63,7 @@ proptest! {
     ) {
         case.steps = dense_steps.unwrap_or(case.steps);
         let sources = block_on(build_shards(&case.steps));
-        let window = every.map(|every| Window { every, offset: 0 });
+        let window = every.map(|every| Window::Fixed { every, offset: 0 });
         for ranking in RANKINGS {
             let selection = Selection { window, column: 1, ranking, count, best_per_tags: vec![], seed: 0 };
             check(&case, sources.clone(), selection);

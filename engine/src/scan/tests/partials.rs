@@ -30,7 +30,7 @@ fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, V
         Some(best.clone())
     };
     match kind {
-        PartialKind::Count | PartialKind::Moments | PartialKind::Values => {
+        PartialKind::Count | PartialKind::Moments | PartialKind::Values | PartialKind::Segments => {
             Some((0, Value::Integer(rows.len() as i64))).filter(|_| !rows.is_empty())
         }
         PartialKind::Sum => {
@@ -124,7 +124,7 @@ proptest! {
         case.steps.truncate(if has_random_steps { 12 } else { 0 });
         case.steps.splice(0..0, dense);
         case.condition = if case.condition == 1 { 1 } else { 0 };
-        let window = every.map(|every| Window { every, offset: 7 });
+        let window = every.map(|every| Window::Fixed { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
         check_partials(&case, block_on(build_shards_with_block_rows(&case.steps, 40)), window, kinds);
     }
@@ -135,7 +135,7 @@ proptest! {
         every in prop::option::of(1i64..90),
         kind in 0usize..8,
     ) {
-        let window = every.map(|every| Window { every, offset: 7 });
+        let window = every.map(|every| Window::Fixed { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
         check_partials(&case, block_on(build_shards(&case.steps)), window, kinds);
     }
@@ -182,7 +182,7 @@ fn aggregates_use_statistics_instead_of_reading_blocks() {
                 cache: view.cache,
             };
             let scan = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {
-                let window = every.map(|every| Window { every, offset: 0 });
+                let window = every.map(|every| Window::Fixed { every, offset: 0 });
                 let calls =
                     kinds.iter().flat_map(|kind| [0, 1].map(|column| PartialCall { column, kind: *kind }));
                 let output = ScanOutput::Partials { window, calls: calls.collect() };

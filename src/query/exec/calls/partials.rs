@@ -4,7 +4,7 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
-use super::summaries::{from_moments, from_values};
+use super::summaries::{from_moments, from_segments, from_values};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
@@ -35,7 +35,10 @@ pub(super) async fn from_partials(
         (_, Some(column)) => (column, true),
         (_, None) => return Ok(None),
     };
-    let MergedPartials { windows, columns, moments, values } = partials;
+    let MergedPartials { windows, columns, moments, values, .. } = partials;
+    if *function == Reduce::Segment {
+        return Ok(from_segments(partials, context).await?.map(|points| (points, Vec::new())));
+    }
     if needs_values {
         let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
         let input = plan.inputs[column].kind.field_type().unwrap_or(FieldType::Float);

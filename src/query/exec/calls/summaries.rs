@@ -1,12 +1,15 @@
-//! Computes `stddev`, `median`, `percentile`, `mode` and `count(distinct())` from the cores' summaries.
+//! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())` and segments from the cores'
+//! summaries.
 
 use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::order_key;
-use tidemark_engine::scan::summary::{Moments, ValueCounts};
+use tidemark_engine::scan::summary::{Moments, Segment, ValueCounts};
 
 use crate::context::QueryContext;
 use crate::error::Result;
+use crate::exec::pushed::MergedPartials;
 use crate::functions::Points;
+use crate::functions::counter::encode_segment;
 use crate::functions::distribution::{self, Frequencies};
 use crate::functions::reduce::Reduce;
 use crate::functions::statistics::{median_of, median_positions, percentile_position};
@@ -29,6 +32,28 @@ pub(super) async fn from_moments(
         context.consume_cpu_budget(WINDOW_NS).await?;
     }
     Ok(points)
+}
+
+/// Joins the segments of each window. Returns `None` if they overlap, as those of overlapping shards may.
+pub(super) async fn from_segments(
+    partials: &MergedPartials,
+    context: &QueryContext,
+) -> Result<Option<Points>> {
+    let mut joined: Vec<Option<Segment>> = vec![None; partials.windows.len()];
+    for &(row, segment) in partials.segments.values() {
+        joined[row] = match joined[row] {
+            Some(earlier) if earlier.last.0 >= segment.first.0 => return Ok(None),
+            Some(earlier) => Some(earlier.join(segment)),
+            None => Some(segment),
+        };
+        context.consume_cpu_budget(WINDOW_NS).await?;
+    }
+    let mut points = Points::empty(FieldType::String, &[]);
+    for (start, segment) in partials.windows.iter().zip(joined) {
+        points.push(result_time(*start), segment.map(encode_segment));
+        context.consume_cpu_budget(WINDOW_NS).await?;
+    }
+    Ok(Some(points))
 }
 
 /// Returns the results and the [holes](crate::functions::reduce::Reducer::holes), or `None` if they depend on

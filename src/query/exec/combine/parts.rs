@@ -128,11 +128,7 @@ impl PartReader<'_> {
             let Some(stored) = first_in_order(heads, self.plan) else { break };
             for source in &order {
                 while let Some(batch) = sources[*source].next_if(|series| *series == *stored).await? {
-                    for (row, time) in batch.times.iter().enumerate() {
-                        if let Some(value) = batch.columns[0].get(row) {
-                            counter.push((*time, value)).await?;
-                        }
-                    }
+                    counter.push(&batch.times, &batch.columns[0]).await?;
                 }
             }
             counter.finish_series().await?;

@@ -1,8 +1,10 @@
 //! Merges the partial aggregates that the cores have computed for one tag set.
 
+use std::collections::BTreeMap;
+
 use tidemark_engine::scan::merge_partials;
 use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanChunk};
-use tidemark_engine::scan::summary::{Moments, Summary, ValueCounts, WindowSummary};
+use tidemark_engine::scan::summary::{Moments, Segment, Summary, ValueCounts, WindowSummary};
 use tidemark_engine::task::YieldBudget;
 
 use crate::context::QueryContext;
@@ -21,10 +23,13 @@ pub(crate) struct MergedPartials {
     /// These are indexed like `columns`, and then by row. They are empty for other kinds of aggregate.
     pub moments: Vec<Vec<Moments>>,
     pub values: Vec<Vec<Vec<ValueCounts>>>,
+    /// The segments of the plan's only call and their rows, by first timestamp and order of arrival.
+    pub segments: BTreeMap<(i64, usize), (usize, Segment)>,
 }
 
 impl MergedPartials {
-    /// Returns `None` if a time zone transition makes windows overlap.
+    /// Returns `None` if a time zone transition makes windows overlap, or if a node has other rules for the
+    /// zone.
     pub(crate) async fn merge(
         plan: &Plan,
         calls: &[PartialCall],
@@ -53,7 +58,8 @@ impl MergedPartials {
                 merge_parts(plan, calls, &parts).await
             }
         };
-        let mut merged = Self { windows, columns, moments: Vec::new(), values: Vec::new() };
+        let mut merged =
+            Self { windows, columns, moments: Vec::new(), values: Vec::new(), segments: BTreeMap::new() };
         // If the windows are irregular: those of the cores, and the query's window for each of them.
         let mut subdivision = None;
         if plan.windows.is_irregular() && plan.windows.interval.is_some() {
@@ -61,6 +67,9 @@ impl MergedPartials {
                 return Ok(None);
             };
             if starts != merged.windows {
+                if plan.windows.calendar().is_some() {
+                    return Ok(None);
+                }
                 let parts = [(starts.clone(), merged.columns)];
                 subdivision = Some((merged.windows, starts));
                 (merged.windows, merged.columns) = merge_parts(plan, calls, &parts).await;
@@ -94,6 +103,9 @@ impl MergedPartials {
 
     fn add_summary(&mut self, call: usize, row: usize, summary: Summary) {
         match summary {
+            Summary::Segment(segment) => {
+                self.segments.insert((segment.first.0, self.segments.len()), (row, segment));
+            }
             Summary::Moments(moments) => {
                 self.moments[call].resize_with(self.windows.len(), Moments::default);
                 self.moments[call][row].merge(moments);
