@@ -201,6 +201,7 @@ impl Display for Statement {
                 f.write_str("SHOW TAG KEYS")?;
                 write_on_clause(f, &show.database)?;
                 write_clause(f, " FROM ", &show.sources)?;
+                write_clause(f, " WITH KEY ", show.keys.as_slice())?;
                 write_where_clause(f, show.condition.as_ref())?;
                 write_clause(f, " ORDER BY ", &show.sort_fields)?;
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])?;

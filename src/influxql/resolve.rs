@@ -142,8 +142,9 @@ fn qualify_statement(statement: &mut Statement, database: &str, policy: &str) {
         ShowCardinality(show) => qualify_sources(&mut show.sources),
         // As in InfluxDB, these ignore qualifiers and cover all retention policies of one database.
         ShowTagKeys(show) => measurements(&mut show.sources).for_each(unqualify),
-        ShowTagValues(show) => measurements(&mut show.sources).for_each(unqualify),
         ShowMeasurements(show) => show.source.iter_mut().for_each(unqualify),
+        // A source covers all retention policies unless it names one.
+        ShowTagValues(show) => measurements(&mut show.sources).for_each(|source| source.database = None),
         _ => {}
     }
 }

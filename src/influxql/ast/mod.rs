@@ -281,6 +281,7 @@ pub struct ShowSeries {
 pub struct ShowTagKeys {
     pub database: Option<String>,
     pub sources: Vec<Source>,
+    pub keys: Option<TagKeyMatch>,
     pub condition: Option<Expr>,
     pub sort_fields: Vec<SortField>,
     pub limit: u64,

@@ -160,6 +160,7 @@ impl Parser<'_> {
         Ok(Statement::ShowTagKeys(ShowTagKeys {
             database: self.parse_on()?,
             sources: self.parse_from()?,
+            keys: if self.consume_if(Token::With) { Some(self.parse_key_match()?) } else { None },
             condition: self.parse_condition()?,
             sort_fields: self.parse_order_by()?,
             limit: self.parse_optional_count(Token::Limit)?,
@@ -186,7 +187,12 @@ impl Parser<'_> {
     }
 
     fn parse_with_key(&mut self) -> Result<TagKeyMatch> {
-        self.expect_all(&[Token::With, Token::Key])?;
+        self.expect(Token::With)?;
+        self.parse_key_match()
+    }
+
+    fn parse_key_match(&mut self) -> Result<TagKeyMatch> {
+        self.expect(Token::Key)?;
         let operator = self.next();
         match operator.token {
             Token::In => {

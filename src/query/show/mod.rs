@@ -2,7 +2,7 @@
 //!
 //! Series names, columns and errors match InfluxDB 1.8. SHOW SERIES, SHOW FIELD KEYS and the cardinality
 //! statements cover one retention policy (the one in the FROM clause, or the default). SHOW MEASUREMENTS,
-//! SHOW TAG KEYS and SHOW TAG VALUES cover the whole database.
+//! SHOW TAG KEYS and SHOW TAG VALUES cover the whole database by default.
 
 pub mod cardinality;
 #[cfg(any(test, feature = "sim"))]

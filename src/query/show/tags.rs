@@ -1,19 +1,19 @@
 //! SHOW TAG KEYS and SHOW TAG VALUES.
 //!
-//! Both cover all retention policies of a database. As in InfluxDB, source qualifiers, SLIMIT and SOFFSET are
-//! ignored.
+//! Both cover all retention policies of a database. A source of SHOW TAG VALUES can name one instead. As in
+//! InfluxDB, other source qualifiers, SLIMIT and SOFFSET are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tidemark_engine::model::{TimeRange, series_key};
-use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, TagKeyMatch};
+use tidemark_influxql::ast::{BinaryOp, Expr, Regex, ShowTagKeys, ShowTagValues, Source, TagKeyMatch};
 use tidemark_influxql::regex::Pattern;
 
 use super::schema::{self, Condition, MeasurementFilter};
 use super::{Page, ROW_NS, ShowContext, send_page};
 use crate::error::{QueryError, Result};
 use crate::result::{Cell, ChunkSplit, ResultSink};
-use crate::source::DataSource;
+use crate::source::{DataSource, PolicyName};
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,
@@ -38,7 +38,11 @@ pub async fn tag_keys(
             }
         }
     }
-    for (measurement, keys) in keys {
+    let matches = statement.keys.as_ref().map(key_matcher).transpose()?;
+    for (measurement, mut keys) in keys {
+        if let Some(matches) = &matches {
+            keys.retain(|key| matches(key));
+        }
         let rows = keys.into_iter().map(|key| vec![Cell::String(key)]);
         let page = Page { limit: statement.limit, offset: statement.offset };
         send_page(sink, context.yield_budget, ChunkSplit::Series, &measurement, &["tagKey"], rows, page)
@@ -59,11 +63,14 @@ pub async fn tag_values(
     let value_condition = condition.expr.as_ref().and_then(|expr| extract_terms(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| extract_terms(expr, false));
     let patterns = compile_patterns(value_condition.as_ref())?;
-    let names = MeasurementFilter::new(&statement.sources)?;
+    for name in statement.sources.iter().filter_map(named_policy) {
+        source.resolve_policy(context.database, name)?;
+    }
     let page = Page { limit: statement.limit, offset: statement.offset };
     let count_max = if value_condition.is_none() { page.rows_needed() } else { 0 };
     let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
     for policy in policies {
+        let Some(names) = sources_in(&statement.sources, &policy)? else { continue };
         let keys = keys_matching(&statement.keys, source, &policy, &names, context).await?;
         if keys.is_empty() {
             continue;
@@ -96,16 +103,45 @@ pub async fn tag_values(
     Ok(())
 }
 
+fn named_policy(source: &Source) -> Option<&str> {
+    match source {
+        Source::Measurement(measurement) => measurement.retention_policy.as_deref(),
+        Source::Subquery(_) => None,
+    }
+}
+
+/// Returns the measurements to read in `policy`, or `None` if every source names another policy.
+fn sources_in(sources: &[Source], policy: &PolicyName) -> Result<Option<MeasurementFilter>> {
+    let applies = |source: &&Source| named_policy(source).is_none_or(|name| name == policy.retention_policy);
+    let selected: Vec<Source> = sources.iter().filter(applies).cloned().collect();
+    (sources.is_empty() || !selected.is_empty()).then(|| MeasurementFilter::new(&selected)).transpose()
+}
+
+/// Returns a test for the tag keys that a `WITH KEY` clause selects.
+fn key_matcher(key_match: &TagKeyMatch) -> Result<Box<dyn Fn(&[u8]) -> bool + '_>> {
+    Ok(match key_match {
+        TagKeyMatch::Equal(key) => Box::new(move |tag| tag == key.as_bytes()),
+        TagKeyMatch::NotEqual(key) => Box::new(move |tag| tag != key.as_bytes()),
+        TagKeyMatch::In(keys) => {
+            let keys: BTreeSet<&[u8]> = keys.iter().map(String::as_bytes).collect();
+            Box::new(move |tag| keys.contains(tag))
+        }
+        TagKeyMatch::Matches(regex) | TagKeyMatch::NotMatches(regex) => {
+            let pattern = regex.compile().map_err(QueryError::statement)?;
+            Box::new(move |tag| pattern.is_match(tag) == matches!(key_match, TagKeyMatch::Matches(_)))
+        }
+    })
+}
+
 /// Returns the tag keys that a `WITH KEY` clause selects. Queries the schema unless the clause lists them.
 pub(super) async fn keys_matching(
     key_match: &TagKeyMatch,
     source: &impl DataSource,
-    policy: &crate::PolicyName,
+    policy: &PolicyName,
     names: &MeasurementFilter,
     context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    let pattern;
-    let matches: &dyn Fn(&[u8]) -> bool = match key_match {
+    let matches = match key_match {
         TagKeyMatch::Equal(key) => return Ok(vec![key.as_bytes().to_vec()]),
         TagKeyMatch::In(keys) => {
             let mut keys: Vec<&String> = keys.iter().collect();
@@ -113,15 +149,7 @@ pub(super) async fn keys_matching(
             keys.dedup();
             return Ok(keys.into_iter().map(|key| key.as_bytes().to_vec()).collect());
         }
-        TagKeyMatch::NotEqual(key) => &|tag| tag != key.as_bytes(),
-        TagKeyMatch::Matches(regex) => {
-            pattern = regex.compile().map_err(QueryError::statement)?;
-            &|tag| pattern.is_match(tag)
-        }
-        TagKeyMatch::NotMatches(regex) => {
-            pattern = regex.compile().map_err(QueryError::statement)?;
-            &|tag| !pattern.is_match(tag)
-        }
+        _ => key_matcher(key_match)?,
     };
     let schemas = schema::schema(source, policy, names, TimeRange::ALL, context).await?;
     let keys: BTreeSet<Vec<u8>> = schemas.into_iter().flat_map(|schema| schema.tag_keys).collect();

@@ -259,3 +259,14 @@ fn large_results_are_chunked_and_yield() {
     source.series.borrow_mut().truncate(3);
     assert_eq!(run_show("SHOW SERIES"), (expected(0..3), vec![3], true));
 }
+
+#[test]
+fn show_tag_keys_filters_by_key_before_paging() {
+    check(&[
+        ("SHOW TAG KEYS FROM cpu WITH KEY = host", "cpu: host"),
+        ("SHOW TAG KEYS FROM cpu WITH KEY != host LIMIT 1", "cpu: region"),
+        ("SHOW TAG KEYS FROM cpu WITH KEY IN (region, nope, host)", "cpu: host, region"),
+        ("SHOW TAG KEYS WITH KEY =~ /^r/ WHERE host = 'server01'", "cpu: region"),
+        ("SHOW TAG KEYS FROM cpu WITH KEY !~ /o/", ""),
+    ]);
+}
