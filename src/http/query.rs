@@ -177,9 +177,17 @@ impl Http {
         let chunk_size = parameters.is_true("chunked").then(|| {
             parameters.get("chunk_size").parse().ok().filter(|&rows: &usize| rows > 0).unwrap_or(CHUNK_ROWS)
         });
+        let has_string_times = match parameters.get("time_format").trim() {
+            "" | "epoch" => false,
+            "rfc3339" => true,
+            _ => {
+                return Err(ApiError::bad_request("Time format must be one of the following: rfc3339,epoch"));
+            }
+        };
         Ok(Options {
             format: head.format(),
-            epoch: Epoch::from_parameter(parameters.get("epoch")),
+            epoch: Epoch::from_parameter(parameters.get("epoch")).filter(|_| !has_string_times),
+            has_string_times,
             chunk_size,
             is_for_spreadsheet: parameters.is_enabled(SafetyParameter::Spreadsheet)?,
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },

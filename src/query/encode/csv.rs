@@ -14,7 +14,7 @@ use tidemark_engine::model::{Column, ColumnData};
 use super::Options;
 use super::encoded_rows::EncodedRows;
 use super::json::put_go_float;
-use super::time::put_local_time;
+use super::time::{put_local_time, put_rfc3339};
 use crate::result::{Cell, Cells, Series};
 
 /// The CSV implementation of [`super::Encoder`].
@@ -105,6 +105,9 @@ pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zon
 }
 
 fn put_time(out: &mut Vec<u8>, options: Options, time: i64, zone: Option<Zone>) {
+    if options.has_string_times {
+        return put_rfc3339(out, time, zone);
+    }
     if options.is_for_spreadsheet && options.epoch.is_none() {
         put_local_time(out, time, zone, b' ');
         return;

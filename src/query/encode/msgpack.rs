@@ -5,10 +5,12 @@
 //! is complete. An unchunked response is a single document, and a chunked response has one per chunk. A
 //! failed result contains only its error.
 
+use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
 use super::encoded_rows::EncodedRows;
+use super::time::put_rfc3339;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// The MessagePack implementation of [`super::Encoder`].
@@ -102,7 +104,7 @@ impl MessagePackEncoder {
                 let before = pending.bytes.len();
                 match encoded {
                     Some(encoded) => pending.bytes.extend_from_slice(encoded.get(row..row + 1)),
-                    None => put_row(&mut pending.bytes, self.options, &series.values, row),
+                    None => put_row(&mut pending.bytes, self.options, &series.values, series.zone, row),
                 }
                 self.pending_bytes += (pending.bytes.len() - before) as u64;
             }
@@ -185,14 +187,13 @@ impl MessagePackEncoder {
     }
 }
 
-pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], row: usize) {
-    let epoch_unit_ns = options.epoch.map(|epoch| epoch.unit_ns);
+pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zone: Option<Zone>, row: usize) {
     put_array(out, values.len() as u32);
     for cells in values {
         match cells {
-            Cells::Times(times) => put_time(out, times[row], epoch_unit_ns),
+            Cells::Times(times) => put_time(out, times[row], options, zone),
             Cells::Typed(column) => put_value(out, column, row),
-            Cells::Mixed(cells) => put_cell(out, &cells[row], epoch_unit_ns),
+            Cells::Mixed(cells) => put_cell(out, &cells[row], options, zone),
         }
     }
 }
@@ -322,9 +323,14 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(&value.to_bits().to_be_bytes());
 }
 
-fn put_time(out: &mut Vec<u8>, time: i64, epoch_unit_ns: Option<i64>) {
-    if let Some(unit) = epoch_unit_ns {
-        put_integer(out, time / unit);
+fn put_time(out: &mut Vec<u8>, time: i64, options: Options, zone: Option<Zone>) {
+    if options.has_string_times {
+        let mut text = Vec::new();
+        put_rfc3339(&mut text, time, zone);
+        return put_str(out, &text);
+    }
+    if let Some(epoch) = options.epoch {
+        put_integer(out, time / epoch.unit_ns);
         return;
     }
     out.extend_from_slice(&[0xc7, 12, 5]);
@@ -346,10 +352,10 @@ fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
     }
 }
 
-fn put_cell(out: &mut Vec<u8>, cell: &Cell, epoch_unit_ns: Option<i64>) {
+fn put_cell(out: &mut Vec<u8>, cell: &Cell, options: Options, zone: Option<Zone>) {
     match cell {
         Cell::Null => out.push(0xc0),
-        Cell::Time(time) => put_time(out, *time, epoch_unit_ns),
+        Cell::Time(time) => put_time(out, *time, options, zone),
         Cell::Float(value) => put_float(out, *value),
         Cell::Integer(value) => put_integer(out, *value),
         Cell::Unsigned(value) => put_unsigned(out, *value),

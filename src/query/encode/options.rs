@@ -59,6 +59,8 @@ impl Epoch {
 pub struct Options {
     pub format: Format,
     pub epoch: Option<Epoch>,
+    /// Writes times as RFC 3339 strings in every format. `epoch` must then be `None`.
+    pub has_string_times: bool,
     /// Rows per chunk, or `None` if the response is not chunked.
     pub chunk_size: Option<usize>,
     /// Maximum rows in an unchunked response, or 0 for no limit.
@@ -70,6 +72,13 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let format = Format::Json { pretty: false };
-        Self { format, epoch: None, chunk_size: None, row_max: 0, is_for_spreadsheet: false }
+        Self {
+            format,
+            epoch: None,
+            has_string_times: false,
+            chunk_size: None,
+            row_max: 0,
+            is_for_spreadsheet: false,
+        }
     }
 }

@@ -81,7 +81,9 @@ fn encode_rows(options: Options, values: &[Cells], zone: Option<Zone>) -> Encode
             RowWriter::new(options.epoch).write(&mut encoded.bytes, values, zone, 0..rows, on_row_end);
         }
         Format::Csv => encoded.extend(rows, |out, row| csv::put_row(out, options, values, zone, row)),
-        Format::MessagePack => encoded.extend(rows, |out, row| msgpack::put_row(out, options, values, row)),
+        Format::MessagePack => {
+            encoded.extend(rows, |out, row| msgpack::put_row(out, options, values, zone, row))
+        }
     }
     encoded
 }
