@@ -26,6 +26,9 @@ const FUNCTIONS: &[(&str, &str)] = &[
     ("spread", "aggregate"),
     ("stddev", "aggregate"),
     ("sum", "aggregate"),
+    ("count_hll", "aggregate"),
+    ("merge_hll", "aggregate"),
+    ("sum_hll", "aggregate"),
     ("increase", "aggregate"),
     ("rate", "aggregate"),
     ("time_weighted_mean", "aggregate"),
@@ -650,6 +653,7 @@ mod tests {
         check("SELECT x FROM cpu GROUP BY |", &["time(", "*", "host", "region"]);
         check("SELECT x FROM cpu GROUP BY time(1m) f|", &["fill("]);
         check("SHOW TAG VALUES FROM cpu WITH KEY = |", &["host", "region"]);
+        check("SHOW TAG KEYS FROM cpu WITH KEY = |", &["host", "region"]);
         check("SELECT mean(x) AS m FROM cpu ORDER BY |", &["time", "m", "host"]);
         check("SELECT mean(x) FROM cpu GROUP BY host HAVING inc|", &["increase("]);
         check("SHOW TAG KEYS ON |", &["d", "other"]);

@@ -6,6 +6,7 @@
 //! * [`transform`]: stateful point-by-point transformations;
 //! * [`technical`]: moving averages and oscillators for technical analysis;
 //! * [`counter`]: increases, rates and time-weighted means;
+//! * [`hll`]: estimates of the number of distinct values;
 //! * `holt_winters`: forecasting;
 //! * [`fill`]: values for empty windows;
 //! * [`order`]: sorting rows by value as InfluxDB does;
@@ -17,6 +18,7 @@
 pub(crate) mod counter;
 pub(crate) mod distribution;
 pub(crate) mod fill;
+pub(crate) mod hll;
 pub(crate) mod holt_winters;
 pub(crate) mod order;
 pub(crate) mod reduce;

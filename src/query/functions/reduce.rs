@@ -1,7 +1,7 @@
 //! Aggregates and selectors, which reduce the points of a window to one or more results.
 //!
-//! `count`, `sum`, `mean` and `spread` accumulate incrementally. `min`, `max`, `first`, `last`, `top` and
-//! `bottom` periodically discard all but the best rows. The other functions buffer a whole window.
+//! `count`, `sum`, `mean`, `spread` and sketches accumulate incrementally. `min`, `max`, `first`, `last`,
+//! `top` and `bottom` periodically discard all but the best rows. The other functions buffer a whole window.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -9,6 +9,7 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::Points;
+use super::hll::{Sketch, SketchAggregate};
 use super::statistics::{
     best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
 };
@@ -36,6 +37,7 @@ pub(crate) enum Reduce {
     Sample(usize),
     Top(usize),
     Bottom(usize),
+    Sketch(SketchAggregate),
 }
 
 impl Reduce {
@@ -44,6 +46,7 @@ impl Reduce {
         match self {
             Self::Count => FieldType::Integer,
             Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
+            Self::Sketch(aggregate) => aggregate.output(),
             _ => input,
         }
     }
@@ -54,6 +57,7 @@ impl Reduce {
         match self {
             Self::Count | Self::Mode | Self::First | Self::Last | Self::Distinct | Self::Sample(_) => true,
             Self::Min | Self::Max => number || input == FieldType::Boolean,
+            Self::Sketch(aggregate) => aggregate.accepts(input),
             _ => number,
         }
     }
@@ -74,7 +78,8 @@ pub(crate) struct Reducer {
     /// The bounds of the window being accumulated, if any.
     window: Option<(i64, i64)>,
     accumulator: Accumulator,
-    /// The window's rows, for functions that do not use `accumulator`.
+    sketch: Sketch,
+    /// The window's rows, for functions that do not use `accumulator` or `sketch`.
     buffer: Points,
     rng_state: u64,
     /// One entry for each window that had points but no result, which happens when a `percentile` rank is out
@@ -110,6 +115,7 @@ impl Reducer {
             uses_window_time,
             window: None,
             accumulator: Accumulator::default(),
+            sketch: Sketch::default(),
             buffer: Points::empty(input, aux),
             rng_state: seed | 1,
             holes: Vec::new(),
@@ -143,6 +149,10 @@ impl Reducer {
                 self.close_window(context).await?;
                 self.window = Some(window);
             }
+            if let Reduce::Sketch(aggregate) = self.function {
+                Box::pin(aggregate.push(&mut self.sketch, values, run, context)).await?;
+                continue;
+            }
             self.buffer.reserve_step(context).await?;
             self.accumulate(times, values, aux, run);
             if self.has_many_unselected() {
@@ -154,7 +164,10 @@ impl Reducer {
 
     pub(crate) fn bytes(&self) -> u64 {
         let Points { times, values, .. } = &self.buffer;
-        (times.len() + self.holes.len()) as u64 * 8 + rows::column_bytes(values) + self.out.bytes()
+        (times.len() + self.holes.len()) as u64 * 8
+            + rows::column_bytes(values)
+            + self.sketch.bytes()
+            + self.out.bytes()
     }
 
     fn accumulate(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
@@ -208,6 +221,9 @@ impl Reducer {
             Reduce::Sum => self.out.push(start, self.accumulator.sum(input)),
             Reduce::Mean => self.out.push(start, self.accumulator.mean(input)),
             Reduce::Spread => self.out.push(start, self.accumulator.spread()),
+            Reduce::Sketch(aggregate) => {
+                self.out.push(start, Some(aggregate.finish(std::mem::take(&mut self.sketch))))
+            }
             _ if self.buffer.times.is_empty() => {}
             Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
                 let best = self.best();

@@ -32,6 +32,8 @@ pub(crate) enum Transform {
         unit: i64,
     },
     Technical(TechnicalIndicator),
+    /// The estimate of each HyperLogLog sketch. It can fail and yield, so the caller evaluates it.
+    CountSketch,
 }
 
 impl Transform {
@@ -39,11 +41,15 @@ impl Transform {
         match self {
             Self::Difference { .. } | Self::CumulativeSum => input,
             Self::Elapsed { .. } => FieldType::Integer,
+            Self::CountSketch => FieldType::Unsigned,
             _ => FieldType::Float,
         }
     }
 
     pub(crate) fn accepts(&self, input: FieldType) -> bool {
+        if matches!(self, Self::CountSketch) {
+            return input == FieldType::String;
+        }
         matches!(self, Self::Elapsed { .. })
             || matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned)
     }
@@ -138,6 +144,10 @@ impl Transformer {
         }
     }
 
+    pub(crate) fn counts_sketches(&self) -> bool {
+        matches!(self.transform, Transform::CountSketch)
+    }
+
     /// Consumes points in order, skipping nulls.
     pub(crate) fn push(&mut self, times: &[i64], values: &Column) {
         if let Some(present) = &values.present {
@@ -194,6 +204,7 @@ impl Transformer {
             Transform::Technical(ref mut technical) => {
                 emit(out, points, |_, value| technical.next(value.to_float()))
             }
+            Transform::CountSketch => unreachable!("the caller counts sketches"),
             Transform::Integral { unit } => {
                 return self.integrate(points.map(|(time, value)| (time, value.to_float())), unit as f64);
             }

@@ -9,6 +9,7 @@ use super::rewrite::ResolvedSource;
 use super::tree::{CallInput, CallNode, CallPlan};
 use super::types::{Type, type_of};
 use crate::error::{QueryError, Result};
+use crate::functions::hll::SketchAggregate;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
 use crate::functions::technical::{TechnicalIndicator, Warmup};
@@ -35,6 +36,7 @@ impl Planner<'_> {
         let every = windows.interval.map(|interval| interval.every);
         let Some(argument) = call.args.first() else { return Ok(None) };
         let name = call.name.as_str();
+        let sketch = SketchAggregate::from_call(call);
 
         let transform = match name {
             "derivative" | "non_negative_derivative" => Some(Transform::Derivative {
@@ -47,6 +49,7 @@ impl Planner<'_> {
             "moving_average" => {
                 Some(Transform::MovingAverage { size: integer_argument(call, 1).max(1) as usize })
             }
+            "count_hll" if sketch.is_none() => Some(Transform::CountSketch),
             "cumulative_sum" => Some(Transform::CumulativeSum),
             "elapsed" => Some(Transform::Elapsed { unit: unit(1) }),
             "integral" => Some(Transform::Integral { unit: unit(1_000_000_000) }),
@@ -72,7 +75,10 @@ impl Planner<'_> {
             // A transformation of raw values has an interval only if it inherits one from an outer query.
             if every.is_some()
                 && matches!(argument, Expr::Call(_))
-                && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
+                && !matches!(
+                    transform,
+                    Transform::CumulativeSum | Transform::CountSketch | Transform::Integral { .. }
+                )
             {
                 // The first window's result depends on the previous window. InfluxDB reads exactly one extra
                 // window, regardless of the size of a moving average.
@@ -117,7 +123,10 @@ impl Planner<'_> {
             }));
         }
 
-        let function = reduce_function(call)?;
+        let (function, argument) = match sketch {
+            Some((aggregate, argument)) => (Reduce::Sketch(aggregate), argument),
+            None => (reduce_function(call)?, argument),
+        };
         let Some((input, input_type)) = self.plan_argument(argument, windows, inputs)? else {
             return Ok(None);
         };
@@ -140,6 +149,8 @@ impl Planner<'_> {
             Fill::None => None,
             _ if unfilled || windows.interval.is_none() => None,
             Fill::Null if matches!(function, Reduce::Count) => Some(Fill::Integer(0)),
+            // In InfluxDB, `count_hll` is a transformation, so it skips null windows.
+            Fill::Null if sketch.is_some_and(|(aggregate, _)| aggregate.counts) => None,
             fill => Some(fill),
         };
         let output = function.output(input_type);

@@ -202,6 +202,8 @@ fn call_type(call: &Call, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
         | "holt_winters_with_fit" => Type::Float,
         name if is_counter_function(name) => Type::Float,
         "count" | "elapsed" | DATE_PART => Type::Integer,
+        "count_hll" => Type::Unsigned,
+        "sum_hll" if first != Type::Unknown => Type::String,
         _ => first,
     })
 }

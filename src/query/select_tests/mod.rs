@@ -3,6 +3,7 @@
 
 mod by_series;
 mod extensions;
+mod hll;
 mod limits;
 mod names;
 mod percentile;

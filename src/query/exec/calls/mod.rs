@@ -26,7 +26,7 @@ use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::steps::{in_steps, steps};
 use crate::functions::transform::Transformer;
-use crate::functions::{Points, float_at};
+use crate::functions::{Points, float_at, hll};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::window::Windows;
 
@@ -321,6 +321,9 @@ async fn transform_rows(
     rows: Range<usize>,
     context: &QueryContext,
 ) -> Result<()> {
+    if transformer.counts_sketches() {
+        return Box::pin(hll::count_each(times, values, rows, &mut transformer.out, context)).await;
+    }
     for step in steps(rows) {
         transformer.out.reserve_step(context).await?;
         if step.len() == times.len() {

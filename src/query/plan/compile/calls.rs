@@ -61,6 +61,15 @@ impl Compiler {
                 }
                 self.check_field_argument(name, &args[0], wildcard_allowed)
             }
+            "sum_hll" | "merge_hll" | "count_hll" => {
+                check_arg_count(name, args, 1)?;
+                self.only_selectors = false;
+                match &args[0] {
+                    field if name != "count_hll" => self.check_field_argument(name, field, wildcard_allowed),
+                    Expr::Call(inner) if inner.name != CASE => self.check_nested(&args[0], wildcard_allowed),
+                    _ => self.check_transform_argument(name, args, wildcard_allowed),
+                }
+            }
             "distinct" => self.check_distinct(args, false),
             "top" | "bottom" => self.check_top_bottom(call),
             "derivative" | "non_negative_derivative" | "elapsed" => {
