@@ -177,6 +177,20 @@ fn check_each_file(format: Format) {
 }
 
 #[test]
+fn field_change_log_reveals_a_missing_wal() {
+    let node = Node::start(ONE_CORE);
+    let source = node.data_root().join("source");
+    create_source(&source, Format::Directory, &metadata());
+    let fields = source.join("data/d/autogen/1/fields.idx");
+    fs::rename(&fields, fields.with_extension("idxl")).unwrap();
+    assert!(import_again(&node, &[]).0);
+    assert_eq!(values(&node, "d"), ALL_VALUES);
+    fs::remove_dir_all(source.join("wal/d/autogen/1")).unwrap();
+    let (is_complete, output) = import_again(&node, &[]);
+    assert!(!is_complete && output.contains("the WAL directory"), "{output}");
+}
+
+#[test]
 fn damage_to_any_file_of_a_directory_is_named() {
     check_each_file(Format::Directory);
 }

@@ -8,9 +8,10 @@ use super::source::{ShardFiles, entries, modified_at, read_metadata_file};
 use crate::tsm1::meta::InfluxMeta;
 use crate::{Result, failed_to};
 
-/// influxd keeps a shard's field types in this file. If it exists, influxd has opened the shard, and has
-/// therefore also created its WAL directory.
-const FIELDS_FILE: &str = "fields.idx";
+/// influxd keeps a shard's field types in these files. Recent releases append changes to the second, which
+/// can be the only one after a crash. If either exists, influxd has opened the shard, and has therefore also
+/// created its WAL directory.
+const FIELDS_FILES: [&str; 2] = ["fields.idx", "fields.idxl"];
 
 /// InfluxDB's storage directories.
 struct Dirs {
@@ -90,7 +91,7 @@ impl Dirs {
             let dir = self.data.join(&shard);
             let mut files = data_files(&dir, notes)?;
             let wal_dir = self.wal.join(&shard);
-            if dir.join(FIELDS_FILE).exists() && !wal_dir.is_dir() {
+            if FIELDS_FILES.iter().any(|name| dir.join(name).exists()) && !wal_dir.is_dir() {
                 files.missing.push(format!("the WAL directory {} does not exist", wal_dir.display()));
             }
             shards.insert(key, FoundShard { origin: dir.display().to_string(), files });
