@@ -240,6 +240,19 @@ fn legacy_keys_are_accepted_and_reported_if_set() {
 }
 
 #[test]
+fn keys_of_influxdb_1_12_are_accepted() {
+    let text = format!(
+        "{MINIMAL}ingress-metric-by-measurement-enabled = true\ningress-metric-by-login-enabled = true\n\
+         max-concurrent-deletes = 2\naggressive-points-per-block = 5000\ntar-stream-buffer-size = 4096\n\
+         [coordinator]\nlog-timedout-queries = true\ntermination-query-log = true\n\
+         [http]\nhttps-insecure-certificate = true\nuser-query-bytes-enabled = true\n\
+         [subscriber]\ntotal-buffer-bytes = 4096\n[[udp]]\nwriters = 2\n\
+         [[opentsdb]]\nprivate-key = \"key.pem\"\ninsecure-certificate = true\n"
+    );
+    assert!(load(&text, &[]).unwrap().coordinator.log_timedout_queries);
+}
+
+#[test]
 fn no_key_is_both_current_and_legacy() {
     fn check(legacy: &toml::Table, current: &toml::Table, path: &str) {
         for (key, value) in legacy {
