@@ -36,7 +36,7 @@ impl AccessLog {
         elapsed_ns: u64,
     ) {
         let status = reply.status().as_u16();
-        if config.suppress_write_log && status < 300 && head.parts.uri.path().ends_with("/write") {
+        if config.suppress_write_log && status < 300 && head.is_write() {
             return;
         }
         if !matches_filters(&self.filters, status) {

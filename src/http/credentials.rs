@@ -32,6 +32,8 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
 fn from_header(headers: &HeaderMap) -> RequestCredentials {
     let Some((scheme, rest)) = authorization(headers) else { return RequestCredentials::Missing };
     let pair = match scheme.to_ascii_lowercase().as_str() {
+        // InfluxDB 3 clients send their token with this scheme. A JSON Web Token has no colon.
+        "bearer" if rest.contains(':') => Some(rest.to_owned()),
         "bearer" => return RequestCredentials::Bearer(rest.trim().to_owned()),
         "token" => Some(rest.to_owned()),
         "basic" => decode_base64(rest.trim()).and_then(|bytes| String::from_utf8(bytes).ok()),
@@ -97,6 +99,7 @@ mod tests {
         check("Basic dXNlcjpwYTpzcw==", password("user", "pa:ss"));
         check("basic dTo=", password("u", ""));
         check("Token me:secret", password("me", "secret"));
+        check("Bearer me:secret", password("me", "secret"));
         check("Bearer abc.def.ghi", RequestCredentials::Bearer("abc.def.ghi".into()));
         check("Basic ###", RequestCredentials::Missing);
         check("Digest x", RequestCredentials::Missing);

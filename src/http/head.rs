@@ -27,6 +27,14 @@ impl Head {
         self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
+    /// Returns whether the path is that of a route that writes points.
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(
+            self.parts.uri.path(),
+            "/write" | "/api/v2/write" | "/api/v3/write_lp" | "/api/v1/prom/write"
+        )
+    }
+
     /// Returns the response format that the client requested.
     pub(crate) fn format(&self) -> Format {
         match Format::from_accept(self.header(header::ACCEPT)) {

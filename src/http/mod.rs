@@ -31,6 +31,8 @@ mod router;
 mod state;
 mod throttle;
 mod transfer;
+mod v2;
+mod v3;
 mod write;
 
 pub(crate) use access_log::AccessLog;

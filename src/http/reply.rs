@@ -34,6 +34,10 @@ pub(crate) fn with_body(
     reply
 }
 
+pub(crate) fn json(status: u16, value: &serde_json::Value) -> Response<ResponseBody> {
+    with_body(status, JSON, format!("{value}\n"))
+}
+
 /// Builds a 204 response. It has a `Content-Type` to match InfluxDB.
 pub(crate) fn no_content() -> Response<ResponseBody> {
     let mut reply = Response::new(ResponseBody::empty());
@@ -89,13 +93,13 @@ pub(crate) fn add_cors(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(
         header::ACCESS_CONTROL_ALLOW_METHODS,
-        HeaderValue::from_static("DELETE, GET, OPTIONS, POST, PUT"),
+        HeaderValue::from_static("DELETE, GET, OPTIONS, POST, PUT, PATCH"),
     );
     headers.insert(
         header::ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static(
-            "Accept, Accept-Encoding, Authorization, Content-Length, Content-Type, X-CSRF-Token, \
-             X-HTTP-Method-Override",
+            "Accept, Accept-Encoding, Authorization, Content-Length, Content-Type, User-Agent, \
+             X-CSRF-Token, X-HTTP-Method-Override",
         ),
     );
     headers.insert(

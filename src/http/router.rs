@@ -10,6 +10,7 @@ use tidemark_net::http1::{self, RequestBody, ResponseBody};
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::Priority;
 
+use super::v2::{BUCKET_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
@@ -25,6 +26,10 @@ enum Route {
     Options,
     Write,
     WriteV2,
+    WriteV3,
+    Buckets,
+    DeleteV2,
+    Organizations,
     Query,
     Ping,
     Status,
@@ -50,12 +55,18 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 33] = [
+const ROUTES: [(&str, &[Method], Route); 46] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
     ("/query", &[Method::GET, Method::POST], Route::Query),
     ("/api/v2/write", &[Method::POST], Route::WriteV2),
+    ("/api/v3/write_lp", &[Method::POST], Route::WriteV3),
+    ("/api/v2/delete", &[Method::POST], Route::DeleteV2),
+    ("/api/v2/buckets", &[Method::GET, Method::POST], Route::Buckets),
+    (BUCKET_PATH, &[Method::GET, Method::PATCH, Method::DELETE], Route::Buckets),
+    ("/api/v2/orgs", &[Method::GET], Route::Organizations),
+    (ORGANIZATION_PATH, &[Method::GET], Route::Organizations),
     ("/api/v1/prom/write", &[Method::POST], Route::PrometheusWrite),
     ("/api/v1/prom/read", &[Method::POST], Route::PrometheusRead),
     ("/api/v2/query", &[Method::GET, Method::POST], Route::FluxUnsupported),
@@ -84,6 +95,13 @@ const ROUTES: [(&str, &[Method], Route); 33] = [
     ("/debug/vars", &[Method::GET], Route::DebugVars),
     ("/debug/requests", &[Method::GET], Route::DebugRequests),
     ("/debug/vars/", &[Method::GET], Route::DebugVars),
+    ("/health", &[Method::OPTIONS], Route::Options),
+    ("/api/v2/write", &[Method::OPTIONS], Route::Options),
+    ("/api/v3/write_lp", &[Method::OPTIONS], Route::Options),
+    ("/api/v2/delete", &[Method::OPTIONS], Route::Options),
+    ("/api/v2/buckets", &[Method::OPTIONS], Route::Options),
+    (BUCKET_PATH, &[Method::OPTIONS], Route::Options),
+    ("/api/v2/orgs", &[Method::OPTIONS], Route::Options),
 ];
 
 /// Finds the handler for a request. The error is the 404 or 405 response to send.
@@ -101,6 +119,12 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
         }
         allowed.extend(methods.iter().map(Method::as_str));
     }
+    // The rest of these paths is an ID. That of a bucket contains a slash.
+    let path = match path.strip_prefix(ORGANIZATION_PATH) {
+        Some(id) if !id.contains('/') => ORGANIZATION_PATH,
+        _ if path.starts_with(BUCKET_PATH) => BUCKET_PATH,
+        _ => path,
+    };
     for (route_path, methods, route) in ROUTES {
         if route_path == path {
             if methods.contains(method) {
@@ -129,7 +153,9 @@ impl Http {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {
-                "/query" | "/api/v1/prom/read" => priority.set(Priority::Interactive),
+                "/query" | "/api/v1/prom/read" | "/api/v2/delete" | "/api/v2/buckets" => {
+                    priority.set(Priority::Interactive)
+                }
                 // Console requests must not delay writes.
                 path if path.starts_with(console::PATH_PREFIX) => priority.set(Priority::Interactive),
                 _ => priority.set(Priority::Ingest),
@@ -164,14 +190,12 @@ impl Http {
             valid_query_bytes: OnceCell::new(),
         };
 
-        if let path @ ("/write" | "/query" | "/api/v2/write" | "/api/v1/prom/write" | "/api/v1/prom/read") =
-            head.parts.uri.path()
-        {
+        if head.is_write() || matches!(head.parts.uri.path(), "/query" | "/api/v1/prom/read") {
             let sender = || match head.parameters.get("u") {
                 "" => format!("{}", head.peer),
                 user => format!("{user}:{}", head.peer),
             };
-            self.request_tracker.record(sender, path.ends_with("/write"));
+            self.request_tracker.record(sender, head.is_write());
         }
         let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
             _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, MISSING_HOST_MESSAGE)),
@@ -222,6 +246,11 @@ impl Http {
             Route::Query => self.query(head, body).await,
             Route::Write => self.write(head, body).await,
             Route::WriteV2 => self.write_v2(head, body).await,
+            // Boxed, so that other requests do not carry these large futures.
+            Route::WriteV3 => Box::pin(self.write_v3(head, body)).await,
+            Route::Buckets => Box::pin(self.buckets(head, body)).await,
+            Route::DeleteV2 => Box::pin(self.delete_v2(head, body)).await,
+            Route::Organizations => self.organizations(head).await,
             Route::Ping => self.ping(head).await,
             Route::Status => self.status(),
             Route::Health => self.health(head).await,
@@ -245,7 +274,7 @@ impl Http {
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),
             Route::V2Unsupported => Err(ApiError::not_found(format!(
-                "{} is not supported: the only InfluxDB 2 endpoint is /api/v2/write",
+                "{} is not supported: the InfluxDB 2 endpoints are write, delete, buckets and orgs",
                 head.parts.uri.path()
             ))),
         }

@@ -126,19 +126,29 @@ impl Http {
             counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
-        let body = self.read_body(head, body).await?;
-        if self.config.http.write_tracing {
-            let text = String::from_utf8_lossy(&body[..body.len().min(TRACED_BYTES_MAX)]);
-            let (database, bytes) = (target.database, body.len());
-            tracing::info!(database, bytes, body = %text, "write body received");
-        }
-        counters::add(&counters.write_request_bytes, body.len() as u64);
+        let body = self.read_lines(head, target.database, body).await?;
         let request = self.write_request(&target, consistency, head);
         let written = self.writer.write_forwarded_lines(&request, &body, path).await;
         self.record_rejects(head, &request, Some(&*body), &written);
         let written = self.record_write_result(written);
         counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
+    }
+
+    /// Reads a whole body of line protocol, counts it, and logs it if `write-tracing` is set.
+    pub(super) async fn read_lines(
+        &self,
+        head: &Head,
+        database: &str,
+        body: RequestBody,
+    ) -> Result<Body, ApiError> {
+        let body = self.read_body(head, body).await?;
+        if self.config.http.write_tracing {
+            let text = String::from_utf8_lossy(&body[..body.len().min(TRACED_BYTES_MAX)]);
+            tracing::info!(database, bytes = body.len(), body = %text, "write body received");
+        }
+        counters::add(&self.cores.counters().write_request_bytes, body.len() as u64);
+        Ok(body)
     }
 
     /// Discards a write that this cluster has already stored and forwarded. The response is a success,
@@ -214,7 +224,7 @@ impl Http {
         body: RequestBody,
         mut streaming: StreamingWrite<'_, '_, WriteBackend>,
     ) -> Result<Result<WriteSummary, WriteError>, ApiError> {
-        let (limit, reservation) = self.reserve_body_memory(head).await?;
+        let (limit, reservation) = self.reserve_body_memory(head, BODY_BYTES_MAX).await?;
         let mut chunks = body.into_chunks(limit, reservation);
         while let Some(chunk) =
             streaming.next(chunks.next()).await.inspect_err(|error| self.record_body_error(error))?
@@ -252,20 +262,30 @@ impl Http {
 
     /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
     pub(crate) async fn read_body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
-        let (limit, reservation) = self.reserve_body_memory(head).await?;
+        self.read_body_up_to(head, body, BODY_BYTES_MAX).await
+    }
+
+    /// Like [`read_body`](Self::read_body), but also fails with 413 if the body exceeds `bytes_max`.
+    pub(super) async fn read_body_up_to(
+        &self,
+        head: &Head,
+        body: RequestBody,
+        bytes_max: u64,
+    ) -> Result<Body, ApiError> {
+        let (limit, reservation) = self.reserve_body_memory(head, bytes_max).await?;
         let collected = body.collect(Encoding::from_headers(&head.parts.headers), limit, reservation).await;
         Ok(collected.inspect_err(|error| self.record_body_error(error))?)
     }
 
     /// Reserves memory for the start of a body, waiting up to the write timeout. Returns the body's size
     /// limit in bytes and the reservation.
-    async fn reserve_body_memory(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
+    async fn reserve_body_memory(&self, head: &Head, bytes_max: u64) -> Result<(u64, Reservation), ApiError> {
         if is_length_missing(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));
         }
         let limit = match self.config.http.max_body_size.0 {
-            0 => BODY_BYTES_MAX,
-            limit => limit.min(BODY_BYTES_MAX),
+            0 => bytes_max,
+            limit => limit.min(bytes_max),
         };
         let headers = &head.parts.headers;
         let initial_bytes = RequestBody::initial_reservation(headers, limit)?;

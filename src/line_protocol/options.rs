@@ -12,6 +12,8 @@ pub enum Precision {
     Second,
     Minute,
     Hour,
+    /// Seconds, milliseconds, microseconds or nanoseconds, depending on the magnitude of each timestamp.
+    Auto,
 }
 
 impl Precision {
@@ -24,6 +26,7 @@ impl Precision {
             "s" => Self::Second,
             "m" => Self::Minute,
             "h" => Self::Hour,
+            "auto" => Self::Auto,
             _ => return None,
         })
     }
@@ -37,6 +40,7 @@ impl Precision {
             Self::Second => "s",
             Self::Minute => "m",
             Self::Hour => "h",
+            Self::Auto => "auto",
         }
     }
 
@@ -44,7 +48,7 @@ impl Precision {
     #[inline]
     pub(crate) fn nanoseconds(self) -> i64 {
         match self {
-            Self::Nanosecond => 1,
+            Self::Nanosecond | Self::Auto => 1,
             Self::Microsecond => 1_000,
             Self::Millisecond => 1_000_000,
             Self::Second => 1_000_000_000,
@@ -56,8 +60,20 @@ impl Precision {
     /// Converts `units` to a nanosecond timestamp. Returns `None` if it is out of range.
     #[inline]
     pub(crate) fn timestamp(self, units: i64) -> Option<i64> {
-        let timestamp = units.checked_mul(self.nanoseconds())?;
+        let unit = if self == Self::Auto { Self::guess(units) } else { self };
+        let timestamp = units.checked_mul(unit.nanoseconds())?;
         (TIME_MIN..=TIME_MAX).contains(&timestamp).then_some(timestamp)
+    }
+
+    /// Returns the largest unit that puts a timestamp before June 2128, as InfluxDB 3 does.
+    #[cold]
+    fn guess(units: i64) -> Self {
+        match units.unsigned_abs() / 5_000_000_000 {
+            0 => Self::Second,
+            1..1_000 => Self::Millisecond,
+            1_000..1_000_000 => Self::Microsecond,
+            _ => Self::Nanosecond,
+        }
     }
 
     /// Rounds `now`, in nanoseconds, down to a whole unit. The result is the timestamp for points without

@@ -25,7 +25,7 @@ mod loss;
 pub mod raft;
 mod recovery;
 pub mod repair_report;
-mod shard_group;
+pub mod shard_group;
 mod shards;
 pub mod store;
 mod topology;

@@ -35,7 +35,7 @@ pub(crate) fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
 }
 
 /// Returns `[start, end)` of the group that contains `timestamp`.
-pub(crate) fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
+pub fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
     let since_year_one = timestamp as i128 + YEAR_ONE_TO_EPOCH_NS;
     let start = since_year_one - since_year_one.rem_euclid(duration as i128) - YEAR_ONE_TO_EPOCH_NS;
     let end = (start + duration as i128).min(TIME_MAX as i128 + 1);

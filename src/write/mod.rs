@@ -123,7 +123,7 @@ pub struct WriteRequest<'a> {
 }
 
 impl WriteRequest<'_> {
-    fn options(&self) -> Options {
+    pub(crate) fn options(&self) -> Options {
         Options {
             precision: self.precision,
             now: self.now,

@@ -356,3 +356,34 @@ fn secrets_in_urls_and_invalid_statements_are_redacted() {
     let leaks: Vec<&str> = output.lines().filter(|line| line.contains("s3cret")).collect();
     assert!(leaks.is_empty(), "{leaks:#?}");
 }
+
+#[test]
+fn v2_and_v3_routes_check_privileges() {
+    let node = node_with_users("");
+    let request = |method: &str, path: &str, body: &str, token: &str| {
+        let bearer = format!("Bearer {token}");
+        node.client().request(method, &format!("/api/{path}"), &[("Authorization", &bearer)], body.as_bytes())
+    };
+    let range = r#"{"start":"2000-01-01T00:00:00Z","stop":"2001-01-01T00:00:00Z"}"#;
+    for (method, path, body, expected) in [
+        ("GET", "v2/orgs", "", [401, 200, 200, 200]),
+        ("GET", "v2/buckets/db/autogen", "", [401, 200, 403, 200]),
+        ("GET", "v2/buckets/nothere/x", "", [401, 403, 403, 404]),
+        ("POST", "v2/buckets", r#"{"name":"db/x"}"#, [401, 403, 403, 201]),
+        ("PATCH", "v2/buckets/db/x", "{}", [401, 403, 403, 200]),
+        ("DELETE", "v2/buckets/db/x", "", [401, 403, 204, 404]),
+        ("POST", "v2/delete?bucket=db", range, [401, 403, 204, 204]),
+        ("POST", "v3/write_lp?db=db", "m v=1", [401, 403, 204, 204]),
+    ] {
+        let tokens = ["invalid", "reader:r", "writer:w", "root:ro:ot"];
+        assert_eq!(
+            tokens.map(|token| request(method, path, body, token).status),
+            expected,
+            "{method} {path}"
+        );
+    }
+    for path in ["v2/buckets", "v2/buckets?name=other"] {
+        let is_listed = |token| request("GET", path, "", token).body.contains("other/autogen");
+        assert_eq!(["reader:r", "root:ro:ot"].map(is_listed), [false, true], "{path}");
+    }
+}

@@ -112,7 +112,7 @@ fn cors_headers_and_request_ids_are_returned() {
     let reply = client.request("OPTIONS", "/query", &headers, b"");
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("access-control-allow-origin"), Some("http://grafana.example"));
-    assert_eq!(reply.header("access-control-allow-methods"), Some("DELETE, GET, OPTIONS, POST, PUT"));
+    assert_eq!(reply.header("access-control-allow-methods"), Some("DELETE, GET, OPTIONS, POST, PUT, PATCH"));
     assert_eq!((reply.header("request-id"), reply.header("x-request-id")), (Some("abc"), Some("abc")));
     let other = client.request("GET", "/ping", &[], b"");
     assert_eq!(other.header("request-id").map(str::len), Some(36));

@@ -42,6 +42,7 @@ mod malformed;
 mod manifests;
 mod manual;
 mod move_in;
+mod newer_apis;
 mod node_credentials;
 mod nodes;
 #[path = "../oracle/mod.rs"]

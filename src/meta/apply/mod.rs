@@ -32,7 +32,7 @@ use super::shard_group;
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
-const DEFAULT_REPLICAS_MAX: u32 = 3;
+pub const DEFAULT_REPLICAS_MAX: u32 = 3;
 
 /// Applies one command.
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {

@@ -56,11 +56,31 @@ pub(crate) async fn find_rejected_lines(
     body: &[u8],
     is_truncated: bool,
 ) -> Vec<RejectedLine> {
+    let types = FieldTypeCache { cores, definitions: HashMap::new() };
+    check_lines(cores, request, body, is_truncated, Some(types)).await
+}
+
+/// Returns the lines that a write would reject for a reason other than a field type. Unlike
+/// [`find_rejected_lines`], it registers no fields, so it can run before the write.
+pub(crate) async fn find_invalid_lines(
+    cores: &Cores,
+    request: &WriteRequest<'_>,
+    body: &[u8],
+) -> Vec<RejectedLine> {
+    check_lines(cores, request, body, false, None).await
+}
+
+async fn check_lines(
+    cores: &Cores,
+    request: &WriteRequest<'_>,
+    body: &[u8],
+    is_truncated: bool,
+    mut types: Option<FieldTypeCache<'_>>,
+) -> Vec<RejectedLine> {
     let meta = cores.view().current();
     let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
         return Vec::new();
     };
-    let mut types = FieldTypeCache { cores, definitions: HashMap::new() };
     let mut parser = Parser::new(request.options(), Scratch::default());
     let mut rejected: Vec<(Range<usize>, Option<String>)> = Vec::new();
     let mut lines_read = 0;
@@ -75,7 +95,7 @@ pub(crate) async fn find_rejected_lines(
         }
         if parser.lines_failed() > failed_before {
             rejected.push((line_range, None));
-        } else if let Some(reason) = validator.rejection_reason(&mut types).await {
+        } else if let Some(reason) = validator.rejection_reason(types.as_mut()).await {
             rejected.push((line_range, Some(reason)));
         }
         if step == Step::Done {
@@ -105,7 +125,7 @@ pub(crate) async fn find_rejected_points(
     for at in 0..points.len() {
         let mut line = LineValidator::new(policy, request);
         points.step(&mut { at }, &mut line, 1);
-        if let Some(reason) = line.rejection_reason(&mut types).await {
+        if let Some(reason) = line.rejection_reason(Some(&mut types)).await {
             let line = RejectedLine::new(at, &points.line(at), reason);
             bytes += line.text.len() + line.reason.len();
             rejected.push(line);
@@ -165,12 +185,12 @@ impl<'p> LineValidator<'p> {
     }
 
     /// Returns the reason if the line was rejected.
-    async fn rejection_reason(self, types: &mut FieldTypeCache<'_>) -> Option<String> {
+    async fn rejection_reason(self, types: Option<&mut FieldTypeCache<'_>>) -> Option<String> {
         if self.rejection.is_some() {
             return self.rejection;
         }
         let (group, fields) = self.fields?;
-        let conflict = types.find_conflict(&group, fields).await?;
+        let conflict = types?.find_conflict(&group, fields).await?;
         Some(format_drop_reason(&DropReason::FieldTypeConflict(conflict)))
     }
 }

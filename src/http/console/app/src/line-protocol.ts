@@ -50,7 +50,16 @@ export const invalidLines = (text: string): InvalidLine[] =>
     return reason ? [{ line, text, reason }] : []
   })
 
-const UNIT_MS: Record<string, number> = { ns: 1e-6, u: 1e-3, us: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5 }
+const UNIT_MS: Record<string, number> = {
+  auto: 1e-6,
+  ns: 1e-6,
+  u: 1e-3,
+  us: 1e-3,
+  ms: 1,
+  s: 1e3,
+  m: 6e4,
+  h: 36e5,
+}
 
 /**
  * Appends the timestamp `receivedAtMs`, in units of `precision`, if the line has none. The caller passes the

@@ -20,6 +20,7 @@ const PRECISIONS: [string, string][] = [
   ['s', 'seconds'],
   ['m', 'minutes'],
   ['h', 'hours'],
+  ['auto', 'by magnitude'],
 ]
 const INVALID_LINES_SHOWN = 20
 

@@ -1,0 +1,223 @@
+//! `/api/v2/buckets`: lists, creates, changes and drops retention policies.
+
+use std::rc::Rc;
+
+use http::{Method, Response};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidemark_influxql::quote_ident;
+use tidemark_meta::apply::DEFAULT_REPLICAS_MAX;
+use tidemark_meta::{Privilege, RetentionPolicyInfo};
+use tidemark_net::http1::{RequestBody, ResponseBody};
+
+use super::organizations::ORGANIZATION_ID;
+use super::request::{BucketName, Request};
+use crate::error::ApiError;
+use crate::http::{Head, Http, parameters, reply};
+
+/// The path of one bucket, without its ID.
+pub(crate) const BUCKET_PATH: &str = "/api/v2/buckets/";
+
+/// The default `limit` of a listing, as in InfluxDB 1.12.
+const PAGE_BUCKETS: usize = 100;
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The body of a POST or a PATCH. Other members, such as `orgID` and `description`, are ignored.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Settings {
+    name: Option<String>,
+    rp: Option<String>,
+    schema_type: Option<String>,
+    retention_rules: Option<Vec<RetentionRule>>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RetentionRule {
+    /// Zero retains data forever.
+    every_seconds: Option<u64>,
+    /// Zero derives the duration from `every_seconds`.
+    shard_group_duration_seconds: Option<u64>,
+}
+
+impl Settings {
+    /// Returns the only rule. An empty list retains data forever, and an absent one sets nothing.
+    fn rule(&self) -> Result<RetentionRule, ApiError> {
+        match self.retention_rules.as_deref() {
+            None => Ok(RetentionRule { every_seconds: None, shard_group_duration_seconds: None }),
+            Some([]) => Ok(RetentionRule { every_seconds: Some(0), shard_group_duration_seconds: None }),
+            Some([rule]) => Ok(*rule),
+            Some(_) => Err(ApiError::bad_request("a bucket can have only one retention rule")),
+        }
+    }
+}
+
+impl Http {
+    pub(crate) async fn buckets(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let request = Request::authenticate(self, head).await?;
+        let Some(id) = head.parts.uri.path().strip_prefix(BUCKET_PATH) else {
+            return Ok(match head.parts.method {
+                Method::POST => reply::json(201, &create(&request, body).await?),
+                _ => reply::json(200, &list(&request).await?),
+            });
+        };
+        // A plus sign is a space only in a query string.
+        let id = parameters::decode(&id.replace('+', "%2B"));
+        let bucket = BucketName::qualified(&id)?;
+        if bucket.policy.contains('/') {
+            return Err(ApiError::not_found("bucket labels, members and owners are not supported"));
+        }
+        match head.parts.method {
+            Method::PATCH => Ok(reply::json(200, &update(&request, bucket, body).await?)),
+            Method::DELETE => {
+                request.require(Privilege::Write, bucket.database)?;
+                request.find(bucket).await?;
+                request.execute(bucket.database, &format!("DROP {}", policy_clause(bucket))).await?;
+                Ok(reply::no_content())
+            }
+            _ => {
+                request.require(Privilege::Read, bucket.database)?;
+                Ok(reply::json(200, &describe(&request, bucket).await?))
+            }
+        }
+    }
+}
+
+fn policy_clause(bucket: BucketName<'_>) -> String {
+    format!("RETENTION POLICY {} ON {}", quote_ident(bucket.policy), quote_ident(bucket.database))
+}
+
+async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiError> {
+    request.require_admin()?;
+    let settings: Settings = request.read_json(body).await?;
+    let bucket = BucketName::qualified(settings.name.as_deref().unwrap_or_default())?;
+    if let Some(other) = settings.rp.as_deref().filter(|name| !["", bucket.policy].contains(name)) {
+        return Err(ApiError::bad_request(format!(
+            "two retention policies specified: {:?} differs from {other:?}",
+            bucket.policy
+        )));
+    }
+    if !matches!(settings.schema_type.as_deref(), None | Some("" | "implicit")) {
+        return Err(ApiError::bad_request("the only supported schemaType is \"implicit\""));
+    }
+    let rule = settings.rule()?;
+    let duration = format!("DURATION {}s", rule.every_seconds.unwrap_or(0));
+    let shards = format!("SHARD DURATION {}s", rule.shard_group_duration_seconds.unwrap_or(0));
+    request.http.cores.catch_up().await;
+    let meta = request.http.cores.view().current();
+    let statement = match meta.database(bucket.database) {
+        None => {
+            let (database, policy) = (quote_ident(bucket.database), quote_ident(bucket.policy));
+            format!("CREATE DATABASE {database} WITH {duration} {shards} NAME {policy}")
+        }
+        Some(database) => {
+            // The API has no replication factor. A repeated request must not conflict with the first one.
+            let model = database.retention_policy(bucket.policy).or(database.retention_policy(""));
+            let data_nodes = meta.nodes.iter().filter(|node| node.is_data).count() as u32;
+            let replicas = model.map_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX), |model| model.replica_n);
+            format!("CREATE {} {duration} REPLICATION {replicas} {shards}", policy_clause(bucket))
+        }
+    };
+    request.execute(bucket.database, &statement).await?;
+    describe(request, bucket).await
+}
+
+async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody) -> Result<Value, ApiError> {
+    request.require_admin()?;
+    let settings: Settings = request.read_json(body).await?;
+    let renamed = match settings.name.as_deref() {
+        None | Some("") => bucket,
+        Some(name) => BucketName::qualified(name)?,
+    };
+    if renamed.database != bucket.database {
+        return Err(ApiError::bad_request(format!("cannot move bucket \"{bucket}\" to another database")));
+    }
+    let changes = duration_clauses(settings.rule()?, &*request.find(bucket).await?);
+    // A shorter duration deletes data, so it comes last and takes effect only if the request succeeds.
+    if renamed != bucket {
+        let statement = format!("ALTER {} RENAME TO {}", policy_clause(bucket), quote_ident(renamed.policy));
+        request.execute(bucket.database, &statement).await?;
+    }
+    if !changes.is_empty() {
+        request.execute(bucket.database, &format!("ALTER {}{changes}", policy_clause(renamed))).await?;
+    }
+    describe(request, renamed).await
+}
+
+/// Returns the clauses of `ALTER RETENTION POLICY` that apply `rule` to `policy`.
+fn duration_clauses(rule: RetentionRule, policy: &RetentionPolicyInfo) -> String {
+    // A shard group must not be longer than the retention period.
+    let group_seconds = (policy.shard_group_duration / SECOND_NS) as u64;
+    let needs_shorter_groups = rule.every_seconds.is_some_and(|every| (1..group_seconds).contains(&every));
+    let shard_seconds = rule.shard_group_duration_seconds.or(needs_shorter_groups.then_some(0));
+    [("DURATION", rule.every_seconds), ("SHARD DURATION", shard_seconds)]
+        .into_iter()
+        .filter_map(|(clause, seconds)| Some(format!(" {clause} {}s", seconds?)))
+        .collect()
+}
+
+/// Returns one page of the buckets that the user may read.
+async fn list(request: &Request<'_>) -> Result<Value, ApiError> {
+    let parameters = &request.head.parameters;
+    let number = |name: &str, default: usize| match parameters.get(name) {
+        "" => Ok(default),
+        text => text.parse().map_err(|_| ApiError::bad_request(format!("invalid {name} {text:?}"))),
+    };
+    let (limit, mut offset) = (number("limit", PAGE_BUCKETS)?, number("offset", 0)?);
+    request.http.cores.catch_up().await;
+    let meta = request.http.cores.view().current();
+    let policy_id = |name: &str| {
+        let BucketName { database, policy } = BucketName::new(name);
+        meta.retention_policy(database, policy).map(|policy| policy.id)
+    };
+    let mut buckets = Vec::new();
+    for database in meta.databases.iter().filter(|it| request.has_privilege(Privilege::Read, &it.name)) {
+        buckets.extend(database.retention_policies.iter().map(|policy| (&database.name, policy)));
+    }
+    for name in [parameters.get("name"), parameters.get("id")].into_iter().filter(|name| !name.is_empty()) {
+        let id = policy_id(name);
+        buckets.retain(|(_, policy)| Some(policy.id) == id);
+    }
+    if let Some(after) = parameters.find("after").filter(|name| !name.is_empty()) {
+        if offset > 0 {
+            return Err(ApiError::bad_request("\"offset\" and \"after\" cannot be combined"));
+        }
+        let id = policy_id(after);
+        let position = buckets.iter().position(|(_, policy)| Some(policy.id) == id);
+        offset = 1 + position.ok_or_else(|| ApiError::not_found(format!("bucket not found: {after:?}")))?;
+    }
+    let end = if limit == 0 { usize::MAX } else { offset.saturating_add(limit) };
+    let mut links = json!({"self": "/api/v2/buckets"});
+    if end < buckets.len() {
+        links["next"] = format!("/api/v2/buckets?limit={limit}&offset={end}").into();
+    }
+    let page = buckets.iter().take(end).skip(offset).map(|(database, policy)| to_json(database, policy));
+    Ok(json!({"links": links, "buckets": page.collect::<Value>()}))
+}
+
+async fn describe(request: &Request<'_>, bucket: BucketName<'_>) -> Result<Value, ApiError> {
+    Ok(to_json(bucket.database, &*request.find(bucket).await?))
+}
+
+fn to_json(database: &str, policy: &RetentionPolicyInfo) -> Value {
+    let name = BucketName { database, policy: &policy.name }.to_string();
+    json!({
+        "id": name,
+        "name": name,
+        "orgID": ORGANIZATION_ID,
+        "type": "user",
+        "rp": policy.name,
+        "schemaType": "implicit",
+        "retentionRules": [{
+            "type": "expire",
+            "everySeconds": policy.duration / SECOND_NS,
+            "shardGroupDurationSeconds": policy.shard_group_duration / SECOND_NS,
+        }],
+    })
+}

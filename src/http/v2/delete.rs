@@ -1,0 +1,58 @@
+//! `/api/v2/delete`: deletes the points of one bucket that match a time range and a predicate.
+
+use std::rc::Rc;
+
+use http::Response;
+use serde::Deserialize;
+use tidemark_engine::model::TimeRange;
+use tidemark_meta::Privilege;
+use tidemark_net::http1::{RequestBody, ResponseBody};
+
+use super::predicate::Predicate;
+use super::request::{BucketName, Request};
+use crate::error::ApiError;
+use crate::http::{Head, Http, reply};
+
+/// Unknown members are rejected, because ignoring a misspelled `predicate` would delete every series.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DeleteBody {
+    start: String,
+    stop: String,
+    predicate: Option<String>,
+}
+
+impl Http {
+    pub(crate) async fn delete_v2(
+        self: &Rc<Self>,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        let request = Request::authenticate(self, head).await?;
+        let bucket = match (head.parameters.get("bucket"), head.parameters.get("bucketID")) {
+            (name, "") | ("", name) => BucketName::new(name),
+            (name, id) if name == id => BucketName::new(name),
+            _ => return Err(ApiError::bad_request("\"bucket\" and \"bucketID\" differ")),
+        };
+        if head.parameters.find("predicate").is_some() {
+            return Err(ApiError::bad_request("the predicate must be in the request body"));
+        }
+        request.require(Privilege::Write, bucket.database)?;
+        let body: DeleteBody = request.read_json(body).await?;
+        let time = parse_time("start", &body.start)?..parse_time("stop", &body.stop)?;
+        let predicate = Predicate::parse(body.predicate.as_deref().unwrap_or_default())
+            .map_err(|reason| ApiError::bad_request(format!("invalid delete predicate: {reason}")))?;
+        let policy = request.find(bucket).await?;
+        request.execute(bucket.database, &predicate.to_statement(&policy.name, time)).await?;
+        Ok(reply::no_content())
+    }
+}
+
+/// Converts an RFC 3339 time to nanoseconds. It saturates, because clients write "forever" as the year 9999.
+fn parse_time(name: &str, text: &str) -> Result<i64, ApiError> {
+    let time = chrono::DateTime::parse_from_rfc3339(text).map_err(|error| {
+        ApiError::bad_request(format!("invalid {name} {text:?}, expected an RFC 3339 time: {error}"))
+    })?;
+    let nanoseconds = time.timestamp_nanos_opt().unwrap_or(time.timestamp().signum() * i64::MAX);
+    Ok(nanoseconds.max(TimeRange::ALL.start))
+}
