@@ -159,7 +159,7 @@ mod tests {
     /// Reads the planner's source, because it lists its functions only in `match` patterns.
     #[test]
     fn every_function_of_the_planner_is_called() {
-        let compile = include_str!("../../src/query/plan/compile.rs");
+        let compile = include_str!("../../src/query/plan/compile/calls.rs");
         let types = include_str!("../../src/query/plan/types.rs");
         let mut known = string_patterns(compile, "fn check_call(", "undefined function");
         known.extend(string_patterns(types, "fn is_math_function(", "\n}"));
@@ -170,7 +170,9 @@ mod tests {
             .flat_map(|template| template.influxql.split_inclusive(|it| !is_identifier_character(it)))
             .filter_map(|token| token.strip_suffix('('))
             .collect();
-        known.retain(|name| !called.contains(name));
+        // The reference InfluxDB lacks these, so it could not run their queries.
+        let newer = ["count_hll", "merge_hll", "sum_hll", "increase", "rate", "time_weighted_mean"];
+        known.retain(|name| !called.contains(name) && !newer.contains(name));
         assert!(known.is_empty(), "add queries for {known:?} to bench/functions/");
     }
 
