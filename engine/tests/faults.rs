@@ -122,7 +122,14 @@ enum Fault {
 }
 
 fn delete_all() -> DeleteRequest {
-    DeleteRequest { shards: shards(), measurement: None, series: None, time: TimeRange::ALL, version: None }
+    DeleteRequest {
+        shards: shards(),
+        measurement: None,
+        series: None,
+        time: TimeRange::ALL,
+        version: None,
+        fields: None,
+    }
 }
 
 fn point(value: u8) -> Point {

@@ -197,6 +197,7 @@ fn delete_after_snapshot_within_a_record_is_durable() {
             series: None,
             time: TimeRange::ALL,
             version: None,
+            fields: None,
         };
         run(&store, store.delete(everything, SECOND)).expect("delete failed");
         let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");

@@ -3,6 +3,7 @@
 
 mod corruption;
 mod crash;
+mod drop_field;
 mod faults;
 mod formats;
 mod idle;

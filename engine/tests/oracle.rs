@@ -184,7 +184,8 @@ async fn drop_during_write(
     let write = async { drop(store.write(writes, now).await.expect("write failed")) };
     let delete = async {
         let (measurement, time) = (Some(name.clone()), TimeRange::ALL);
-        let request = DeleteRequest { shards: shards(), measurement, series: None, time, version: None };
+        let request =
+            DeleteRequest { shards: shards(), measurement, series: None, time, version: None, fields: None };
         store.delete(request, now).await.expect("delete failed");
     };
     let remove_types = async {
@@ -276,6 +277,7 @@ async fn session(
                     }),
                     time,
                     version: None,
+                    fields: None,
                 };
                 store.delete(request, *now).await.expect("delete failed");
                 delete_from(model, *measurement, *tag, time);
@@ -381,7 +383,14 @@ async fn write_and_compact(store: &Store<SimDisk>) {
     );
     assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model.clone()));
     let time = TimeRange::new(100, 140);
-    let request = DeleteRequest { shards: shards(), measurement: None, series: None, time, version: None };
+    let request = DeleteRequest {
+        shards: shards(),
+        measurement: None,
+        series: None,
+        time,
+        version: None,
+        fields: None,
+    };
     store.delete(request, now).await.expect("delete failed");
     delete_from(&mut model, None, None, time);
     now += 20 * SECOND;
@@ -455,6 +464,7 @@ fn delete_does_not_touch_files_without_matching_series() {
                 series: Some(series),
                 time: TimeRange::ALL,
                 version: None,
+                fields: None,
             };
             store.delete(request, 61 * SECOND).await.expect("delete failed");
             let after = dirs();

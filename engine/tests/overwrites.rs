@@ -19,16 +19,18 @@ use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{TagFilter, TimeRange, Version, series_key};
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
 
+use crate::drop_field::drop_request;
 use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, apply_to_model, field_with_type, normalized, open, options, run, run_until_idle,
-    shard_of, shards, versioned_batch,
+    Model, Point, SECOND, apply_to_model, field_name, field_with_type, normalized, open, options, run,
+    run_until_idle, shard_of, shards, versioned_batch,
 };
 
 #[derive(Debug, Clone)]
 pub enum Event {
     Write(Vec<Point>),
     Delete { tag: Option<u8>, start: i64, end: i64 },
+    DropField(u8),
 }
 
 /// A step in the schedule of one replica.
@@ -66,8 +68,9 @@ fn point() -> impl Strategy<Value = Point> {
 pub fn event() -> impl Strategy<Value = Event> {
     let delete = (prop::option::of(0u8..2), 0i64..6, 1i64..6);
     prop_oneof![
-        5 => prop::collection::vec(point(), 1..8).prop_map(Event::Write),
+        7 => prop::collection::vec(point(), 1..8).prop_map(Event::Write),
         1 => delete.prop_map(|(tag, start, length)| Event::Delete { tag, start, end: start + length }),
+        1 => (0u8..3).prop_map(Event::DropField),
     ]
 }
 
@@ -90,6 +93,12 @@ pub fn version(event: usize) -> Version {
 pub fn apply(model: &mut Model, event: &Event) {
     match event {
         Event::Write(points) => apply_to_model(model, points),
+        Event::DropField(field) => {
+            for row in model.values_mut().flat_map(|series| series.values_mut()) {
+                row.remove(&field_name(*field));
+            }
+            *model = normalized(std::mem::take(model));
+        }
         Event::Delete { tag, start, end } => {
             for (_, series) in model.iter_mut().filter(|(key, _)| {
                 tag.is_none_or(|tag| {
@@ -127,6 +136,7 @@ pub async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, no
             }
             store.write(writes, now_ns).await.map(drop)
         }
+        Event::DropField(field) => store.delete(drop_request(*field, Some(version)), now_ns).await,
         Event::Delete { tag, start, end } => {
             let request = DeleteRequest {
                 shards: shards(),
@@ -137,6 +147,7 @@ pub async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, no
                 }),
                 time: TimeRange::new(*start, *end),
                 version: Some(version),
+                fields: None,
             };
             store.delete(request, now_ns).await
         }

@@ -80,6 +80,7 @@ fn delete_applies_to_rows_not_yet_replayed() {
             series: None,
             time: TimeRange::ALL,
             version: None,
+            fields: None,
         };
         store.delete(everything, SECOND).await.expect("delete failed");
         assert!(normalized(read_all(&store).await.expect("read failed")).is_empty());

@@ -36,6 +36,7 @@
 //! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
 //! prefetched for a group of rows at a time.
 
+mod drop_fields;
 mod encoding;
 mod late;
 mod lists;
@@ -611,14 +612,25 @@ impl Cache {
         if retained.len() == count {
             return 0;
         }
-        // Rewrite the remaining rows. The old chunks are not reclaimed until the snapshot.
+        let removed = count - retained.len();
+        self.replace_rows(position, layouts, retained);
+        removed as u64
+    }
+
+    /// Replaces all rows of a series, given the row layout of each. The old chunks are not reclaimed until
+    /// the snapshot.
+    fn replace_rows(
+        &mut self,
+        position: SeriesIndex,
+        layouts: Vec<RowLayoutPosition>,
+        retained: Vec<(RowLayoutPosition, i64, Vec<u8>)>,
+    ) {
         self.lists[position] = RowList::default();
-        self.row_count -= count as u64;
+        self.row_count -= layouts.len() as u64;
         self.series_count -= 1;
         for layout in layouts {
             self.layout_rows[layout as usize] -= 1;
         }
-        let removed = count - retained.len();
         for (layout, timestamp, values) in retained {
             // `values` still ends with the batch number, if the row had one.
             self.append::<false>(position, layout, timestamp, &values, 0);
@@ -626,7 +638,6 @@ impl Cache {
         // `append` recorded the series as newly seen, although it is not new. Discard that entry, because its
         // position may be reassigned before the next `take_first_seen`.
         self.first_seen = FirstSeen::default();
-        removed as u64
     }
 
     /// Switches this generation from index `from` to index `to`, adding to `to` every series that has rows.

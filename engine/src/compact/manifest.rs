@@ -301,7 +301,7 @@ mod tests {
             next_file: 9,
             files: vec![file(3), file(8)],
             tombstones: vec![(
-                Predicate { measurement, series: None, time: TimeRange::ALL, before: None },
+                Predicate { measurement, series: None, time: TimeRange::ALL, before: None, fields: None },
                 vec![3, 8],
             )],
             replayed: vec![(0, 17), (4, 1)],

@@ -9,16 +9,21 @@
 //! only to rows with lower versions, including those that arrive late. Its tombstone is therefore retained,
 //! even without files, until no such rows can arrive.
 //!
+//! The tombstone of a `DROP FIELD` masks only the values of some fields. It covers all series and times of
+//! one measurement.
+//!
 //! ```text
-//! predicate   u8 flags (1: has measurement, 2: has version); [varint length, name]; [u64 HLC, u64 node ID];
-//!             u8 has filter, [filter]; zigzag start, zigzag end
+//! predicate   u8 flags (1: has measurement, 2: has version, 4: has fields); [varint length, name];
+//!             [u64 HLC, u64 node ID]; u8 has filter, [filter]; zigzag start, zigzag end;
+//!             [varint field count; per field: varint length, name]
 //! ```
 
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
+use crate::model::binary::BinaryCodec;
 use crate::model::coverage::Span;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
-use crate::model::{Rows, TagFilter, TimeRange, Version, series_key};
+use crate::model::{FieldSet, Rows, TagFilter, TimeRange, Version, series_key};
 use crate::tsm::FileMeta;
 
 /// Selects the rows that a delete applies to.
@@ -31,19 +36,23 @@ pub struct Predicate {
     pub time: TimeRange,
     /// If set, only rows with a lower version match. Otherwise all existing rows match.
     pub before: Option<Version>,
+    /// If set, only the values of these fields are deleted. Requires a measurement, all series and all times.
+    pub fields: Option<FieldSet>,
 }
 
 /// The deleted rows of one series in one file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mask {
     pub time: TimeRange,
     /// If set, only rows with a lower version are deleted.
     pub before: Option<Version>,
+    /// If set, only the values of these fields are deleted, at all times.
+    pub fields: Option<FieldSet>,
 }
 
 impl From<TimeRange> for Mask {
     fn from(time: TimeRange) -> Self {
-        Self { time, before: None }
+        Self { time, before: None, fields: None }
     }
 }
 
@@ -55,11 +64,25 @@ impl Mask {
         Self { before: self.before.filter(has_newer_rows), ..self }
     }
 
+    /// Returns whether every row from `first` to `last`, both inclusive, is deleted.
+    pub(crate) fn covers_rows(&self, first: i64, last: i64) -> bool {
+        self.before.is_none()
+            && self.fields.is_none()
+            && self.time.contains(first)
+            && self.time.contains(last)
+    }
+
+    /// Returns the fields that lose all their values, if this mask drops fields regardless of version.
+    pub(crate) fn covered_fields(&self) -> Option<&FieldSet> {
+        self.fields.as_ref().filter(|_| self.before.is_none())
+    }
+
     /// Removes the deleted rows. `rows` must be sorted by time.
     pub fn apply(&self, rows: &mut Rows) {
-        match self.before {
-            None => rows.remove(self.time),
-            Some(before) => rows.remove_older(self.time, before),
+        match (&self.fields, self.before) {
+            (Some(fields), before) => rows.remove_fields(|name| fields.contains(name), before),
+            (None, None) => rows.remove(self.time),
+            (None, Some(before)) => rows.remove_older(self.time, before),
         }
     }
 }
@@ -85,7 +108,11 @@ impl Predicate {
 
     /// Appends the encoded predicate to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
-        out.push(u8::from(self.measurement.is_some()) | u8::from(self.before.is_some()) << 1);
+        out.push(
+            u8::from(self.measurement.is_some())
+                | u8::from(self.before.is_some()) << 1
+                | u8::from(self.fields.is_some()) << 2,
+        );
         if let Some(name) = &self.measurement {
             put_varint(out, name.len() as u64);
             out.extend_from_slice(name);
@@ -103,12 +130,13 @@ impl Predicate {
         }
         put_varint(out, zigzag(self.time.start));
         put_varint(out, zigzag(self.time.end));
+        self.fields.iter().for_each(|fields| fields.put(out));
     }
 
     /// Decodes a predicate from the front of `bytes` and advances the slice. Returns `None` if it is
     /// malformed.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
-        let flags = take_byte(bytes).filter(|flags| *flags < 4)?;
+        let flags = take_byte(bytes).filter(|flags| *flags < 8)?;
         let measurement = if flags & 1 == 0 { None } else { Some(take_bytes(bytes)?.to_vec()) };
         let before = if flags & 2 == 0 { None } else { Some((take_u64(bytes)?, take_u64(bytes)?)) };
         let series = match take_byte(bytes)? {
@@ -117,7 +145,10 @@ impl Predicate {
             _ => return None,
         };
         let time = TimeRange::new(unzigzag(take_varint(bytes)?), unzigzag(take_varint(bytes)?));
-        Some(Self { measurement, series, time, before })
+        let fields = if flags & 4 == 0 { None } else { Some(FieldSet::take(bytes).ok()?) };
+        let is_valid =
+            fields.is_none() || measurement.is_some() && series.is_none() && time == TimeRange::ALL;
+        is_valid.then_some(Self { measurement, series, time, before, fields })
     }
 }
 
@@ -171,10 +202,13 @@ pub fn masks<'a>(
     file: u64,
     key: &'a [u8],
 ) -> impl Iterator<Item = Mask> + use<'a> {
-    tombstones
-        .iter()
-        .filter(move |tombstone| tombstone.masks_file(file) && tombstone.masks_key(key))
-        .map(|tombstone| Mask { time: tombstone.predicate.time, before: tombstone.predicate.before })
+    tombstones.iter().filter(move |tombstone| tombstone.masks_file(file) && tombstone.masks_key(key)).map(
+        |tombstone| Mask {
+            time: tombstone.predicate.time,
+            before: tombstone.predicate.before,
+            fields: tombstone.predicate.fields.clone(),
+        },
+    )
 }
 
 /// Decodes the predicate in a WAL entry's body. The error names no file or offset, because the caller has
@@ -204,6 +238,18 @@ mod tests {
             ])),
             time: TimeRange::new(-5, i64::MAX),
             before: Some((u64::MAX, 7)),
+            fields: None,
+        }
+    }
+
+    #[test]
+    fn field_drop_must_cover_a_whole_measurement() {
+        let partial = Predicate { fields: Some(FieldSet::from_iter([b"f".to_vec()])), ..predicate() };
+        let whole = Predicate { series: None, time: TimeRange::ALL, ..partial.clone() };
+        for (predicate, is_valid) in [(partial, false), (whole, true)] {
+            let mut bytes = Vec::new();
+            predicate.put(&mut bytes);
+            assert_eq!(predicate_from_bytes(&bytes).ok(), is_valid.then_some(predicate));
         }
     }
 
@@ -229,7 +275,7 @@ mod tests {
         let other_key = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;
         assert_eq!(
             masks(&tombstones, 7, &matching_key).collect::<Vec<_>>(),
-            [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)) }]
+            [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)), fields: None }]
         );
         assert_eq!(
             masks(&tombstones, 6, &matching_key).count() + masks(&tombstones, 7, &other_key).count(),

@@ -17,7 +17,7 @@ use hashbrown::HashMap;
 
 use super::slots::Slots;
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
-use crate::model::{Batch, Field, FieldType, RowLayoutRef, SeriesTable};
+use crate::model::{Batch, Field, FieldSet, FieldType, RowLayoutRef, SeriesTable};
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
 
@@ -50,6 +50,12 @@ const KEY_PAGE_BYTES: usize = 32 << 10;
 pub(crate) struct RowLayout {
     pub measurement: Vec<u8>,
     pub fields: Vec<Field>,
+}
+
+impl RowLayout {
+    pub(crate) fn field_refs(&self) -> impl Iterator<Item = (FieldType, &[u8])> {
+        self.fields.iter().map(|field| (field.field_type, field.name.as_slice()))
+    }
 }
 
 /// The active series of a shard that is receiving writes. Dropped when the shard goes cold.
@@ -365,20 +371,38 @@ impl ActiveIndex {
 
     /// Returns the position of a row layout, inserting the layout if it is new.
     pub(crate) fn find_or_insert_layout(&mut self, layout: RowLayoutRef<'_>) -> RowLayoutPosition {
-        let key = layout_key(layout);
+        self.find_or_insert_fields(layout.measurement(), layout.field_count(), || layout.fields())
+    }
+
+    /// Returns the position of the row layout that has the fields of `layout` except `dropped`, or `None` if
+    /// no field remains.
+    pub(crate) fn layout_without(
+        &mut self,
+        layout: &RowLayout,
+        dropped: &FieldSet,
+    ) -> Option<RowLayoutPosition> {
+        let fields = || layout.field_refs().filter(|(_, name)| !dropped.contains(name));
+        let count = fields().count();
+        (count > 0).then(|| self.find_or_insert_fields(&layout.measurement, count, fields))
+    }
+
+    fn find_or_insert_fields<'a, I: Iterator<Item = (FieldType, &'a [u8])>>(
+        &mut self,
+        measurement: &[u8],
+        field_count: usize,
+        fields: impl Fn() -> I,
+    ) -> RowLayoutPosition {
+        let key = layout_key(measurement, field_count, fields());
         if let Some(&position) = self.layout_positions.get(&key) {
             return position;
         }
         let position = self.layouts.len() as RowLayoutPosition;
         self.layouts.push(Rc::new(RowLayout {
-            measurement: layout.measurement().to_vec(),
-            fields: layout
-                .fields()
-                .map(|(field_type, name)| Field { name: name.to_vec(), field_type })
-                .collect(),
+            measurement: measurement.to_vec(),
+            fields: fields().map(|(field_type, name)| Field { name: name.to_vec(), field_type }).collect(),
         }));
-        self.layouts_by_measurement.entry_ref(layout.measurement()).or_default().push(position);
-        self.layout_bytes += 2 * key.len() as u64 + 48 * layout.field_count() as u64 + 128;
+        self.layouts_by_measurement.entry_ref(measurement).or_default().push(position);
+        self.layout_bytes += 2 * key.len() as u64 + 48 * field_count as u64 + 128;
         self.layout_positions.insert(key, position);
         position
     }
@@ -534,12 +558,15 @@ fn sort_prefix(key: &[u8], at: usize) -> u64 {
 }
 
 /// Encodes a row layout as a map key. Names are length-prefixed, so different layouts get different keys.
-fn layout_key(layout: RowLayoutRef<'_>) -> Vec<u8> {
-    let mut key = Vec::with_capacity(16 + 16 * layout.field_count());
-    let measurement = layout.measurement();
+fn layout_key<'a>(
+    measurement: &[u8],
+    field_count: usize,
+    fields: impl Iterator<Item = (FieldType, &'a [u8])>,
+) -> Vec<u8> {
+    let mut key = Vec::with_capacity(16 + 16 * field_count);
     key.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
     key.extend_from_slice(measurement);
-    for (field_type, name) in layout.fields() {
+    for (field_type, name) in fields {
         key.push(field_type as u8);
         key.extend_from_slice(&(name.len() as u16).to_le_bytes());
         key.extend_from_slice(name);

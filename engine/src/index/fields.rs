@@ -3,7 +3,7 @@
 //! [`FieldTypes`] is a per-core cache. It stores only types confirmed by the group's
 //! [`FieldTypeAuthority`](super::type_authority::FieldTypeAuthority), the one core that assigns types to the
 //! group's new fields. The first type to arrive there wins. A cached type is therefore final until the group
-//! is dropped or the measurement loses its last series.
+//! or the field is dropped, or the measurement loses its last series.
 //!
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
@@ -15,7 +15,7 @@ use std::cell::RefCell;
 use hashbrown::{HashMap, HashSet};
 
 use crate::limits::{FIELD_REQUEST_BYTES_MAX, FIELD_REQUEST_FIELDS_MAX, FIELDS_PER_MEASUREMENT_MAX};
-use crate::model::{Batch, FieldType, ShardGroupId};
+use crate::model::{Batch, FieldSet, FieldType, ShardGroupId};
 
 /// One field of one measurement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,7 +77,7 @@ pub struct FieldTypes {
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
     /// Estimated memory usage.
     bytes: u64,
-    /// Number of times that a measurement was removed. See [`fetch_types`].
+    /// Number of times that types were removed. See [`fetch_types`].
     removal_count: u64,
 }
 
@@ -240,6 +240,18 @@ impl FieldTypes {
         }
         batch.mark_types_checked();
         check
+    }
+
+    pub(crate) fn remove_fields(&mut self, group: ShardGroupId, measurement: &[u8], fields: &FieldSet) {
+        self.removal_count += 1;
+        let Some(types) = self.groups.get_mut(&group).and_then(|group| group.get_mut(measurement)) else {
+            return;
+        };
+        for name in fields.names() {
+            if types.remove(name).is_some() {
+                self.bytes = self.bytes.saturating_sub(48 + name.len() as u64);
+            }
+        }
     }
 
     pub(crate) fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {

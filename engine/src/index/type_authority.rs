@@ -1,11 +1,12 @@
 //! The field type authority. One core per shard group assigns field types and persists them in the journal
 //! `data/<group>/fields`.
 //!
-//! The first type to arrive for a field wins. Once assigned, the type never changes while the measurement
-//! exists. Each journal record either adds definitions or removes a measurement:
+//! The first type to arrive for a field wins. Once assigned, the type never changes while the field exists.
+//! Each journal record adds definitions, or removes a measurement or some of its fields:
 //!
 //!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
 //!     u8 1 removal:     measurement (the rest of the record)
+//!     u8 2 field drop:  varint field count; per field: varint length, field; then the measurement
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,8 +17,9 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypes};
 use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
+use crate::model::binary::BinaryCodec;
 use crate::model::varint::put_varint;
-use crate::model::{FieldType, ShardGroupId};
+use crate::model::{FieldSet, FieldType, ShardGroupId};
 use crate::task::LocalMutex;
 
 /// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
@@ -115,6 +117,29 @@ impl<D: Disk> FieldTypeAuthority<D> {
         record.extend_from_slice(measurement);
         journal.append(&record).await?;
         self.types.borrow_mut().remove_measurement(group, measurement);
+        Ok(())
+    }
+
+    /// Durably removes the types of some fields.
+    pub(crate) async fn remove_fields(
+        &self,
+        group: ShardGroupId,
+        measurement: &[u8],
+        fields: &FieldSet,
+    ) -> Result<()> {
+        let _guard = self.lock.lock().await;
+        let journal = self.journal(group).await?;
+        if fields
+            .names()
+            .iter()
+            .any(|name| self.types.borrow().field_type(group, measurement, name).is_some())
+        {
+            let mut record = vec![2];
+            fields.put(&mut record);
+            record.extend_from_slice(measurement);
+            journal.append(&record).await?;
+        }
+        self.types.borrow_mut().remove_fields(group, measurement, fields);
         Ok(())
     }
 
@@ -217,6 +242,10 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
             types.insert(group, &definitions);
         }
         1 => types.remove_measurement(group, record),
+        2 => {
+            let fields = FieldSet::take(&mut record).ok()?;
+            types.remove_fields(group, record, &fields);
+        }
         _ => return None,
     }
     Some(())

@@ -280,6 +280,41 @@ impl Rows {
         }
     }
 
+    /// Removes the values of the selected fields, and then the rows that have no value. If `before` is set,
+    /// removes only values with a lower version.
+    pub(crate) fn remove_fields(&mut self, selects: impl Fn(&[u8]) -> bool, before: Option<Version>) {
+        let is_dropped = |field: &Field| selects(&field.name) && !is_version_column(&field.name);
+        if !self.fields.iter().any(is_dropped) {
+            return;
+        }
+        let (versions, before) = (VersionColumns::new(self), before.map(to_bytes));
+        let mut replacements = Vec::new();
+        for (at, field) in self.fields.iter().enumerate().filter(|(_, field)| is_dropped(field)) {
+            let mut newer = Column::empty(field.field_type);
+            for row in 0..self.len() {
+                let is_newer = before.is_some_and(|before| versions.value_version(at, row) >= &before[..]);
+                newer.push(is_newer.then(|| self.columns[at].get(row)).flatten().as_ref());
+            }
+            replacements.push((at, newer));
+        }
+        for (at, newer) in replacements.into_iter().rev() {
+            if newer.has_values() {
+                self.columns[at] = newer;
+            } else {
+                self.fields.remove(at);
+                self.columns.remove(at);
+            }
+        }
+        let values: Vec<usize> =
+            (0..self.fields.len()).filter(|at| !is_version_column(&self.fields[*at].name)).collect();
+        let has_value = |row: &u32| self.column_with_value(&values, *row as usize).is_some();
+        let retained: Vec<u32> = (0..self.len() as u32).filter(has_value).collect();
+        if retained.len() < self.len() {
+            self.columns = self.columns.iter().map(|column| column.gather(&retained)).collect();
+            self.times = retained.iter().map(|&row| self.times[row as usize]).collect();
+        }
+    }
+
     /// Removes the values within `range` whose version is lower than `before`. The rows must be sorted.
     pub(crate) fn remove_older(&mut self, range: TimeRange, before: Version) {
         if !self.has_versions() {

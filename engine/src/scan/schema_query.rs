@@ -191,8 +191,11 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                         let schema = file.reader.schema().await?;
                         let target_set =
                             if file.tombstones.is_some() { &mut fields_with_tombstones } else { &mut fields };
+                        let dropped = file.dropped_fields(name);
                         for (_, field, field_type) in schema.fields_of(name) {
-                            target_set.insert((field.to_vec(), field_type));
+                            if !dropped.iter().any(|fields| fields.contains(field)) {
+                                target_set.insert((field.to_vec(), field_type));
+                            }
                             self.yield_budget.consume(NAME_NS).await;
                         }
                         if !self.needs_series_scan(&sources) {

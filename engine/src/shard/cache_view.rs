@@ -12,7 +12,7 @@ use crate::compact::ordering::sort_rows;
 use crate::compact::snapshot::read_chunk;
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::limits::rows_max;
-use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
+use crate::model::{FieldSet, FieldType, Rows, TimeRange, Version, series_key};
 use crate::task::{YieldBudget, sorted};
 
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
@@ -275,6 +275,13 @@ impl CacheView {
             sealed.borrow_mut().delete(&index, position, time, before);
         }
         self.hot.borrow_mut().delete(&index, position, time, before);
+    }
+
+    /// Applies [`Cache::drop_fields`] to both generations.
+    pub(crate) fn drop_fields(&self, position: SeriesIndex, fields: &FieldSet, before: Option<Version>) {
+        for cache in self.caches() {
+            cache.borrow_mut().drop_fields(&mut self.index.borrow_mut(), position, fields, before);
+        }
     }
 
     /// Returns the minimum version in the hot generation, or in both if `with_sealed` is set. Returns `None`

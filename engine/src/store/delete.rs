@@ -26,11 +26,15 @@ use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::limits::SORT_RUN_MAX;
+use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
 use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
+
+/// A larger cache is flushed before fields are dropped. Dropping them copies the other values within the
+/// cache, and those copies must fit.
+const REWRITTEN_CACHE_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 16;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
@@ -48,8 +52,8 @@ impl<D: Disk> Store<D> {
     pub(super) async fn delete_rows(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
         let inner = &*self.0;
         inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
-        let DeleteRequest { shards, measurement, series, time, version } = request;
-        let predicate = Predicate { measurement, series, time, before: version };
+        let DeleteRequest { shards, measurement, series, time, version, fields } = request;
+        let predicate = Predicate { measurement, series, time, before: version, fields };
         let mut body = Vec::new();
         predicate.put(&mut body);
         // Never persist a predicate that cannot be decoded again.
@@ -69,6 +73,11 @@ impl<D: Disk> Store<D> {
         };
         let mut shards: Vec<_> = shards.iter().filter_map(find).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
+        for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
+            if shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
+                self.flush_shard(shard).await?;
+            }
+        }
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &predicate)).collect();
@@ -140,7 +149,13 @@ impl<D: Disk> Store<D> {
             let end = count.min(start + SORT_RUN_MAX);
             for position in start as u32..end as u32 {
                 if cache.row_count(position) > 0 && cache.with_key(position, |key| tombstone.masks_key(key)) {
-                    cache.delete(position, time, before);
+                    match &tombstone.predicate.fields {
+                        None => cache.delete(position, time, before),
+                        Some(fields) => {
+                            cache.drop_fields(position, fields, before);
+                            self.0.yield_budget.consume(200 * cache.row_count(position) as u64).await;
+                        }
+                    }
                 }
             }
             self.0.yield_budget.consume(200 * (end - start) as u64).await;
@@ -190,7 +205,7 @@ impl<D: Disk> Store<D> {
         Ok(files)
     }
 
-    /// Returns whether a file contains any series that matches `predicate`.
+    /// Returns whether a file contains any series, or any field to drop, that matches `predicate`.
     async fn has_series(&self, file: &ShardFile<D>, predicate: &Predicate) -> Result<bool> {
         if predicate.measurement.is_none() && predicate.series.is_none() {
             return Ok(true);
@@ -201,6 +216,9 @@ impl<D: Disk> Store<D> {
         let is_selected =
             |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|selected| selected == name);
         for measurement in measurements.filter(is_selected) {
+            if let Some(fields) = &predicate.fields {
+                return Ok(schema.fields_of(measurement).iter().any(|(_, name, _)| fields.contains(name)));
+            }
             let matches = matching_positions(&reader, measurement, filter, &self.0.yield_budget).await?;
             if matches.is_none_or(|matches| !matches.is_empty()) {
                 return Ok(true);

@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::{FieldDefinition, FieldTypes, UnknownFields};
 use crate::journal::Corruption;
-use crate::model::{Batch, ShardGroupId};
+use crate::model::{Batch, FieldSet, ShardGroupId};
 
 impl<D: Disk> Store<D> {
     /// Returns the fields in `batch` whose types this core does not know. Register them with the group's
@@ -65,6 +65,21 @@ impl<D: Disk> Store<D> {
                 .stop_on_write_error(self.0.type_authority.remove_measurement(group, measurement).await);
         }
         self.0.fields.borrow_mut().remove_measurement(group, measurement);
+        Ok(())
+    }
+
+    /// Like [`forget_measurement`](Self::forget_measurement), but removes only the types of `fields`.
+    pub async fn forget_fields(
+        &self,
+        group: ShardGroupId,
+        measurement: &[u8],
+        fields: &FieldSet,
+    ) -> Result<()> {
+        if (self.0.options.is_type_authority)(group) {
+            let removed = self.0.type_authority.remove_fields(group, measurement, fields).await;
+            return self.stop_on_write_error(removed);
+        }
+        self.0.fields.borrow_mut().remove_fields(group, measurement, fields);
         Ok(())
     }
 

@@ -132,7 +132,7 @@ async fn remaining_fields<D: Disk>(
     if masks.iter().all(|mask| mask.time.end <= first || last < mask.time.start) {
         return Ok(reader.summaries(block)?.iter().map(|summary| summary.field).collect());
     }
-    if masks.iter().any(|it| it.before.is_none() && it.time.contains(first) && it.time.contains(last)) {
+    if masks.iter().any(|it| it.covers_rows(first, last)) {
         return Ok(Vec::new());
     }
     let stored = reader.read_block(block, ColumnSelection::All).await?;

@@ -101,10 +101,11 @@ impl<D: Disk> Store<D> {
         let saved = source.coverage.as_ref().ok_or_else(|| refusal("it has no coverage"))?;
         let installed = async {
             // A delete is safe to apply on its own, so it need not be atomic with the files.
-            for Predicate { measurement, series, time, before } in deletes(source, &saved.coverage).cloned() {
+            for predicate in deletes(source, &saved.coverage) {
+                let Predicate { measurement, series, time, before, fields } = predicate.clone();
                 let shards = vec![shard.reference()];
                 self.delete_rows(
-                    DeleteRequest { shards, measurement, series, time, version: before },
+                    DeleteRequest { shards, measurement, series, time, version: before, fields },
                     now_ns,
                 )
                 .await?;
@@ -273,7 +274,13 @@ pub(super) fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_sin
     kept.sort_unstable();
     manifest.tombstones.iter_mut().for_each(|(_, files)| files.retain(|file| kept.contains(file)));
     if !kept.is_empty() {
-        let older = Predicate { measurement: None, series: None, time: TimeRange::ALL, before: Some(before) };
+        let older = Predicate {
+            measurement: None,
+            series: None,
+            time: TimeRange::ALL,
+            before: Some(before),
+            fields: None,
+        };
         manifest.tombstones.push((older, kept));
     }
 }

@@ -1,7 +1,7 @@
 //! The arguments and results of writes and deletes.
 
 use crate::index::fields::{FieldTypeConflict, TypeCheck};
-use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
+use crate::model::{Batch, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
 
 /// A batch for one shard of this core.
 pub struct ShardWrite {
@@ -46,4 +46,6 @@ pub struct DeleteRequest {
     pub series: Option<TagFilter>,
     pub time: TimeRange,
     pub version: Option<Version>,
+    /// If set, only the values of these fields are deleted. Requires a measurement, all series and all times.
+    pub fields: Option<FieldSet>,
 }

@@ -150,10 +150,16 @@ impl<D: Disk> Shard<D> {
         })
     }
 
-    /// Removes from `batch` the rows that match a newer delete that arrived earlier.
-    pub(super) fn without_deleted(&self, batch: Batch) -> Batch {
+    /// Removes from `batch` the rows and fields that match a newer delete that arrived earlier.
+    pub(super) fn without_deleted(&self, mut batch: Batch) -> Batch {
         let version = batch.version();
-        let deletes = self.deletes_newer_than(version);
+        let mut deletes = self.deletes_newer_than(version);
+        for predicate in deletes.iter().map(|delete| &delete.predicate) {
+            if let (Some(fields), Some(measurement)) = (&predicate.fields, &predicate.measurement) {
+                batch = fields.remove_from_batch(measurement, batch);
+            }
+        }
+        deletes.retain(|delete| delete.predicate.fields.is_none());
         if deletes.is_empty() {
             return batch;
         }

@@ -59,6 +59,7 @@ pub async fn workload(store: &Store<SimDisk>, history: &RefCell<History>) -> tid
                 series: None,
                 time: DELETED,
                 version: None,
+                fields: None,
             };
             store.delete(request, now).await?;
             history.borrow_mut().is_deleted = true;

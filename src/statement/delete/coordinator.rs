@@ -370,6 +370,7 @@ async fn delete_rows(
                     series: target.series.clone(),
                     time: target.time,
                     version,
+                    fields: None,
                 })
             })
         })

@@ -156,9 +156,15 @@ fn export_file(
         rows::for_each(
             &reader,
             &mut |error| corruptions.report(layout.describe_error(&error)),
-            &mut |series_rows| {
+            &mut |mut series_rows| {
                 lines.clear();
-                let deleted: Vec<_> = masks(tombstones, id, series_rows.key).map(|mask| mask.time).collect();
+                let mut deleted = Vec::new();
+                for mask in masks(tombstones, id, series_rows.key) {
+                    match &mask.fields {
+                        Some(fields) => series_rows.remove_fields(fields),
+                        None => deleted.push(mask.time),
+                    }
+                }
                 series_rows
                     .put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
                 out.write_all(&lines)

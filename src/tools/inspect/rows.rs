@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use tidemark_engine::Error;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::model::FieldSet;
 use tidemark_engine::model::versions::is_version_column;
 use tidemark_engine::tsm::{
     BlockRows, ColumnSelection, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader,
@@ -89,6 +90,10 @@ pub(crate) async fn for_each(
 }
 
 impl SeriesRows<'_> {
+    pub(crate) fn remove_fields(&mut self, fields: &FieldSet) {
+        self.rows.columns.retain(|(field, _)| !fields.contains(&self.schema.fields[field.0 as usize].name));
+    }
+
     /// Appends line protocol for each row whose timestamp passes `time_filter`.
     pub(crate) fn put_lines(&self, time_filter: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();

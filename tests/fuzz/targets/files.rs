@@ -74,8 +74,14 @@ pub fn wal_seeds() -> Vec<Vec<u8>> {
 
 fn predicate() -> Vec<u8> {
     let mut body = Vec::new();
-    Predicate { measurement: Some(b"cpu".to_vec()), series: None, time: TimeRange::ALL, before: None }
-        .put(&mut body);
+    Predicate {
+        measurement: Some(b"cpu".to_vec()),
+        series: None,
+        time: TimeRange::ALL,
+        before: None,
+        fields: None,
+    }
+    .put(&mut body);
     body
 }
 
@@ -152,8 +158,13 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         versions: None,
         floor: (0, 0),
     };
-    let predicate =
-        Predicate { measurement: Some(b"cpu".to_vec()), series: None, time: TimeRange::ALL, before: None };
+    let predicate = Predicate {
+        measurement: Some(b"cpu".to_vec()),
+        series: None,
+        time: TimeRange::ALL,
+        before: None,
+        fields: None,
+    };
     let manifest = Manifest {
         next_file: 9,
         files: vec![file(3), file(8)],

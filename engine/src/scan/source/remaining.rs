@@ -8,11 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Block, BlockData, MatchedSeries, Source, Sources};
+use super::{Block, BlockData, FileSource, MatchedSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{FieldType, Rows, TimeRange, versions};
+use crate::model::{FieldSet, FieldType, Rows, TimeRange, series_key, versions};
 
 /// The part of a block that remains after applying tombstones.
 enum BlockRemainder {
@@ -21,6 +21,19 @@ enum BlockRemainder {
     Edge,
     /// The block was read, and these rows remain.
     Rows(Rows),
+    /// Only whole columns are deleted, and these remain. The block was not read.
+    Fields(Vec<(Vec<u8>, FieldType)>),
+}
+
+impl<D: Disk> FileSource<D> {
+    /// Returns the fields of a measurement that `DROP FIELD` has removed from the whole file.
+    pub(crate) fn dropped_fields(&self, measurement: &[u8]) -> Vec<FieldSet> {
+        let Some(masks) = &self.tombstones else { return Vec::new() };
+        // Such a tombstone matches every series, including the one without tags.
+        let mut key = Vec::new();
+        series_key::escape_measurement_into(&mut key, measurement);
+        masks(&key).iter().filter_map(Mask::covered_fields).cloned().collect()
+    }
 }
 
 impl<D: Disk> Sources<D> {
@@ -74,6 +87,9 @@ impl<D: Disk> Sources<D> {
                             }
                         }
                     }
+                    BlockRemainder::Fields(fields) => {
+                        fields.iter().for_each(|(name, field_type)| add(name, *field_type))
+                    }
                     BlockRemainder::Rows(rows) => {
                         for (field, column) in rows.fields.iter().zip(&rows.columns) {
                             if column.has_values() {
@@ -93,14 +109,31 @@ impl<D: Disk> Sources<D> {
         if edges.iter().any(|edge| masks.iter().all(|mask| !mask.time.contains(*edge))) {
             return Ok(BlockRemainder::Edge);
         }
-        let covers =
-            |mask: &Mask| mask.before.is_none() && edges.iter().all(|edge| mask.time.contains(*edge));
-        if masks.iter().any(covers) {
+        if masks.iter().any(|mask| mask.covers_rows(block.time_min, block.time_max)) {
             return Ok(BlockRemainder::Nothing);
         }
-        let Source::File { fields, .. } = &self.sources[block.source as usize] else {
+        let Source::File { file, fields, names, .. } = &self.sources[block.source as usize] else {
             return Ok(BlockRemainder::Edge);
         };
+        if let Some(dropped) = masks.iter().map(Mask::covered_fields).collect::<Option<Vec<_>>>()
+            && let BlockData::File { entries, at, .. } = &block.data
+        {
+            let mut remaining = Vec::new();
+            for summary in file.reader.summaries(&entries[*at as usize])? {
+                if let Some(name) = names.get(&summary.field)
+                    && summary.count > 0
+                    && !versions::is_version_column(name)
+                    && !dropped.iter().any(|fields| fields.contains(name))
+                {
+                    remaining.push((name.clone(), summary.field_type));
+                }
+            }
+            return Ok(if remaining.is_empty() {
+                BlockRemainder::Nothing
+            } else {
+                BlockRemainder::Fields(remaining)
+            });
+        }
         let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;
         masks.iter().for_each(|mask| mask.apply(&mut rows));
         Ok(if rows.is_empty() { BlockRemainder::Nothing } else { BlockRemainder::Rows(rows) })
