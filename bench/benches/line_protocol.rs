@@ -152,6 +152,7 @@ fn policy() -> Arc<RetentionPolicyInfo> {
         .into_iter()
         .collect(),
         subscriptions: Vec::new(),
+        write_limits: Default::default(),
     })
 }
 

@@ -59,6 +59,8 @@ fn write(options: &Options) -> io::Result<()> {
         replicas: 1,
         groups: vec![group],
         subscriptions: Vec::new(),
+        future_limit: None,
+        past_limit: None,
     };
     let database = Database {
         name: "benchmark".to_owned(),

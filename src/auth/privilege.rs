@@ -31,6 +31,9 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | CreateRetentionPolicy(_)
         | AlterRetentionPolicy(_)
         | DropMeasurement { .. }
+        | DropField { .. }
+        | RenameDatabase { .. }
+        | RenameRetentionPolicy { .. }
         | DropShard { .. }
         | DropServer { .. }
         | DropLoss { .. }

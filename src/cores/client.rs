@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::model::{FieldSet, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
@@ -61,10 +61,16 @@ impl Cores {
     }
 
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
-    /// first, because other cores would otherwise fetch them from it again.
-    pub(crate) async fn drop_field_types(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+    /// first, because other cores would otherwise fetch them from it again. `None` selects all fields.
+    pub(crate) async fn drop_field_types(
+        &self,
+        group: ShardGroupId,
+        measurement: &[u8],
+        fields: Option<&FieldSet>,
+    ) -> Result<()> {
         let forget = |core| {
-            self.execute(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
+            let (measurement, fields) = (measurement.to_vec(), fields.cloned());
+            self.execute(core, CoreRequest::ForgetMeasurement { group, measurement, fields })
         };
         let authority = placement::type_authority_core(group, self.count());
         forget(authority).await?;

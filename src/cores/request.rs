@@ -5,7 +5,9 @@ use std::sync::Arc;
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardId, ShardRef, TimeRange, Version};
+use tidemark_engine::model::{
+    DatabaseId, FieldSet, NodeId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
+};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
@@ -49,6 +51,8 @@ pub enum CoreRequest {
     ForgetMeasurement {
         group: ShardGroupId,
         measurement: Vec<u8>,
+        /// If set, only these fields were dropped.
+        fields: Option<FieldSet>,
     },
     SchemaQuery(SchemaQuery),
     /// Returns the schema version if another node gets a lease on it. Core 0 only.

@@ -107,6 +107,7 @@ impl Http {
             Command::RecordBackup { now } => *now = self.cores.runtime().wall_ns(),
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }
+            | Command::CreatePolicyWithLimits { .. }
             | Command::AlterRetentionPolicy { .. }
             | Command::CreateUser { .. }
             | Command::SetPrivilege { .. }

@@ -127,12 +127,24 @@ impl Display for Statement {
                 write_clause(f, " FROM ", &drop.sources)?;
                 write_where_clause(f, drop.condition.as_ref())
             }
+            Self::DropField { fields, measurement } => {
+                f.write_str("DROP FIELD ")?;
+                write_list(f, fields.iter().map(|field| quote_ident(field)))?;
+                write!(f, " FROM {}", quote_ident(measurement))
+            }
             Self::DropMeasurement { name } => write!(f, "DROP MEASUREMENT {}", quote_ident(name)),
             Self::DropShard { id } => write!(f, "DROP SHARD {id}"),
             Self::DropLoss { id: Some(id) } => write!(f, "DROP LOSS {id}"),
             Self::DropLoss { id: None } => f.write_str("DROP LOSS ALL"),
             Self::DropServer { id } => write!(f, "DROP SERVER {id}"),
             Self::CreateDatabase(create) => write!(f, "{create}"),
+            Self::RenameDatabase { name, new_name } => {
+                write!(f, "ALTER DATABASE {} RENAME TO {}", quote_ident(name), quote_ident(new_name))
+            }
+            Self::RenameRetentionPolicy { name, database, new_name } => {
+                let [name, database, new_name] = [name, database, new_name].map(|name| quote_ident(name));
+                write!(f, "ALTER RETENTION POLICY {name} ON {database} RENAME TO {new_name}")
+            }
             Self::DropDatabase { name } => write!(f, "DROP DATABASE {}", quote_ident(name)),
             Self::CreateRetentionPolicy(create) => write!(f, "{create}"),
             Self::AlterRetentionPolicy(alter) => write!(f, "{alter}"),
@@ -496,15 +508,30 @@ impl Display for CreateDatabase {
             write!(f, " REPLICATION {replication}")?;
         }
         // WITH needs at least one option, so print a zero shard duration if there is no other.
-        let is_only_option =
-            policy.duration.is_none() && policy.replication.is_none() && policy.name.is_none();
+        let is_only_option = policy.duration.is_none()
+            && policy.replication.is_none()
+            && policy.name.is_none()
+            && policy.limits.is_empty();
         if policy.shard_duration > 0 || is_only_option {
             write!(f, " SHARD DURATION {}", database_duration(policy.shard_duration))?;
         }
+        write!(f, "{}", policy.limits)?;
         match &policy.name {
             Some(name) => write!(f, " NAME {}", quote_ident(name)),
             None => Ok(()),
         }
+    }
+}
+
+/// Formats each option with a leading space.
+impl Display for WriteLimitOptions {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        for (word, limit) in [("FUTURE", self.future), ("PAST", self.past)] {
+            if let Some(limit) = limit {
+                write!(f, " {word} LIMIT {}", format_duration(limit))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -517,7 +544,7 @@ impl Display for CreateRetentionPolicy {
         if self.shard_duration > 0 {
             write!(f, " SHARD DURATION {}", format_duration(self.shard_duration))?;
         }
-        f.write_str(if self.default { " DEFAULT" } else { "" })
+        write!(f, "{}{}", if self.default { " DEFAULT" } else { "" }, self.limits)
     }
 }
 
@@ -533,7 +560,7 @@ impl Display for AlterRetentionPolicy {
         if let Some(duration) = self.shard_duration {
             write!(f, " SHARD DURATION {}", format_duration(duration))?;
         }
-        f.write_str(if self.default { " DEFAULT" } else { "" })
+        write!(f, "{}{}", if self.default { " DEFAULT" } else { "" }, self.limits)
     }
 }
 

@@ -90,6 +90,8 @@ fn named_database(statement: &Statement) -> Option<&str> {
         CreateContinuousQuery(create) => Some(&create.database),
         CreateSubscription(create) => Some(&create.database),
         DropDatabase { name: database }
+        | RenameDatabase { name: database, .. }
+        | RenameRetentionPolicy { database, .. }
         | DropRetentionPolicy { database, .. }
         | DropContinuousQuery { database, .. }
         | DropSubscription { database, .. }
@@ -101,6 +103,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | Delete(_)
         | DropSeries(_)
         | DropMeasurement { .. }
+        | DropField { .. }
         | DropShard { .. }
         | DropServer { .. }
         | DropLoss { .. }

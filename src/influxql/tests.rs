@@ -474,3 +474,29 @@ fn extensions_survive_a_display_and_parse_round_trip() {
         crate::fuzz(text);
     }
 }
+
+#[test]
+fn schema_changes_round_trip_and_reserve_no_words() {
+    for text in [
+        "DROP FIELD rename, \"a b\" FROM past",
+        "ALTER DATABASE rename RENAME TO future",
+        "ALTER RETENTION POLICY past ON rename RENAME TO \"default\"",
+        "CREATE DATABASE future WITH PAST LIMIT 1h NAME past",
+        "CREATE RETENTION POLICY r ON d DURATION 1d REPLICATION 1 DEFAULT FUTURE LIMIT 5m PAST LIMIT 1h",
+        "ALTER RETENTION POLICY r ON d FUTURE LIMIT 0s",
+        "DELETE FROM r.m, r./.*/",
+        "SELECT future FROM past LIMIT 1",
+    ] {
+        assert_eq!(parse_statement(text).expect(text).to_string(), text);
+    }
+    for (text, expected) in [
+        ("DROP FIELD f", "expected FROM"),
+        ("ALTER DATABASE d TO e", "expected RENAME"),
+        ("ALTER RETENTION POLICY r ON d PAST 1h", "expected LIMIT"),
+        ("ALTER RETENTION POLICY r ON d PAST LIMIT 1h DEFAULT PAST LIMIT 2h", "duplicate PAST option"),
+        ("DELETE FROM d.r.m", "database not supported"),
+    ] {
+        let error = parse_statement(text).expect_err(text).to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}

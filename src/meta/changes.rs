@@ -34,7 +34,7 @@ impl ClusterMeta {
     pub fn groups_changed_since<'a>(&'a self, older: &'a Self) -> Vec<GroupChange<'a>> {
         let mut changes = Vec::new();
         for databases in unshared([&older.databases[..], &self.databases[..]], |database| database.id.0) {
-            let database = databases[0].or(databases[1]).map_or("", |database| &database.name);
+            let database = databases[1].or(databases[0]).map_or("", |database| &database.name);
             let policies = databases.map(|it| it.map_or(&[][..], |it| &it.retention_policies));
             let lists = unshared(policies, |it| it.id.0).map(|pair| pair.map(|it| Some(&it?.shard_groups)));
             for groups in lists.flat_map(ShardGroups::unshared) {

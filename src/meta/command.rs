@@ -7,10 +7,13 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, ShardInfo, ShardOwner, SubscriptionMode,
+    ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner,
+    SubscriptionMode,
 };
 use super::loss::LossCause;
+use super::rename::{ContainerName, RenamePlan};
 use super::topology::OPERATIONS_LEVEL;
+use super::write_limits::WriteLimitsChange;
 
 /// The options of a new retention policy. Omitted options get their defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -96,6 +99,30 @@ pub enum Command {
         database: String,
         name: String,
         change: RetentionPolicyChange,
+    },
+    /// Like `CreateDatabase`, and sets write limits. Fails if the policy exists with other limits.
+    CreateDatabaseWithLimits {
+        name: String,
+        spec: RetentionPolicySpec,
+        limits: WriteLimitsChange,
+    },
+    /// Like `CreateRetentionPolicy`, and sets write limits. Fails if the policy exists with other limits.
+    CreatePolicyWithLimits {
+        database: String,
+        spec: RetentionPolicySpec,
+        make_default: bool,
+        limits: WriteLimitsChange,
+    },
+    /// Like `AlterRetentionPolicy`, and changes write limits.
+    AlterPolicyWithLimits {
+        database: String,
+        name: String,
+        change: RetentionPolicyChange,
+        limits: WriteLimitsChange,
+    },
+    /// Renames a database or a retention policy. Fails with `Conflict` if the plan is outdated.
+    Rename {
+        plan: RenamePlan,
     },
     DropRetentionPolicy {
         database: String,
@@ -274,6 +301,14 @@ pub enum Command {
         coordinator: NodeId,
         target: DeleteTarget,
     },
+    /// Like `StartDelete`, but fails unless `name` still refers to the target, because the coordinator may
+    /// have missed a rename. Only this command may drop fields, or delete rows in a single retention policy.
+    StartNamedDelete {
+        version: Version,
+        coordinator: NodeId,
+        target: DeleteTarget,
+        name: ContainerName,
+    },
     /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
     /// `last_delete`.
     LegacyStartDelete {
@@ -355,6 +390,11 @@ impl Command {
             | Self::CancelDecommission { .. }
             | Self::DrainNode { .. }
             | Self::FinishDecommission { .. } => OPERATIONS_LEVEL,
+            Self::CreateDatabaseWithLimits { .. }
+            | Self::CreatePolicyWithLimits { .. }
+            | Self::AlterPolicyWithLimits { .. }
+            | Self::Rename { .. }
+            | Self::StartNamedDelete { .. } => SCHEMA_CHANGES_LEVEL,
             _ => 0,
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::{
-    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
+    DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
 };
 
 use crate::groups::ShardGroups;
@@ -11,9 +11,13 @@ use crate::loss::Losses;
 use crate::recovery::Recovery;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
+use crate::write_limits::WriteLimits;
 
 /// The highest feature level that this release supports. Release 7031218 has level 0.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
+
+/// The feature level of renames, write limits, `DROP FIELD` and deletes in one retention policy.
+pub const SCHEMA_CHANGES_LEVEL: u32 = 4;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -109,6 +113,7 @@ pub struct RetentionPolicyInfo {
     /// Deleted groups remain until they are pruned.
     pub shard_groups: ShardGroups,
     pub subscriptions: Vec<SubscriptionInfo>,
+    pub write_limits: WriteLimits,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -212,6 +217,8 @@ pub struct DeleteTarget {
     pub time: TimeRange,
     /// Whether the measurements themselves are dropped, including their field types.
     pub drops_measurements: bool,
+    /// If set, only these fields and their types are dropped, from all series and times of the measurements.
+    pub fields: Option<FieldSet>,
 }
 
 impl DeleteTarget {
@@ -226,7 +233,7 @@ impl DeleteTarget {
 
     /// Returns whether the delete is certain to remove every series of its named measurements from `group`.
     /// The fields of those measurements can then be written with different types. The delete must overlap
-    /// `group`.
+    /// `group`. If `fields` is set, this applies only to them.
     pub fn clears_field_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
         let covers_group = self.series.is_none() && self.time.intersect(&range) == range;
@@ -257,7 +264,7 @@ impl ClusterMeta {
     ) -> (Version, Vec<Version>) {
         let (mut last, mut recent) = (group.last_delete, Vec::new());
         let removals = self.removals.iter().rev().take_while(|removal| removal.version.0 >= watermark);
-        for removal in removals.filter(|removal| removal.is_delete_in(database, group)) {
+        for removal in removals.filter(|removal| removal.is_delete_in(self, database, group)) {
             if removal.last_shard >= Some(shard) {
                 recent.push(removal.version);
             } else if removal.version == last {
@@ -396,6 +403,11 @@ impl RetentionPolicyInfo {
     pub fn groups_in(&self, time: TimeRange) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
         let later = self.shard_groups.live_after(time.start).take_while(move |group| group.start < time.end);
         self.group_at(time.start).into_iter().chain(later).filter(move |group| group.range().overlaps(&time))
+    }
+
+    /// Returns the oldest timestamp that the retention period and the `PAST LIMIT` allow a write to have.
+    pub fn write_cutoff(&self, now: i64) -> i64 {
+        self.retention_cutoff(now).max(self.write_limits.earliest(now))
     }
 
     /// Returns the oldest timestamp within the retention period, or `i64::MIN` if retention is infinite.

@@ -9,6 +9,7 @@ use super::data::NODES_MAX;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaError {
     DatabaseNotFound(String),
+    DatabaseExists(String),
     RetentionPolicyNotFound(String),
     RetentionPolicyExists,
     RetentionPolicyConflict,
@@ -22,6 +23,11 @@ pub enum MetaError {
     UsernameRequired,
     ContinuousQueryExists,
     ContinuousQueryNotFound,
+    /// A rename cannot update this query.
+    InvalidContinuousQuery {
+        database: String,
+        name: String,
+    },
     SubscriptionExists,
     SubscriptionNotFound,
     NodeNotFound,
@@ -62,6 +68,7 @@ impl fmt::Display for MetaError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DatabaseNotFound(name) => write!(f, "database not found: {name}"),
+            Self::DatabaseExists(name) => write!(f, "database already exists: {name}"),
             Self::RetentionPolicyNotFound(name) => write!(f, "retention policy not found: {name}"),
             Self::RetentionPolicyExists => f.write_str("retention policy already exists"),
             Self::RetentionPolicyConflict => {
@@ -81,6 +88,9 @@ impl fmt::Display for MetaError {
             Self::UsernameRequired => f.write_str("username required"),
             Self::ContinuousQueryExists => f.write_str("continuous query already exists"),
             Self::ContinuousQueryNotFound => f.write_str("continuous query not found"),
+            Self::InvalidContinuousQuery { database, name } => {
+                write!(f, "continuous query {name} on {database} cannot be parsed; drop it first")
+            }
             Self::SubscriptionExists => f.write_str("subscription already exists"),
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),

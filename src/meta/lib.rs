@@ -24,12 +24,14 @@ mod lease;
 mod loss;
 pub mod raft;
 mod recovery;
+mod rename;
 pub mod repair_report;
 mod shard_group;
 mod shards;
 pub mod store;
 mod topology;
 mod view;
+mod write_limits;
 
 pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
@@ -42,13 +44,16 @@ pub use command::{
 };
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
-    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, Removal, RetentionPolicyInfo, ShardGroupInfo,
-    ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
+    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, Removal, RetentionPolicyInfo,
+    SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode,
+    UserInfo,
 };
 pub use error::MetaError;
 pub use groups::ShardGroups;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
+pub use rename::{ContainerName, RenamePlan};
 pub use store::StartMode;
 pub use topology::{OPERATIONS_LEVEL, Topology};
 pub use view::View;
+pub use write_limits::{WriteLimits, WriteLimitsChange};

@@ -192,13 +192,14 @@ impl<D: Disk> RejectStore<D> {
     pub(crate) async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
         let _guard = self.journal_lock.lock().await;
         let meta = self.meta_view.current();
-        let filter = |(id, reject): &Entry| {
-            (database.is_empty() || reject.database == database)
-                && meta.database(&reject.database).is_some_and(|current| Some(current.id) == *id)
-        };
+        // The database may have been renamed since a line was stored.
+        let name_of = |id: Option<DatabaseId>| Some(meta.database_by_id(id?)?.name.as_str());
+        let filter =
+            |(id, _): &Entry| name_of(*id).is_some_and(|name| database.is_empty() || name == database);
         let mut newest = self.read(&meta, now_ns, filter).await?;
         newest.extend(self.buffer.rejects.borrow().iter().filter(|entry| filter(entry)).cloned());
-        Ok(newest.entries.into_iter().rev().map(|(_, reject)| reject).collect())
+        let with_name = |(id, reject): Entry| Some(Reject { database: name_of(id)?.to_owned(), ..reject });
+        Ok(newest.entries.into_iter().rev().filter_map(with_name).collect())
     }
 
     /// Reads the newest lines that match `filter` from the journal, except expired ones and those of dropped

@@ -184,7 +184,8 @@ fn write_ddl(
         let name = quote_ident(database);
         writeln!(out, "CREATE DATABASE {name}").map_err(write_error)?;
         for row in server.rows(&format!("SHOW RETENTION POLICIES ON {name}"))? {
-            let (policy, is_default) = (row.text(0), row.text(4) == "true");
+            // Write limits, which may come before the last column, would make an import reject the points.
+            let (policy, is_default) = (row.text(0), row.text(row.0.len().saturating_sub(1)) == "true");
             let statement =
                 policy_statement(database, &policy, &row.text(1), &row.text(3), &row.text(2), is_default);
             writeln!(out, "{statement}").map_err(write_error)?;

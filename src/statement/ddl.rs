@@ -3,12 +3,13 @@
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
-    Statement, SubscriptionMode,
+    Statement, SubscriptionMode, WriteLimitOptions,
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    ClusterMeta, Command, DropTarget, MetaError, OwnerState, RetentionPolicyChange, RetentionPolicySpec,
-    ShardOwner, SubscriptionMode as MetaSubscriptionMode,
+    ClusterMeta, Command, ContainerName, DropTarget, MetaError, OwnerState, RenamePlan,
+    RetentionPolicyChange, RetentionPolicySpec, ShardOwner, SubscriptionMode as MetaSubscriptionMode,
+    WriteLimitsChange,
 };
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::ResultSink;
@@ -16,6 +17,9 @@ use tidemark_query::show::meta::ClusterStatus;
 
 use super::{Environment, normalize};
 use crate::cluster::admin::single_replica;
+
+/// How often a rename is planned if continuous queries keep changing.
+const RENAME_ATTEMPTS_MAX: usize = 3;
 
 /// Proposes a command and discards its outcome.
 pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
@@ -100,6 +104,11 @@ fn explicit_shard_duration(shard_duration: i64) -> Option<i64> {
     (shard_duration != 0).then_some(shard_duration)
 }
 
+/// Returns `None` if the statement sets no limit, so that it needs no command of a higher feature level.
+fn limits_change(options: WriteLimitOptions) -> Option<WriteLimitsChange> {
+    (!options.is_empty()).then_some(WriteLimitsChange { future: options.future, past: options.past })
+}
+
 pub(crate) async fn create_database(environment: &impl Environment, create: &CreateDatabase) -> Result<()> {
     let spec = create.retention_policy.as_ref().map(|policy| RetentionPolicySpec {
         name: policy.name.clone().unwrap_or_default(),
@@ -108,7 +117,13 @@ pub(crate) async fn create_database(environment: &impl Environment, create: &Cre
         shard_group_duration: explicit_shard_duration(policy.shard_duration),
     });
     let autocreate = environment.retention_autocreate();
-    propose(environment, Command::CreateDatabase { name: create.name.clone(), spec, autocreate }).await
+    let limits = create.retention_policy.as_ref().and_then(|policy| limits_change(policy.limits));
+    let name = create.name.clone();
+    let command = match (spec, limits) {
+        (Some(spec), Some(limits)) => Command::CreateDatabaseWithLimits { name, spec, limits },
+        (spec, _) => Command::CreateDatabase { name, spec, autocreate },
+    };
+    propose(environment, command).await
 }
 
 pub(crate) async fn create_retention_policy(
@@ -121,9 +136,12 @@ pub(crate) async fn create_retention_policy(
         replica_n: Some(replication_factor(create.replication)),
         shard_group_duration: explicit_shard_duration(create.shard_duration),
     };
-    let database = create.database.clone();
-    propose(environment, Command::CreateRetentionPolicy { database, spec, make_default: create.default })
-        .await
+    let (database, make_default) = (create.database.clone(), create.default);
+    let command = match limits_change(create.limits) {
+        Some(limits) => Command::CreatePolicyWithLimits { database, spec, make_default, limits },
+        None => Command::CreateRetentionPolicy { database, spec, make_default },
+    };
+    propose(environment, command).await
 }
 
 pub(crate) async fn alter_retention_policy(
@@ -136,9 +154,34 @@ pub(crate) async fn alter_retention_policy(
         shard_group_duration: alter.shard_duration,
         make_default: alter.default,
     };
-    let command =
-        Command::AlterRetentionPolicy { database: alter.database.clone(), name: alter.name.clone(), change };
+    let (database, name) = (alter.database.clone(), alter.name.clone());
+    let command = match limits_change(alter.limits) {
+        Some(limits) => Command::AlterPolicyWithLimits { database, name, change, limits },
+        None => Command::AlterRetentionPolicy { database, name, change },
+    };
     propose(environment, command).await
+}
+
+/// Renames a retention policy, or the database if `policy` is `None`.
+pub(crate) async fn rename(
+    environment: &impl Environment,
+    database: &str,
+    policy: Option<&str>,
+    new_name: &str,
+) -> Result<()> {
+    // The server writes to these names itself, and treats the shards of this database as expendable.
+    if database == "_internal" || policy.is_none() && new_name == "_internal" {
+        return Err(QueryError::statement("a rename cannot involve the database _internal"));
+    }
+    let from = ContainerName { database: database.to_owned(), retention_policy: policy.map(str::to_owned) };
+    for _ in 0..RENAME_ATTEMPTS_MAX {
+        let plan = RenamePlan::new(&environment.meta(), from.clone(), new_name)?;
+        match environment.propose(Command::Rename { plan }).await {
+            Err(MetaError::Conflict) => {}
+            outcome => return Ok(outcome.map(drop)?),
+        }
+    }
+    Err(MetaError::Conflict.into())
 }
 
 /// Adds a warning if a retention policy has one replica in a cluster. An empty name selects the default one.

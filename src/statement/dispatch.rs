@@ -72,6 +72,10 @@ pub(crate) async fn execute(
             ddl::alter_retention_policy(environment, alter).await?;
             ddl::warn_of_single_replica(environment, &alter.database, &alter.name, sink).await
         }
+        Statement::RenameDatabase { name, new_name } => ddl::rename(environment, name, None, new_name).await,
+        Statement::RenameRetentionPolicy { name, database, new_name } => {
+            ddl::rename(environment, database, Some(name), new_name).await
+        }
         Statement::DropRetentionPolicy { name, database } => {
             let target = DropTarget::RetentionPolicy { database: database.clone(), name: name.clone() };
             ddl::propose_drop(environment, target).await
@@ -113,6 +117,9 @@ pub(crate) async fn execute(
             delete::drop_series(statement, &request, source, environment).await
         }
         Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
+        Statement::DropField { fields, measurement } => {
+            delete::fields::drop_fields(fields, measurement, &request, source, environment).await
+        }
         Statement::DropShard { id } => {
             ddl::propose_drop(environment, DropTarget::Shard { id: ShardId(*id), now: context.now }).await?;
             ddl::reassign_successor(environment, &meta, ShardId(*id)).await

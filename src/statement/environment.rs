@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
-use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
+use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::Result;
 use tidemark_query::result::Series;
 use tidemark_query::show::meta::ClusterStatus;
@@ -33,7 +33,7 @@ pub(crate) trait Environment {
 
     /// Runs a delete on all nodes that hold data of the database. The delete continues if the future is
     /// dropped.
-    async fn delete(&self, target: DeleteTarget) -> Result<()>;
+    async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()>;
 
     /// Returns whether a node is unreachable.
     fn is_down(&self, node: NodeId) -> bool;

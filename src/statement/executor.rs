@@ -151,6 +151,9 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | Delete(_)
         | DropSeries(_)
         | DropMeasurement { .. }
+        | DropField { .. }
+        | RenameDatabase { .. }
+        | RenameRetentionPolicy { .. }
         | DropShard { .. }
         | DropServer { .. }
         | DropLoss { .. }
@@ -481,6 +484,9 @@ fn is_drop_or_delete(statement: &Statement) -> bool {
         Delete(_)
             | DropSeries(_)
             | DropMeasurement { .. }
+            | DropField { .. }
+            | RenameDatabase { .. }
+            | RenameRetentionPolicy { .. }
             | DropShard { .. }
             | DropRetentionPolicy { .. }
             | DropDatabase { .. }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidemark_config::Config;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
-use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
+use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
 use tidemark_query::show::meta::ClusterStatus;
@@ -78,8 +78,8 @@ impl Environment for NodeEnvironment {
             .ok_or_else(hasher_busy_error)
     }
 
-    async fn delete(&self, target: DeleteTarget) -> Result<()> {
-        self.deletes.run(target).await
+    async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()> {
+        self.deletes.run(target, name).await
     }
 
     fn is_down(&self, node: NodeId) -> bool {

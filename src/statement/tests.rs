@@ -7,7 +7,7 @@ use futures_lite::future::block_on;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::{ResolvedStatement, parse_statement};
-use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, NodeInfo, Outcome, apply};
+use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, NodeInfo, Outcome, apply};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{CollectingSink, Series};
 use tidemark_query::show::fixture::{FakeSource, format_result};
@@ -78,7 +78,8 @@ impl Environment for Server {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        apply::apply(&mut self.source.meta.borrow_mut(), &command)
+        let mut meta = self.source.meta.borrow().clone();
+        apply::apply(&mut meta, &command).inspect(|_| *self.source.meta.borrow_mut() = meta)
     }
 
     async fn hash_password(&self, password: String) -> Result<String> {
@@ -89,7 +90,7 @@ impl Environment for Server {
         Ok(hash == format!("hash of {password}"))
     }
 
-    async fn delete(&self, target: DeleteTarget) -> Result<()> {
+    async fn delete(&self, target: DeleteTarget, _: ContainerName) -> Result<()> {
         self.deletes.borrow_mut().push(target);
         Ok(())
     }
@@ -386,4 +387,61 @@ fn a_user_sees_only_queries_on_readable_databases() {
     server.check(&[("GRANT READ ON db0 TO u", "")]);
     assert_eq!(server.execute_as("SHOW QUERIES", "db1", Some("u")).matches("running").count(), 2);
     assert_eq!(server.execute_as("SHOW CONTINUOUS QUERIES", "db1", Some("u")), "db0: ; db1: ");
+}
+
+#[test]
+fn grants_queries_and_defaults_follow_a_rename() {
+    let server = Server::new();
+    let query = |on: &str, into: &str, from: &str| {
+        let select = format!("SELECT max(v) INTO {into}.n FROM (SELECT v FROM {from}.a) GROUP BY time(1h)");
+        format!("CREATE CONTINUOUS QUERY q ON {on} BEGIN {select} END")
+    };
+    server.check(&[
+        ("CREATE DATABASE a", ""),
+        ("CREATE USER u WITH PASSWORD 'p'", ""),
+        ("GRANT READ ON a TO u", ""),
+        (&query("db0", "db0.autogen", "a.autogen"), ""),
+        (&query("a", "a.autogen", "db0.autogen"), ""),
+        ("ALTER DATABASE a RENAME TO db0", "error: database already exists: db0"),
+        ("ALTER DATABASE x RENAME TO y", "error: database not found: x"),
+        ("ALTER DATABASE a RENAME TO \"a/b\"", "error: invalid name"),
+        ("ALTER DATABASE a RENAME TO _internal", "error: a rename cannot involve the database _internal"),
+        ("ALTER RETENTION POLICY x ON a RENAME TO y", "error: retention policy not found: x"),
+        ("ALTER RETENTION POLICY autogen ON a RENAME TO autogen", "error: retention policy already exists"),
+        ("ALTER DATABASE a RENAME TO b", ""),
+        ("ALTER RETENTION POLICY autogen ON b RENAME TO r", ""),
+        ("SHOW RETENTION POLICIES ON b", ": r 0s 168h0m0s 1 true"),
+        ("SHOW GRANTS FOR u", ": b READ"),
+    ]);
+    let meta = server.meta();
+    let texts = Vec::from_iter(meta.databases.iter().map(|it| it.continuous_queries[0].query.clone()));
+    assert_eq!(texts, [query("db0", "db0.autogen", "b.r"), query("b", "b.r", "db0.autogen")]);
+}
+
+#[test]
+fn write_limits_are_listed_only_while_they_are_set() {
+    Server::new().check(&[
+        ("CREATE DATABASE d WITH PAST LIMIT 1h NAME r", ""),
+        ("CREATE DATABASE d WITH PAST LIMIT 1h NAME r", ""),
+        (
+            "CREATE DATABASE d WITH PAST LIMIT 2h NAME r",
+            "error: retention policy conflicts with an existing policy",
+        ),
+        ("ALTER RETENTION POLICY r ON d FUTURE LIMIT 5m", ""),
+        ("SHOW RETENTION POLICIES ON d", ": r 0s 168h0m0s 1 5m0s 1h0m0s true"),
+        ("ALTER RETENTION POLICY r ON d PAST LIMIT INF FUTURE LIMIT 0s", ""),
+        ("SHOW RETENTION POLICIES ON d", ": r 0s 168h0m0s 1 true"),
+    ]);
+}
+
+#[test]
+fn mistaken_field_drops_and_policy_deletes_delete_nothing() {
+    let server = Server::new();
+    server.check(&[
+        ("DROP FIELD value, host FROM cpu", "error: host is a tag of cpu, not a field"),
+        ("DROP FIELD time FROM cpu", "error: time is not a field; use DELETE to remove points"),
+        ("DELETE FROM x.cpu", "error: retention policy not found: x"),
+        ("DELETE FROM m, x.n", "error: mixed retention policies not supported, wanted \"\" got \"x\""),
+    ]);
+    assert!(server.deletes.borrow().is_empty());
 }

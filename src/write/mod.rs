@@ -29,6 +29,7 @@ mod stream_queue;
 pub(crate) mod streaming;
 pub(crate) mod subscription_tap;
 pub(crate) mod versioned_ranges;
+mod window;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,7 +40,6 @@ use std::sync::Arc;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
-use tidemark_runtime::retention_clock::retention_time;
 
 use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
@@ -249,7 +249,7 @@ impl<B: Backend> Writer<B> {
         points: &Points,
         router: &mut Router,
     ) -> Result<WriteSummary, WriteError> {
-        router.begin(self.policy(request)?, retention_time(request.now));
+        router.begin(self.policy(request)?, request.now);
         let mut at = 0;
         self.route_and_send(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
         build_result(router.points(), &router.drops, None)
@@ -282,7 +282,7 @@ impl<B: Backend> Writer<B> {
         buffers: &mut WriteBuffers,
     ) -> Result<WriteSummary, WriteError> {
         let WriteBuffers { scratch, router } = buffers;
-        router.begin(self.policy(request)?, retention_time(request.now));
+        router.begin(self.policy(request)?, request.now);
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
         self.route_and_send(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
         let errors;
@@ -446,7 +446,6 @@ fn build_result(
     parse_errors: Option<String>,
 ) -> Result<WriteSummary, WriteError> {
     if let Some(reason) = drops.reason() {
-        let reason = reason.to_owned();
         let written = routed_points.saturating_sub(drops.count);
         return Err(WriteError::Partial { reason, dropped: drops.count, written });
     }

@@ -20,21 +20,19 @@ use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
+use super::window::{Violations, WriteWindow};
+
 /// Flush threshold for the number of pending batches. A request may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
 /// Flush threshold for the total size of pending batches, in bytes. A few megabytes amortize a WAL record and
 /// leave mailbox capacity for other writes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// InfluxDB's error for points older than the retention policy allows.
-pub(crate) const BEYOND_RETENTION_ERROR: &str = "points beyond retention policy";
-
 /// Builds the per-shard batches of one write request.
 #[derive(Default)]
 pub struct Router {
     policy: Option<Arc<RetentionPolicyInfo>>,
-    /// Points before this time are outside the retention policy.
-    retention_cutoff: i64,
+    window: WriteWindow,
     /// The shard groups seen since the batches were last taken, in order of appearance.
     routes: Vec<GroupRoute>,
     /// Each group's start time and index in `routes`, sorted by start time.
@@ -161,9 +159,9 @@ impl RoutedBatch {
 pub struct RoutedLines(Vec<u32>);
 
 impl Router {
-    /// Starts a new write request. `now`, in nanoseconds, determines the retention cutoff.
+    /// Starts a new write request. `now`, the wall-clock time in nanoseconds, determines its window.
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
-        self.retention_cutoff = policy.retention_cutoff(now);
+        self.window = WriteWindow::new(&policy, now);
         self.policy = Some(policy);
         self.missing_group_time = None;
         self.skips_points_without_group = false;
@@ -330,8 +328,8 @@ impl Sink for Router {
     #[inline]
     fn point(&mut self, point: &Point<'_>) -> SinkAction {
         let timestamp = point.timestamp;
-        if timestamp < self.retention_cutoff {
-            self.drops.record(point.line, 1, || BEYOND_RETENTION_ERROR.to_owned());
+        if !self.window.contains(timestamp) {
+            self.drops.record_outside(&self.window, point.line, timestamp, point.key);
             return SinkAction::Continue;
         }
         let is_current =
@@ -401,6 +399,7 @@ pub struct DroppedPoints {
     pub count: u64,
     /// The lowest line number that was dropped, and the reason.
     first_dropped: Option<(u32, String)>,
+    violations: Option<Box<Violations>>,
 }
 
 impl DroppedPoints {
@@ -411,9 +410,18 @@ impl DroppedPoints {
         }
     }
 
-    /// Returns the reason for the first dropped line, if any.
-    pub(crate) fn reason(&self) -> Option<&str> {
-        self.first_dropped.as_ref().map(|(_, reason)| reason.as_str())
+    #[cold]
+    fn record_outside(&mut self, window: &WriteWindow, line: u32, timestamp: i64, key: &[u8]) {
+        self.record(line, 1, || window.reason(timestamp).to_owned());
+        if window.limits.is_set() {
+            self.violations.get_or_insert_with(|| Box::new(Violations::new(*window))).record(timestamp, key);
+        }
+    }
+
+    /// Returns a summary of the points outside the write limits, or the reason for the first dropped line.
+    pub(crate) fn reason(&self) -> Option<String> {
+        let (_, first) = self.first_dropped.as_ref()?;
+        Some(self.violations.as_ref().map_or_else(|| first.clone(), ToString::to_string))
     }
 }
 

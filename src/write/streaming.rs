@@ -6,7 +6,6 @@
 //! the next newline (a multi-line string). The remaining input is then buffered until the body is complete.
 
 use tidemark_line_protocol::{Parser, Step};
-use tidemark_runtime::retention_clock::retention_time;
 
 use super::router::Router;
 use super::stream_queue::StreamTicket;
@@ -43,7 +42,7 @@ impl<B: Backend> Writer<B> {
         let policy = self.policy(&request).ok()?;
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router } = self.take_buffers();
-        router.begin(policy, retention_time(request.now));
+        router.begin(policy, request.now);
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);
         Some(StreamingWrite { writer: self, request, parser, router, unparsed, is_stopped, ticket })

@@ -43,6 +43,7 @@ pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
             replica_n: 1,
             shard_groups: Default::default(),
             subscriptions: Vec::new(),
+            write_limits: Default::default(),
         })
     };
     let database = DatabaseInfo {
@@ -430,4 +431,25 @@ fn structured_points_are_routed_and_published_like_lines() {
         .concat();
     assert_eq!(String::from_utf8_lossy(&copied), lines);
     assert_eq!(writer.late_tracker.replace_watches(Vec::new()).len(), 1);
+}
+
+#[test]
+fn points_outside_the_write_limits_are_dropped() {
+    let mut backend = fake_backend(0);
+    let database = Arc::make_mut(&mut Arc::make_mut(backend.meta.get_mut()).databases[0]);
+    Arc::make_mut(&mut database.retention_policies[0]).write_limits =
+        tidemark_meta::WriteLimits { future: HOUR, past: 2 * HOUR };
+    let writer = Writer::new(backend);
+    let lines: String = [-3, -2, 1, 2].map(|hours| format!("m v=1 {}\n", NOW + hours * HOUR)).concat();
+    check_error(
+        &writer,
+        &lines,
+        400,
+        "partial write: dropped 0 points outside retention policy of duration 0s and 2 points outside write \
+         window (-2h0m0s to 1h0m0s) - oldest point m at 2015-08-19T13:00:00Z dropped because it violates a \
+         Write Window Lower Bound at 2015-08-19T14:00:00Z, newest point m at 2015-08-19T18:00:00Z dropped \
+         because it violates a Write Window Upper Bound at 2015-08-19T17:00:00Z dropped=2",
+    );
+    assert_eq!(rows(&writer), [("m".to_owned(), NOW - 2 * HOUR), ("m".to_owned(), NOW + HOUR)]);
+    assert_eq!(writer.backend().groups_created.get(), 2);
 }

@@ -512,3 +512,19 @@ fn failed_run_is_retried_with_the_windows_that_its_results_depend_on() {
         assert!(windows(&client, "n").ends_with(&expected), "{field}: {:?}", windows(&client, "n"));
     }
 }
+
+#[test]
+fn query_keeps_its_late_points_across_a_rename() {
+    let node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    client.query(
+        "",
+        "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO n FROM m GROUP BY time(1m) END",
+    );
+    run_query_at(&client, "cq", 11 * MINUTE);
+    client.write("db=db", &format!("m v=7 {}\nm v=5 {}\n", 4 * MINUTE, 11 * MINUTE));
+    client.query("", "ALTER RETENTION POLICY autogen ON db RENAME TO raw");
+    run_query_at(&client, "cq", 12 * MINUTE);
+    assert_eq!(windows(&client, "raw.n"), [(4, 7.0), (11, 5.0)]);
+}

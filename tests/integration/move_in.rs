@@ -45,6 +45,8 @@ pub fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
         replicas: 1,
         groups,
         subscriptions: Vec::new(),
+        future_limit: None,
+        past_limit: None,
     }
 }
 

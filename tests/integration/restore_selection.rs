@@ -403,3 +403,25 @@ fn newer_snapshot_of_one_database_counts_even_without_points() {
     assert_points(&node, "d", &[]);
     assert!(execute(&node, "SHOW DATABASES").contains(r#"["z"]"#));
 }
+
+#[test]
+fn restore_follows_renames_field_drops_and_write_limits() {
+    let (node, repository) = (node_with(&["m f=5,v=1 1"]), Repository::new());
+    // The first snapshot flushes the field, so that the second one needs a tombstone.
+    repository.snapshot(&node, "");
+    execute(&node, "DROP FIELD f FROM m");
+    repository.snapshot(&node, "");
+    execute(&node, "ALTER DATABASE d RENAME TO e; ALTER RETENTION POLICY autogen ON e RENAME TO r");
+    execute(&node, "ALTER RETENTION POLICY r ON e FUTURE LIMIT 1h; CREATE DATABASE d");
+    write(&node, "e", &["m v=2 1000"]);
+    write(&node, "d", &["m v=3 1000"]);
+    let policies = execute(&node, "SHOW RETENTION POLICIES ON e");
+    repository.snapshot(&node, "-since 1970-02-01T00:00:00Z");
+
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    repository.restore(&node, "").succeeds();
+    assert_points(&node, "e", &["m v=1 1", "m v=2 1000"]);
+    assert_points(&node, "d", &["m v=3 1000"]);
+    assert_eq!(execute(&node, "SHOW RETENTION POLICIES ON e"), policies);
+    write(&node, "e", &["m f=true 1"]);
+}

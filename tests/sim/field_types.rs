@@ -22,7 +22,7 @@ const CORES: usize = 3;
 const WEEK: i64 = 7 * 86_400_000_000_000;
 
 /// Runs a statement and returns all result values except timestamps, separated by spaces.
-async fn cells(node: &Node, statement: &str) -> String {
+pub async fn cells(node: &Node, statement: &str) -> String {
     let result = node.query(0, statement).await.unwrap_or_else(|error| panic!("{statement}: {error}"));
     let mut cells = Vec::new();
     for series in &result.series {
@@ -63,7 +63,7 @@ async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
 }
 
 /// Returns whether the node accepts a line. Panics on any error other than a type conflict.
-async fn accepts(node: &Node, core: usize, line: &str) -> bool {
+pub async fn accepts(node: &Node, core: usize, line: &str) -> bool {
     let written = node.write_with_consistency(Consistency::All, core, line).await;
     written.inspect_err(|error| assert!(error.to_string().contains("type conflict"), "{error}")).is_ok()
 }

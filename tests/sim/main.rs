@@ -31,6 +31,7 @@ mod replica_safety;
 mod restores;
 mod rollbacks;
 mod salvage;
+mod schema_repair;
 mod stale_reads;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

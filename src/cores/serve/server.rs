@@ -139,7 +139,10 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
-            CoreRequest::ForgetMeasurement { group, measurement } => {
+            CoreRequest::ForgetMeasurement { group, measurement, fields: Some(fields) } => {
+                CoreReply::Done(self.store.forget_fields(group, &measurement, &fields).await)
+            }
+            CoreRequest::ForgetMeasurement { group, measurement, fields: None } => {
                 CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
             }
             CoreRequest::SchemaQuery(request) => CoreReply::Schema(self.query_schema(request).await),

@@ -36,6 +36,10 @@ pub enum Statement {
     DropMeasurement {
         name: String,
     },
+    DropField {
+        fields: Vec<String>,
+        measurement: String,
+    },
     DropShard {
         id: u64,
     },
@@ -52,8 +56,17 @@ pub enum Statement {
     DropDatabase {
         name: String,
     },
+    RenameDatabase {
+        name: String,
+        new_name: String,
+    },
     CreateRetentionPolicy(CreateRetentionPolicy),
     AlterRetentionPolicy(AlterRetentionPolicy),
+    RenameRetentionPolicy {
+        name: String,
+        database: String,
+        new_name: String,
+    },
     DropRetentionPolicy {
         name: String,
         database: String,
@@ -372,7 +385,22 @@ pub struct DatabaseRetentionPolicy {
     pub replication: Option<u64>,
     /// 0 if omitted.
     pub shard_duration: i64,
+    pub limits: WriteLimitOptions,
     pub name: Option<String>,
+}
+
+/// `FUTURE LIMIT` and `PAST LIMIT`, in nanoseconds. 0 means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct WriteLimitOptions {
+    pub future: Option<i64>,
+    pub past: Option<i64>,
+}
+
+impl WriteLimitOptions {
+    /// Returns whether both options are omitted.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -384,6 +412,7 @@ pub struct CreateRetentionPolicy {
     /// 0 if omitted.
     pub shard_duration: i64,
     pub default: bool,
+    pub limits: WriteLimitOptions,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -394,6 +423,7 @@ pub struct AlterRetentionPolicy {
     pub replication: Option<u64>,
     pub shard_duration: Option<i64>,
     pub default: bool,
+    pub limits: WriteLimitOptions,
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -34,6 +34,12 @@ impl Parser<'_> {
                 Ok(Statement::DropContinuousQuery { name, database })
             }
             Token::Database => Ok(Statement::DropDatabase { name: self.parse_ident()? }),
+            Token::Field => {
+                let fields = self.parse_ident_list()?;
+                self.count_nodes(fields.len())?;
+                self.expect(Token::From)?;
+                Ok(Statement::DropField { fields, measurement: self.parse_ident()? })
+            }
             Token::Measurement => Ok(Statement::DropMeasurement { name: self.parse_ident()? }),
             Token::Retention => {
                 self.expect(Token::Policy)?;
@@ -41,7 +47,7 @@ impl Parser<'_> {
                 Ok(Statement::DropRetentionPolicy { name, database })
             }
             Token::Series => {
-                let (sources, condition) = self.parse_delete_clauses()?;
+                let (sources, condition) = self.parse_delete_clauses(false)?;
                 Ok(Statement::DropSeries(DropSeriesStatement { sources, condition }))
             }
             Token::Shard => Ok(Statement::DropShard { id: self.parse_id()? }),
@@ -83,12 +89,12 @@ impl Parser<'_> {
     // ------------------------------------------------------------------------------------------------ data
 
     pub(super) fn parse_delete(&mut self) -> Result<Statement> {
-        let (sources, condition) = self.parse_delete_clauses()?;
+        let (sources, condition) = self.parse_delete_clauses(true)?;
         Ok(Statement::Delete(DeleteStatement { sources, condition }))
     }
 
     /// Parses `[FROM m] [WHERE c]`. At least one clause is required.
-    fn parse_delete_clauses(&mut self) -> Result<(Vec<Source>, Option<Expr>)> {
+    fn parse_delete_clauses(&mut self, allows_policy: bool) -> Result<(Vec<Source>, Option<Expr>)> {
         let first = self.next();
         let mut sources = Vec::new();
         if first.token == Token::From {
@@ -97,7 +103,9 @@ impl Parser<'_> {
                 let Source::Measurement(measurement) = source else { continue };
                 let unsupported = match measurement {
                     // The error text matches InfluxDB's.
-                    Measurement { retention_policy: Some(_), .. } => "retention policy not supported",
+                    Measurement { retention_policy: Some(_), .. } if !allows_policy => {
+                        "retention policy not supported"
+                    }
                     Measurement { database: Some(_), .. } => "database not supported",
                     _ => continue,
                 };
@@ -121,7 +129,9 @@ impl Parser<'_> {
             return Ok(Statement::CreateDatabase(CreateDatabase { name, retention_policy: None }));
         }
         let first = self.next();
-        if !matches!(first.token, Token::DurationKeyword | Token::Name | Token::Replication | Token::Shard) {
+        if !matches!(first.token, Token::DurationKeyword | Token::Name | Token::Replication | Token::Shard)
+            && !is_write_limit(&first)
+        {
             return Err(ParseError::expected(&first, &["DURATION", "NAME", "REPLICATION", "SHARD"]));
         }
         self.unread();
@@ -136,6 +146,7 @@ impl Parser<'_> {
             self.expect(Token::DurationKeyword)?;
             policy.shard_duration = self.parse_duration()?;
         }
+        self.parse_write_limits(&mut policy.limits)?;
         if self.consume_if(Token::Name) {
             policy.name = Some(self.parse_ident()?);
         }
@@ -149,7 +160,11 @@ impl Parser<'_> {
         self.expect(Token::Replication)?;
         let replication = self.parse_replication()?;
         let shard_duration = if self.consume_if(Token::Shard) { self.parse_shard_duration()? } else { 0 };
+        // InfluxDB's documentation has the limits before DEFAULT, and its parser has them after it.
+        let mut limits = WriteLimitOptions::default();
+        self.parse_write_limits(&mut limits)?;
         let default = self.consume_if(Token::Default);
+        self.parse_write_limits(&mut limits)?;
         Ok(Statement::CreateRetentionPolicy(CreateRetentionPolicy {
             name,
             database,
@@ -157,6 +172,7 @@ impl Parser<'_> {
             replication,
             shard_duration,
             default,
+            limits,
         }))
     }
 
@@ -171,10 +187,41 @@ impl Parser<'_> {
         self.parse_duration()
     }
 
+    /// Parses any `FUTURE LIMIT d` and `PAST LIMIT d` options.
+    fn parse_write_limits(&mut self, limits: &mut WriteLimitOptions) -> Result<()> {
+        loop {
+            let lexeme = self.next();
+            if !is_write_limit(&lexeme) {
+                self.unread();
+                return Ok(());
+            }
+            let limit = if lexeme.is_word("future") { &mut limits.future } else { &mut limits.past };
+            if limit.is_some() {
+                let message = format!("found duplicate {} option", lexeme.text.to_ascii_uppercase());
+                return Err(ParseError::at(lexeme.position, &message));
+            }
+            self.expect(Token::Limit)?;
+            *limit = Some(self.parse_duration()?);
+        }
+    }
+
+    pub(super) fn parse_alter_database(&mut self) -> Result<Statement> {
+        let name = self.parse_ident()?;
+        if !self.consume_word("rename") {
+            return Err(ParseError::expected(&self.next(), &["RENAME"]));
+        }
+        self.expect(Token::To)?;
+        Ok(Statement::RenameDatabase { name, new_name: self.parse_ident()? })
+    }
+
     pub(super) fn parse_alter_retention_policy(&mut self) -> Result<Statement> {
         let name = if self.consume_if(Token::Default) { "default".into() } else { self.parse_ident()? };
         self.expect(Token::On)?;
         let database = self.parse_ident()?;
+        if self.consume_word("rename") {
+            self.expect(Token::To)?;
+            return Ok(Statement::RenameRetentionPolicy { name, database, new_name: self.parse_ident()? });
+        }
         let mut alter = AlterRetentionPolicy {
             name,
             database,
@@ -182,9 +229,11 @@ impl Parser<'_> {
             replication: None,
             shard_duration: None,
             default: false,
+            limits: WriteLimitOptions::default(),
         };
         let mut seen_options = Vec::new();
         loop {
+            self.parse_write_limits(&mut alter.limits)?;
             let lexeme = self.next();
             if seen_options.contains(&lexeme.token) {
                 let message = format!("found duplicate {} option", lexeme.token.name());
@@ -195,7 +244,7 @@ impl Parser<'_> {
                 Token::Replication => alter.replication = Some(self.parse_replication()?),
                 Token::Shard => alter.shard_duration = Some(self.parse_shard_duration()?),
                 Token::Default => alter.default = true,
-                _ if seen_options.is_empty() => {
+                _ if seen_options.is_empty() && alter.limits.is_empty() => {
                     return Err(ParseError::expected(
                         &lexeme,
                         &["DURATION", "REPLICATION", "SHARD", "DEFAULT"],
@@ -365,4 +414,8 @@ impl Parser<'_> {
             _ => Err(ParseError::expected(&next, &["ON"])),
         }
     }
+}
+
+fn is_write_limit(lexeme: &Lexeme) -> bool {
+    lexeme.is_word("future") || lexeme.is_word("past")
 }

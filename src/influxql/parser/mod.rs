@@ -430,6 +430,7 @@ impl<'a> Parser<'a> {
             Token::Explain => self.parse_explain(),
             Token::Grant => self.parse_grant(),
             Token::Revoke => self.parse_revoke(),
+            Token::Alter if self.consume_if(Token::Database) => self.parse_alter_database(),
             Token::Alter => {
                 self.expect_all(&[Token::Retention, Token::Policy])?;
                 self.parse_alter_retention_policy()

@@ -154,6 +154,7 @@ mod tests {
             series: None,
             time: TimeRange::ALL,
             drops_measurements: false,
+            fields: None,
         };
         let delete = Command::StartDelete { version: (9, 2), coordinator: LEAVING, target };
         let id = apply(&mut meta, &delete).expect("failed to start the delete").id;

@@ -14,6 +14,8 @@ pub(crate) mod placement;
 pub mod rebalance;
 pub(crate) mod recover;
 mod removals;
+mod rename;
+mod write_limits;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,6 +97,25 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::AlterRetentionPolicy { database, name, change } => {
             alter_retention_policy(meta, database, name, change)
         }
+        Command::CreateDatabaseWithLimits { name, spec, limits } => {
+            if write_limits::differ(meta, name, "", *limits) {
+                return Err(MetaError::RetentionPolicyConflict);
+            }
+            let outcome = create_database(meta, name, Some(spec), false)?;
+            write_limits::set(meta, name, "", *limits).and(Ok(outcome))
+        }
+        Command::CreatePolicyWithLimits { database, spec, make_default, limits } => {
+            if write_limits::differ(meta, database, &spec.name, *limits) {
+                return Err(MetaError::RetentionPolicyExists);
+            }
+            create_retention_policy(meta, database, spec, *make_default)?;
+            write_limits::set(meta, database, &spec.name, *limits)
+        }
+        Command::AlterPolicyWithLimits { database, name, change, limits } => {
+            alter_retention_policy(meta, database, name, change)?;
+            write_limits::set(meta, database, name, *limits)
+        }
+        Command::Rename { plan } => check_name(&plan.to).and_then(|()| rename::rename(meta, plan)),
         Command::DropRetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
         Command::CreateShardGroup { .. }
         | Command::CreateShardGroupWithRange { .. }
@@ -229,10 +250,17 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             }
             Ok(Outcome::default())
         }
-        Command::StartDelete { coordinator, .. } if meta.has_removed(*coordinator) => {
+        Command::StartDelete { coordinator, .. } | Command::StartNamedDelete { coordinator, .. }
+            if meta.has_removed(*coordinator) =>
+        {
             Err(MetaError::NodeNotFound)
         }
         Command::StartDelete { version, coordinator, target } => {
+            raise_last_delete(meta, *version, target);
+            Ok(start_delete(meta, *version, *coordinator, target))
+        }
+        Command::StartNamedDelete { version, coordinator, target, name } => {
+            rename::check_target(meta, name, target)?;
             raise_last_delete(meta, *version, target);
             Ok(start_delete(meta, *version, *coordinator, target))
         }
@@ -586,6 +614,7 @@ fn new_policy(meta: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicy
         replica_n: spec.replica_n.unwrap_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX)),
         shard_groups: Default::default(),
         subscriptions: Vec::new(),
+        write_limits: Default::default(),
     }
 }
 

@@ -323,6 +323,7 @@ pub(crate) mod tests {
             series: None,
             time: tidemark_engine::model::TimeRange::ALL,
             drops_measurements: false,
+            fields: None,
         };
         let start = Command::StartDelete { version: (9, 2), coordinator: NodeId(2), target };
         let id = apply(&mut meta, &start).expect("failed to start the delete").id;
@@ -347,6 +348,7 @@ pub(crate) mod tests {
             series: None,
             time: TimeRange::ALL,
             drops_measurements: false,
+            fields: None,
         };
         let (version, coordinator) = ((9, 1), NodeId(1));
         let last_delete = |meta: &ClusterMeta, command| {

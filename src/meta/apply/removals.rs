@@ -18,10 +18,14 @@ const REMOVALS_MAX: usize = 64;
 
 impl Removal {
     /// Returns whether this is a delete that applied to a shard of `group`, which is in `database`.
-    pub fn is_delete_in(&self, database: &str, group: &ShardGroupInfo) -> bool {
+    pub fn is_delete_in(&self, meta: &ClusterMeta, database: &str, group: &ShardGroupInfo) -> bool {
         group.shards.iter().any(|shard| self.last_shard >= Some(shard.id))
             && self.database == database
             && self.time.overlaps(&group.range())
+            && self.retention_policy.as_ref().is_none_or(|name| {
+                meta.retention_policy(database, name)
+                    .is_some_and(|it| it.shard_groups.get(group.id).is_some())
+            })
     }
 
     /// Extends this removal so that it also covers `other`, which is in the same database.
@@ -38,6 +42,12 @@ pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> 
     match command {
         _ if meta.nodes.len() < 2 => Vec::new(),
         Command::StartDelete { version, target, .. } => Vec::from_iter(of_delete(meta, *version, target)),
+        Command::StartNamedDelete { version, target, name, .. } => {
+            let retention_policy = name.retention_policy.clone();
+            let last_shard = target.removes_rows().then_some(ShardId(meta.last_shard_id));
+            let removal = of_delete(meta, *version, target);
+            Vec::from_iter(removal.map(|removal| Removal { retention_policy, last_shard, ..removal }))
+        }
         Command::Drop { version, target } => match target {
             DropTarget::Database { name } => of_policies(meta, *version, |database, _| database == name),
             DropTarget::RetentionPolicy { database, name } => {
@@ -71,10 +81,11 @@ pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
     removals.filter(|removal| removal.version == version).for_each(|removal| removal.last_shard = None);
     let database =
         meta.removals.iter().find(|removal| removal.version == version).map(|it| it.database.clone());
-    let (removals, database) = (Arc::clone(&meta.removals), database.unwrap_or_default());
+    let (before, database) = (meta.clone(), database.unwrap_or_default());
     for_each_live_group(meta, |_, group| {
         if group.last_delete == version {
-            let previous = removals.iter().rfind(|removal| removal.is_delete_in(&database, group));
+            let previous =
+                before.removals.iter().rfind(|removal| removal.is_delete_in(&before, &database, group));
             Arc::make_mut(group).last_delete = previous.map_or((0, 0), |removal| removal.version);
         }
     });
@@ -202,6 +213,7 @@ mod tests {
             series: None,
             time: TimeRange::new(at.into(), i64::from(at) + 1),
             drops_measurements: false,
+            fields: None,
         };
         Command::StartDelete { version: (at.into(), 1), coordinator: NodeId(1), target }
     }

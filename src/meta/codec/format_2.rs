@@ -136,6 +136,7 @@ impl From<Policy> for RetentionPolicyInfo {
             replica_n: policy.replica_n,
             shard_groups: policy.shard_groups.into_iter().map(|group| Arc::new(group.into())).collect(),
             subscriptions: policy.subscriptions,
+            write_limits: Default::default(),
         }
     }
 }
@@ -273,6 +274,7 @@ mod tests {
             series: None,
             time: TimeRange::new(0, 5),
             drops_measurements: true,
+            fields: None,
         };
         let expected = Command::LegacyStartDelete { version: (0, 0), coordinator: NodeId(1), target };
         assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(expected));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
-use tidemark_engine::model::{ShardGroupId, TimeRange, Version};
+use tidemark_engine::model::{RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::command::{DropTarget, RunProgress};
@@ -12,6 +12,7 @@ use crate::data::{ClusterMeta, ContinuousQueryRun, Removal};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 use crate::topology::Topology;
+use crate::write_limits::WriteLimits;
 
 pub(super) struct Additions {
     feature_level: u32,
@@ -34,19 +35,25 @@ struct Tail {
     creation_times: Vec<Option<i64>>,
     topology: Topology,
     recoveries: Vec<Recovery>,
+    /// The retention policies that have limits.
+    write_limits: Vec<(RetentionPolicyId, WriteLimits)>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_topology = self.topology != Topology::default() || !self.recoveries.is_empty();
+        let has_recoveries = !self.recoveries.is_empty() || !self.write_limits.is_empty();
+        let has_topology = self.topology != Topology::default() || has_recoveries;
         if has_topology || self.creation_times.iter().any(Option::is_some) {
             self.creation_times.put(out);
         }
         if has_topology {
             self.topology.put(out);
         }
-        if !self.recoveries.is_empty() {
+        if has_recoveries {
             self.recoveries.put(out);
+        }
+        if !self.write_limits.is_empty() {
+            self.write_limits.put(out);
         }
     }
 
@@ -55,6 +62,7 @@ impl BinaryCodec for Tail {
             creation_times: take_if_present(bytes)?,
             topology: take_if_present(bytes)?,
             recoveries: take_if_present(bytes)?,
+            write_limits: take_if_present(bytes)?,
         })
     }
 }
@@ -132,7 +140,19 @@ impl BinaryCodec for RunProgress {
     }
 }
 
+fn write_limits(meta: &ClusterMeta) -> Vec<(RetentionPolicyId, WriteLimits)> {
+    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
+    policies.map(|policy| (policy.id, policy.write_limits)).filter(|(_, limits)| limits.is_set()).collect()
+}
+
 impl Additions {
+    /// Returns a section with only the write limits, if there are any.
+    pub(super) fn of_write_limits(meta: &ClusterMeta) -> Option<Self> {
+        let mut additions = Self::of(&ClusterMeta::default());
+        additions.tail.write_limits = write_limits(meta);
+        (!additions.tail.write_limits.is_empty()).then_some(additions)
+    }
+
     pub(super) fn of(meta: &ClusterMeta) -> Self {
         let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
         let groups = policies.flat_map(|policy| policy.shard_groups.iter());
@@ -154,6 +174,7 @@ impl Additions {
                 creation_times: queries.map(|query| query.created_at).collect(),
                 topology: meta.topology.clone(),
                 recoveries: meta.recoveries.to_vec(),
+                write_limits: write_limits(meta),
             },
         }
     }
@@ -175,7 +196,10 @@ impl Additions {
         let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
         let policies =
             meta.databases.iter_mut().flat_map(|database| &mut Arc::make_mut(database).retention_policies);
-        for groups in policies.map(|policy| &mut Arc::make_mut(policy).shard_groups) {
+        let write_limits = BTreeMap::from_iter(self.tail.write_limits);
+        for policy in policies.map(Arc::make_mut) {
+            policy.write_limits = write_limits.get(&policy.id).copied().unwrap_or_default();
+            let groups = &mut policy.shard_groups;
             for (id, version) in
                 Vec::from_iter(groups.iter().filter_map(|it| last_deletes.get_key_value(&it.id)))
             {

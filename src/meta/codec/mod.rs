@@ -41,7 +41,7 @@ pub fn encode_meta(meta: &ClusterMeta) -> Vec<u8> {
     out
 }
 
-/// Encodes the metadata in format 3, which the tools of earlier releases read. Backups use it too.
+/// Encodes the metadata in format 3, which the tools of earlier releases read.
 pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     let (mut meta, mut out) = (meta.clone(), vec![FORMAT_WITHOUT_ADDITIONS]);
     for run in &mut meta.continuous_query_runs {
@@ -64,6 +64,16 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
         runs.extend(starts.filter(|run| !recorded.contains(&(run.database, run.name.clone()))));
     }
     meta.put(&mut out);
+    out
+}
+
+/// Encodes the metadata of a backup. It has the contents of format 3, but needs format 4 for write limits.
+pub fn encode_backup_meta(meta: &ClusterMeta) -> Vec<u8> {
+    let mut out = encode_meta_format_3(meta);
+    if let Some(additions) = Additions::of_write_limits(meta) {
+        out[0] = FORMAT;
+        additions.put(&mut out);
+    }
     out
 }
 
@@ -102,14 +112,15 @@ binary_enum!(Privilege { 0 => None, 1 => Read, 2 => Write, 3 => All });
 binary_enum!(SubscriptionMode { 0 => All, 1 => Any });
 binary_struct!(NodeInfo { id, http_address, tcp_address, is_meta, is_data, cores });
 binary_struct!(DatabaseInfo { id, name, default_retention_policy, retention_policies, continuous_queries });
-binary_struct!(RetentionPolicyInfo {
+format_3_struct!(RetentionPolicyInfo {
     id,
     name,
     duration,
     shard_group_duration,
     replica_n,
     shard_groups,
-    subscriptions
+    subscriptions;
+    write_limits
 });
 format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards; last_delete });
 binary_struct!(ShardInfo { id, epoch, owners });
@@ -120,7 +131,6 @@ format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
-binary_struct!(DeleteTarget { database, retention_policy, measurements, series, time, drops_measurements });
 binary_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
 binary_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
 format_3_struct!(ClusterMeta {
@@ -149,6 +159,36 @@ binary_struct!(GroupPlan { basis, time, shards, type_authority });
 binary_struct!(NewOwner { shard, epoch, node, slot });
 binary_struct!(OwnerChange { group, before, owners });
 binary_struct!(ShardMove { group, shard, from, to });
+
+/// Replaces the boolean `drops_measurements` if a list of fields follows. Earlier releases reject it.
+const DROPS_FIELDS: u8 = 2;
+
+impl BinaryCodec for DeleteTarget {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.database, self.retention_policy).put(out);
+        self.measurements.put(out);
+        self.series.put(out);
+        self.time.put(out);
+        match &self.fields {
+            None => self.drops_measurements.put(out),
+            Some(fields) => {
+                out.push(DROPS_FIELDS);
+                fields.put(out);
+            }
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let (database, retention_policy) = BinaryCodec::take(bytes)?;
+        let (measurements, series, time) = BinaryCodec::take(bytes)?;
+        let (drops_measurements, fields) = match take_byte(bytes)? {
+            flag @ (0 | 1) => (flag == 1, None),
+            DROPS_FIELDS => (false, Some(BinaryCodec::take(bytes)?)),
+            _ => return Err(Malformed("unknown kind of delete")),
+        };
+        Ok(Self { database, retention_policy, measurements, series, time, drops_measurements, fields })
+    }
+}
 
 /// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
 macro_rules! binary_command {
@@ -246,6 +286,11 @@ binary_command! {
     71 => CancelDecommission { node },
     72 => DrainNode { node },
     73 => FinishDecommission { node, drain_index, incarnation },
+    74 => CreateDatabaseWithLimits { name, spec, limits },
+    75 => CreatePolicyWithLimits { database, spec, make_default, limits },
+    76 => AlterPolicyWithLimits { database, name, change, limits },
+    77 => Rename { plan },
+    78 => StartNamedDelete { version, coordinator, target, name },
 }
 
 #[cfg(test)]
@@ -332,6 +377,7 @@ pub(super) mod tests {
                     series: Some(filter),
                     time: TimeRange::ALL,
                     drops_measurements: false,
+                    fields: None,
                 },
             },
             Command::MoveTypeAuthority { group: ShardGroupId(1), unreachable: vec![NodeId(300)] },

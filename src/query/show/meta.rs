@@ -66,17 +66,26 @@ pub async fn retention_policies(
     let Some(database) = meta.database(database) else {
         return Err(QueryError::statement(format!("database not found: {database}")));
     };
+    // InfluxDB 1.12 always has these columns. Clients of earlier versions may rely on their absence.
+    let has_limits = database.retention_policies.iter().any(|policy| policy.write_limits.is_set());
+    let limit_columns: &[&str] = if has_limits { &["futureWriteLimit", "pastWriteLimit"] } else { &[] };
     let row = |policy: &std::sync::Arc<tidemark_meta::RetentionPolicyInfo>| {
-        vec![
+        let mut row = vec![
             Cell::text(policy.name.as_str()),
             Cell::text(format_duration_go(policy.duration)),
             Cell::text(format_duration_go(policy.shard_group_duration)),
             integer(policy.replica_n.into()),
-            Cell::Boolean(policy.name == database.default_retention_policy),
-        ]
+        ];
+        if has_limits {
+            let limits = [policy.write_limits.future, policy.write_limits.past];
+            row.extend(limits.map(|limit| Cell::text(format_duration_go(limit))));
+        }
+        row.push(Cell::Boolean(policy.name == database.default_retention_policy));
+        row
     };
     let rows = database.retention_policies.iter().map(row).collect();
-    send(sink, "", &["name", "duration", "shardGroupDuration", "replicaN", "default"], rows).await
+    let columns = [&["name", "duration", "shardGroupDuration", "replicaN"], limit_columns, &["default"]];
+    send(sink, "", &columns.concat(), rows).await
 }
 
 pub async fn users(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {

@@ -39,7 +39,7 @@ use std::time::Duration;
 use tidemark_engine::Error;
 use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun, RunProgress};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, RunProgress};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
@@ -130,8 +130,8 @@ pub(crate) struct Service {
     progress: BTreeMap<QueryKey, Progress>,
     /// The value of `progress` when it was last persisted.
     persisted_runs: BTreeMap<QueryKey, ContinuousQueryRun>,
-    /// Each query's text and its parsed definition.
-    definitions: BTreeMap<QueryKey, (String, Definition)>,
+    /// Each query's metadata and its parsed definition.
+    definitions: BTreeMap<QueryKey, (ContinuousQueryInfo, Definition)>,
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     late_reports: ReportCollector,
@@ -271,13 +271,15 @@ impl Service {
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
-                // The query was dropped and created again since the last round.
-                if self.definitions.get(&key).is_some_and(|(text, _)| *text != info.query) {
+                if let Some((known, _)) = self.definitions.get(&key).filter(|(known, _)| known != info) {
+                    // Only a rename changes the text without changing the creation time.
+                    if known.query != info.query && known.created_at != info.created_at {
+                        self.progress.remove(&key);
+                    }
                     self.definitions.remove(&key);
-                    self.progress.remove(&key);
                 }
                 let progress = self.progress.entry(key.clone()).or_default();
-                let cached = self.definitions.get(&key).filter(|(text, _)| !depends_on_now(text));
+                let cached = self.definitions.get(&key).filter(|(known, _)| !depends_on_now(&known.query));
                 let parsed = match cached {
                     Some((_, definition)) => Ok(definition.clone()),
                     None => Definition::parse(info, now),
@@ -293,7 +295,7 @@ impl Service {
                     }
                 };
                 if cached.is_none() {
-                    self.definitions.insert(key.clone(), (info.query.clone(), definition.clone()));
+                    self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
                 let run = match (progress.last_run, info.created_at) {
                     (None, Some(created_at)) => Some(created_at.min(now)),
@@ -423,15 +425,22 @@ impl Service {
         futures_lite::future::or(self.until_overtaken(job, part), async { Some(statements.await) }).await
     }
 
-    /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`.
+    /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`, or
+    /// the query is [redefined](Self::is_redefined).
     ///
     /// It must be polled before the statement in the same task, and needs no waker of its own. The leader
     /// commits a delete before any replica applies it, so this completes before the statement can receive
     /// rows that the delete has changed.
     async fn until_overtaken<T>(&self, job: &Job, range: TimeRange) -> Option<T> {
         let mut checked = Arc::clone(&self.cores.view().current().removals);
+        let mut checked_index = 0;
         poll_fn(|_| {
             let meta = self.cores.view().current();
+            if std::mem::replace(&mut checked_index, meta.index) != meta.index
+                && self.is_redefined(job, &meta)
+            {
+                return Poll::Ready(None);
+            }
             if Arc::ptr_eq(&checked, &meta.removals) {
                 return Poll::Pending;
             }
@@ -444,10 +453,24 @@ impl Service {
         .await
     }
 
+    /// Returns whether the query's text has changed during this round. After a rename, the names in the old
+    /// text may refer to other data.
+    fn is_redefined(&self, job: &Job, meta: &ClusterMeta) -> bool {
+        let mut queries = meta.database_by_id(job.key.0).into_iter().flat_map(|it| &it.continuous_queries);
+        let current = queries.find(|info| info.name == job.key.1);
+        current
+            .zip(self.definitions.get(&job.key))
+            .is_some_and(|(info, (known, _))| info.query != known.query)
+    }
+
     /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
     /// late point may have waited long for its run.
     fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
-        let (progress, meta) = (self.progress.get_mut(&job.key)?, self.cores.view().current());
+        let meta = self.cores.view().current();
+        if self.is_redefined(job, &meta) {
+            return None;
+        }
+        let progress = self.progress.get_mut(&job.key)?;
         progress.remove_expired(&job.definition, &meta, now.max(self.cores.runtime().wall_ns()));
         progress.remove_deleted(&job.definition, &meta);
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))

@@ -164,7 +164,7 @@ impl Progress {
         let target = definition.target();
         let policy =
             target.and_then(|target| meta.retention_policy(&target.database, &target.retention_policy));
-        if let Some(cutoff) = policy.map(|policy| policy.retention_cutoff(now)).filter(|at| *at > i64::MIN) {
+        if let Some(cutoff) = policy.map(|policy| policy.write_cutoff(now)).filter(|at| *at > i64::MIN) {
             // A result is stored at the start of its window.
             let expired = TimeRange::new(i64::MIN, definition.widen(TimeRange::new(cutoff - 1, cutoff)).end);
             if self.scheduled_ranges.as_slice().iter().any(|range| range.overlaps(&expired)) {

@@ -38,7 +38,11 @@ impl StatementRunner {
             Statement::CreateDatabase(create) => &create.name,
             Statement::CreateRetentionPolicy(create) => &create.database,
             Statement::AlterRetentionPolicy(alter) => &alter.database,
-            Statement::DropDatabase { name } => {
+            Statement::RenameDatabase { name, new_name } => {
+                self.existing_policies.retain(|database, _| database != name && database != new_name);
+                return execute(connection, text);
+            }
+            Statement::RenameRetentionPolicy { database: name, .. } | Statement::DropDatabase { name } => {
                 self.existing_policies.remove(name);
                 return execute(connection, text);
             }
@@ -92,7 +96,8 @@ impl StatementRunner {
             return execute(connection, text);
         }
         let has_other_changes = !matches!(&without_default, Statement::AlterRetentionPolicy(alter)
-            if (alter.duration, alter.replication, alter.shard_duration) == (None, None, None));
+            if (alter.duration, alter.replication, alter.shard_duration) == (None, None, None)
+                && alter.limits.is_empty());
         if has_other_changes
             && let failed @ Outcome::Failed(_) = execute(connection, &without_default.to_string())?
         {

@@ -32,7 +32,9 @@ use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, PendingDelete};
+use tidemark_meta::{
+    ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, PendingDelete, SCHEMA_CHANGES_LEVEL,
+};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
@@ -69,23 +71,24 @@ impl Deletes {
     }
 
     /// Runs a delete on all nodes. The delete continues if the future is dropped.
-    pub(crate) async fn run(&self, target: DeleteTarget) -> Result<()> {
+    /// `name` is the name from which the statement resolved the target.
+    pub(crate) async fn run(&self, target: DeleteTarget, name: ContainerName) -> Result<()> {
         let deletes = self.clone();
-        run_detached(&self.cores, async move { deletes.delete_and_free_types(target).await })
+        run_detached(&self.cores, async move { deletes.delete_and_free_types(target, &name).await })
             .await
             .unwrap_or(Err(QueryError::Engine(Error::Closed)))
     }
 
     /// Deletes the rows, then frees the field types of measurements that have no series left.
-    async fn delete_and_free_types(&self, target: DeleteTarget) -> Result<()> {
+    async fn delete_and_free_types(&self, target: DeleteTarget, name: &ContainerName) -> Result<()> {
         self.cores.refuse_if_draining().map_err(QueryError::statement)?;
         let _request = self.cores.in_flight().begin_request();
         let source = FanOut::new(self.cores.clone(), self.peers.clone());
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
-        self.run_on_cluster(target.clone()).await?;
+        self.run_on_cluster(target.clone(), name).await?;
         let freed = async {
             for types in emptied::types_to_free(&source, &target, affected?).await? {
-                self.run_on_cluster(types).await?;
+                self.run_on_cluster(types, name).await?;
             }
             Ok::<(), QueryError>(())
         };
@@ -100,10 +103,19 @@ impl Deletes {
         Ok(())
     }
 
-    async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
+    async fn run_on_cluster(&self, target: DeleteTarget, name: &ContainerName) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.next_version());
         let in_flight = self.cores.in_flight().hold_promise(version);
-        let start_command = Command::StartDelete { version, coordinator, target: target.clone() };
+        // During an upgrade, the deletes that earlier releases support must keep working.
+        let is_named = target.fields.is_some()
+            || name.retention_policy.is_some()
+            || self.cores.view().current().feature_level >= SCHEMA_CHANGES_LEVEL;
+        let start_command = match is_named {
+            true => {
+                Command::StartNamedDelete { version, coordinator, target: target.clone(), name: name.clone() }
+            }
+            false => Command::StartDelete { version, coordinator, target: target.clone() },
+        };
         let id = self.cores.propose(start_command).await?.id;
         let meta = self.cores.view().current();
         let is_single_node = meta.nodes.len() < 2;
@@ -333,7 +345,7 @@ async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -
     }
     for (_, group) in target.groups(&meta).filter(|(_, group)| target.clears_field_types_in(group)) {
         for measurement in target.measurements.iter().flatten() {
-            cores.drop_field_types(group.id, measurement).await?;
+            cores.drop_field_types(group.id, measurement, target.fields.as_ref()).await?;
         }
     }
     Ok(())
@@ -370,7 +382,7 @@ async fn delete_rows(
                     series: target.series.clone(),
                     time: target.time,
                     version,
-                    fields: None,
+                    fields: target.fields.clone(),
                 })
             })
         })

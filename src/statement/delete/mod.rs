@@ -1,17 +1,19 @@
-//! DELETE, DROP SERIES, DROP MEASUREMENT.
+//! DELETE, DROP SERIES, DROP MEASUREMENT, DROP FIELD.
 //!
 //! This module resolves the target of a statement, and [`coordinator`] applies it.
 
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
+pub(crate) mod fields;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
-use tidemark_meta::{DatabaseInfo, DeleteTarget};
+use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
 use tidemark_query::show::schema::{self, Condition, MeasurementFilter};
+use tidemark_query::source::PolicyName;
 use tidemark_query::tag_filter::{names, tag_filter};
 
 use super::Environment;
@@ -53,11 +55,13 @@ pub(crate) async fn drop_measurement(
         series: None,
         time: TimeRange::ALL,
         drops_measurements: true,
+        fields: None,
     };
-    environment.delete(target).await
+    let name = ContainerName { database: database.name.clone(), retention_policy: None };
+    environment.delete(target, name).await
 }
 
-/// Implements DELETE and DROP SERIES, which apply to every retention policy of the request's database.
+/// Implements DELETE and DROP SERIES. They apply to every retention policy, unless the sources name one.
 async fn delete_matching(
     sources: &[Source],
     condition: Option<&Expr>,
@@ -70,34 +74,68 @@ async fn delete_matching(
         return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
     let condition = Condition::for_delete(condition, request)?;
-    let measurements = measurements(sources, database, data_source, request).await?;
+    let policy = named_policy(sources, database)?;
+    let mut locations = data_source.policies(&database.name)?;
+    locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
+    let measurements = measurements(sources, &locations, data_source, request).await?;
     if measurements.as_ref().is_some_and(Vec::is_empty) || condition.time().is_empty() {
         return Ok(());
     }
     let series = match &condition.expr {
         None => None,
         Some(expr) => {
-            reject_field_conditions(expr, measurements.as_deref(), database, data_source, request).await?;
+            reject_field_conditions(
+                expr,
+                measurements.as_deref(),
+                database,
+                &locations,
+                data_source,
+                request,
+            )
+            .await?;
             reject_non_string_comparisons(expr)?;
             Some(tag_filter(expr, &|_| false)?)
         }
     };
     let target = DeleteTarget {
         database: database.id,
-        retention_policy: None,
+        retention_policy: policy.map(|policy| policy.id),
         measurements,
         series,
         time: condition.time(),
         drops_measurements: false,
+        fields: None,
     };
-    environment.delete(target).await
+    let retention_policy = policy.map(|policy| policy.name.clone());
+    environment.delete(target, ContainerName { database: database.name.clone(), retention_policy }).await
+}
+
+/// Returns the retention policy that the sources name. As in InfluxDB, they must agree.
+fn named_policy<'a>(
+    sources: &[Source],
+    database: &'a DatabaseInfo,
+) -> Result<Option<&'a RetentionPolicyInfo>> {
+    let mut names = sources.iter().map(|source| match source {
+        Source::Measurement(measurement) => measurement.retention_policy.as_deref().unwrap_or_default(),
+        Source::Subquery(_) => "",
+    });
+    let name = names.next().unwrap_or_default();
+    if let Some(other) = names.find(|other| *other != name) {
+        let message = format!("mixed retention policies not supported, wanted {name:?} got {other:?}");
+        return Err(QueryError::statement(message));
+    }
+    match database.retention_policy(name) {
+        _ if name.is_empty() => Ok(None),
+        Some(policy) => Ok(Some(policy)),
+        None => Err(MetaError::RetentionPolicyNotFound(name.to_owned()).into()),
+    }
 }
 
 /// Returns the measurements in `sources`, or `None` for all. Regexes are expanded now, so that the delete
 /// covers only existing measurements.
 async fn measurements(
     sources: &[Source],
-    database: &DatabaseInfo,
+    locations: &[PolicyName],
     data_source: &impl DataSource,
     request: &ShowContext<'_>,
 ) -> Result<Option<Vec<Vec<u8>>>> {
@@ -117,8 +155,8 @@ async fn measurements(
     }
     if has_pattern {
         let names = MeasurementFilter::new(sources)?;
-        for location in data_source.policies(&database.name)? {
-            measurement_names.extend(schema::measurements(data_source, &location, &names, request).await?);
+        for location in locations {
+            measurement_names.extend(schema::measurements(data_source, location, &names, request).await?);
         }
     }
     measurement_names.sort_unstable();
@@ -132,13 +170,14 @@ async fn reject_field_conditions(
     expr: &Expr,
     measurements: Option<&[Vec<u8>]>,
     database: &DatabaseInfo,
+    locations: &[PolicyName],
     source: &impl DataSource,
     request: &ShowContext<'_>,
 ) -> Result<()> {
     let compared = names(expr);
-    for location in source.policies(&database.name)? {
+    for location in locations {
         for schema in
-            schema::schema(source, &location, &MeasurementFilter::all(), TimeRange::ALL, request).await?
+            schema::schema(source, location, &MeasurementFilter::all(), TimeRange::ALL, request).await?
         {
             if measurements
                 .is_some_and(|measurements| measurements.binary_search(&schema.measurement).is_err())

@@ -148,5 +148,7 @@ fn to_influxdb_policy(policy: &tidemark_meta::RetentionPolicyInfo) -> influxdb::
         replicas: policy.replica_n,
         groups: groups.collect(),
         subscriptions: subscriptions.collect(),
+        future_limit: Some(policy.write_limits.future).filter(|limit| *limit > 0),
+        past_limit: Some(policy.write_limits.past).filter(|limit| *limit > 0),
     }
 }

@@ -1,7 +1,7 @@
 //! Converts InfluxDB's metadata to a [`Schema`].
 
 use tidemark_engine::model::DatabaseId;
-use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode};
+use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, WriteLimits};
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
 use crate::tsm1::meta as influxdb;
@@ -47,6 +47,10 @@ fn to_policy(policy: &influxdb::Policy) -> Policy {
         // Single-node InfluxDB normally has a replication factor of 1. A cluster uses its default instead.
         replica_n: Some(policy.replicas).filter(|&replicas| replicas > 1),
         subscriptions: subscriptions.collect(),
+        write_limits: WriteLimits {
+            future: policy.future_limit.unwrap_or(0).max(0),
+            past: policy.past_limit.unwrap_or(0).max(0),
+        },
     }
 }
 

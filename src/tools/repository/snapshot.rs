@@ -8,7 +8,7 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::ShardId;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
 use tidemark_meta::ClusterMeta;
-use tidemark_meta::codec::{decode_meta, encode_meta_format_3};
+use tidemark_meta::codec::{decode_meta, encode_backup_meta};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::{StoredFile, is_file_key};
@@ -99,7 +99,7 @@ impl Snapshot {
             time: self.time,
             source: self.source.clone(),
             scope: self.scope.clone(),
-            meta: encode_meta_format_3(&self.meta),
+            meta: encode_backup_meta(&self.meta),
             stored: shards().filter_map(|(id, shard)| Some((id, shard.ok()?))).collect(),
             missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).collect(),
             checks: self.checks.clone(),

@@ -67,7 +67,13 @@ fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, Sha
 
 /// Returns whether a selected snapshot has a later state of the shard group, or the group has expired.
 fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bool {
-    let (database, policy) = (&group.database.name, &group.policy.name);
+    // The database or the policy may have been renamed since.
+    let mut same_cluster = selected.iter().filter(|used| used.meta.cluster_id == source.meta.cluster_id);
+    let later_names = same_cluster.find_map(|used| {
+        let database = used.meta.database_by_id(group.database.id)?;
+        Some((&database.name, &database.retention_policies.iter().find(|it| it.id == group.policy.id)?.name))
+    });
+    let (database, policy) = later_names.unwrap_or((&group.database.name, &group.policy.name));
     // `DROP SHARD` replaces a shard with an empty one.
     let ids = |info: &ShardGroupInfo| Vec::from_iter(info.shards.iter().map(|shard| shard.id));
     for used in selected.iter().filter(|used| used.scope.has_policy(database, policy)) {

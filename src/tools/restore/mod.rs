@@ -12,6 +12,7 @@
 mod data;
 mod leftovers;
 mod plan;
+mod renames;
 mod schema;
 mod select;
 

@@ -64,5 +64,6 @@ fn convert_policy(info: &RetentionPolicyInfo) -> Policy {
         shard_group_duration: info.shard_group_duration,
         replica_n: Some(info.replica_n),
         subscriptions: info.subscriptions.clone(),
+        write_limits: info.write_limits,
     }
 }

@@ -12,6 +12,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
 use tidemark_meta::ShardGroupInfo;
 
+use super::renames;
 use crate::Result;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::shard_groups::subtract;
@@ -101,7 +102,7 @@ impl Selector<'_> {
         let (mut snapshots, mut without_points, mut empty_shards) =
             (self.newest_first(), Vec::new(), HashSet::new());
         let primary = loop {
-            match snapshots.next().transpose()? {
+            match snapshots.next().map(|older| renames::follow(older?, &without_points)).transpose()? {
                 None if without_points.is_empty() => return Err(self.not_found(request)),
                 None => return Ok(without_points),
                 Some(snapshot) if request.shard.is_some_and(|id| !snapshot.shards.contains_key(&id)) => {}
@@ -130,6 +131,7 @@ impl Selector<'_> {
         selected.push(primary);
         while !selected.iter().any(|snapshot| snapshot.scope.covers(&request.scope)) {
             let Some(older) = snapshots.next().transpose()? else { break };
+            let older = renames::follow(older, &selected)?;
             if older.meta.cluster_id == selected[0].meta.cluster_id && !is_covered(&selected, &older) {
                 selected.push(older);
             }

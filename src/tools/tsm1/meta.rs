@@ -1,4 +1,4 @@
-//! InfluxDB's `meta.db`: a single protobuf message without a header. All non-repeated fields are `required`,
+//! InfluxDB's `meta.db`: a single protobuf message without a header. Most non-repeated fields are `required`,
 //! because influxd fails to start if a zero value is omitted.
 
 use prost::Message;
@@ -61,6 +61,11 @@ pub struct Policy {
     pub groups: Vec<Group>,
     #[prost(message, repeated, tag = "6")]
     pub subscriptions: Vec<Subscription>,
+    /// In nanoseconds. InfluxDB 1.12 added both limits, so they are optional.
+    #[prost(int64, optional, tag = "7")]
+    pub future_limit: Option<i64>,
+    #[prost(int64, optional, tag = "8")]
+    pub past_limit: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

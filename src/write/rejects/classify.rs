@@ -12,11 +12,11 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::{Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
-use tidemark_runtime::retention_clock::retention_time;
 
 use crate::cores::Cores;
 use crate::write::WriteRequest;
-use crate::write::router::{BEYOND_RETENTION_ERROR, format_drop_reason};
+use crate::write::router::format_drop_reason;
+use crate::write::window::WriteWindow;
 
 /// Limit on the lines reported per body. More would add little information.
 const LINES_MAX: usize = 1_000;
@@ -151,7 +151,7 @@ fn attach_reasons(
 /// A sink that validates a single line.
 struct LineValidator<'p> {
     policy: &'p RetentionPolicyInfo,
-    retention_cutoff: i64,
+    window: WriteWindow,
     rejection: Option<String>,
     /// The line's shard group and fields, which remain to be checked for type conflicts. `None` if the line
     /// was rejected for another reason or has no shard group.
@@ -160,8 +160,7 @@ struct LineValidator<'p> {
 
 impl<'p> LineValidator<'p> {
     fn new(policy: &'p RetentionPolicyInfo, request: &WriteRequest<'_>) -> Self {
-        let retention_cutoff = policy.retention_cutoff(retention_time(request.now));
-        Self { policy, retention_cutoff, rejection: None, fields: None }
+        Self { policy, window: WriteWindow::new(policy, request.now), rejection: None, fields: None }
     }
 
     /// Returns the reason if the line was rejected.
@@ -177,8 +176,8 @@ impl<'p> LineValidator<'p> {
 
 impl Sink for LineValidator<'_> {
     fn point(&mut self, point: &Point<'_>) -> SinkAction {
-        if point.timestamp < self.retention_cutoff {
-            self.rejection = Some(BEYOND_RETENTION_ERROR.to_owned());
+        if !self.window.contains(point.timestamp) {
+            self.rejection = Some(self.window.reason(point.timestamp).to_owned());
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
             let fields = point.layout.fields.iter().map(|(field_type, name)| FieldDefinition {
                 measurement: point.layout.measurement.clone(),

@@ -4,7 +4,7 @@ use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
     ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Privilege, RetentionPolicyChange,
-    RetentionPolicySpec, SubscriptionInfo,
+    RetentionPolicySpec, SubscriptionInfo, WriteLimitsChange,
 };
 
 use super::backlog::{Backlog, Entry};
@@ -177,6 +177,8 @@ impl<'a> Applier<'a> {
             let durations = [
                 ("duration", existing.duration, policy.duration),
                 ("shard duration", existing.shard_group_duration, policy.shard_group_duration),
+                ("future limit", existing.write_limits.future, policy.write_limits.future),
+                ("past limit", existing.write_limits.past, policy.write_limits.past),
             ];
             let differing = durations.into_iter().filter(|(_, kept, wanted)| kept != wanted);
             let mut differences = Vec::from_iter(differing.map(|(setting, kept, wanted)| {
@@ -195,8 +197,20 @@ impl<'a> Applier<'a> {
             replica_n: policy.replica_n,
             shard_group_duration: Some(policy.shard_group_duration),
         };
-        let command =
-            Command::CreateRetentionPolicy { database: database.to_owned(), spec, make_default: false };
+        let command = if policy.write_limits.is_set() {
+            let limits = WriteLimitsChange {
+                future: Some(policy.write_limits.future),
+                past: Some(policy.write_limits.past),
+            };
+            Command::CreatePolicyWithLimits {
+                database: database.to_owned(),
+                spec,
+                make_default: false,
+                limits,
+            }
+        } else {
+            Command::CreateRetentionPolicy { database: database.to_owned(), spec, make_default: false }
+        };
         let is_present = |meta: &ClusterMeta| meta.retention_policy(database, &policy.name).is_some();
         self.ensure(&description, is_present, |target| target.propose(&command)).map(drop)
     }

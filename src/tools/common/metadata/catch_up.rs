@@ -55,9 +55,10 @@ pub(super) fn catch_up(
     }
 
     // A window with partly expired sources would get a wrong result, and an expired result cannot be stored.
-    let cutoffs = measurements(&mut select).into_iter().filter_map(|measurement| {
+    let cutoffs = measurements(&mut select).into_iter().enumerate().filter_map(|(at, measurement)| {
         let (database, policy) = location(measurement);
-        Some(meta.retention_policy(database, policy)?.retention_cutoff(now_ns()))
+        let (policy, is_target) = (meta.retention_policy(database, policy)?, at == 0);
+        Some(if is_target { policy.write_cutoff(now_ns()) } else { policy.retention_cutoff(now_ns()) })
     });
     let retained = windows.bounds(cutoffs.fold(MIN_TIME + 1, i64::max) - 1).1;
     let (condition, _) = condition::split(select.condition.as_deref(), TimeContext { now, zone })

@@ -27,7 +27,7 @@ mod scope;
 use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
-use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo};
+use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, WriteLimits};
 
 pub(crate) use self::backlog::Backlog;
 pub(crate) use self::needed::NeededPoints;
@@ -64,6 +64,7 @@ pub(crate) struct Policy {
     /// `None` selects the target's default.
     pub replica_n: Option<u32>,
     pub subscriptions: Vec<SubscriptionInfo>,
+    pub write_limits: WriteLimits,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
