@@ -113,9 +113,10 @@ const AFTER_SHOW: [&str; 22] = [
     "LOSS",
 ];
 const AFTER_CREATE: [&str; 5] = ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION"];
-const AFTER_DROP: [&str; 8] = [
+const AFTER_DROP: [&str; 9] = [
     "DATABASE",
     "MEASUREMENT",
+    "FIELD",
     "SERIES",
     "RETENTION POLICY",
     "CONTINUOUS QUERY",
@@ -312,7 +313,7 @@ impl CursorContext<'_> {
                 "CREATE" => return keyword_candidates(&AFTER_CREATE),
                 "DROP" => return keyword_candidates(&AFTER_DROP),
                 "EXPLAIN" => return keyword_candidates(&["ANALYZE", "SELECT"]),
-                "ALTER" => return keyword_candidates(&["RETENTION POLICY"]),
+                "ALTER" => return keyword_candidates(&["RETENTION POLICY", "DATABASE"]),
                 "DELETE" => return keyword_candidates(&["FROM", "WHERE"]),
                 "KILL" => return keyword_candidates(&["QUERY"]),
                 _ => {}
@@ -325,8 +326,11 @@ impl CursorContext<'_> {
                 "measurement",
             );
         }
-        if self.preceding.len() == 2 && first.is("DROP") && last.is("DATABASE") {
+        if self.preceding.len() == 2 && (first.is("DROP") || first.is("ALTER")) && last.is("DATABASE") {
             return name_candidates(self.catalog, NameList::Databases, "database");
+        }
+        if let Some(candidates) = self.schema_change(last) {
+            return candidates;
         }
         if self.expects_source(last) {
             return self.sources();
@@ -343,6 +347,24 @@ impl CursorContext<'_> {
             "FROM" => keyword_candidates(&AFTER_SOURCE),
             _ => keywords().map(|word| candidate(word, "keyword")).collect(),
         }
+    }
+
+    /// Completes `DROP FIELD`, renames, and the options of a retention policy.
+    fn schema_change(&self, last: &Token) -> Option<Vec<Candidate>> {
+        let [verb, object, rest @ ..] = self.preceding else { return None };
+        let options = ["DURATION", "REPLICATION", "SHARD DURATION", "FUTURE LIMIT", "PAST LIMIT"];
+        let statement = format!("{} {}", verb.text, object.text).to_ascii_uppercase();
+        let words = match (statement.as_str(), rest.len()) {
+            ("DROP FIELD", _) if last.is("FIELD") || last.is(",") => return Some(self.fields()),
+            ("DROP FIELD", _) if !self.is_in_source() => vec!["FROM"],
+            ("ALTER DATABASE", 1) => vec!["RENAME TO"],
+            _ if ["SHARD", "FUTURE", "PAST", "RENAME"].iter().any(|word| last.is(word)) => return None,
+            ("ALTER RETENTION", 4) => [&options[..], &["DEFAULT", "RENAME TO"]].concat(),
+            ("ALTER RETENTION" | "CREATE RETENTION", 4..) => [&options[..], &["DEFAULT", "INF"]].concat(),
+            ("CREATE DATABASE", 2..) => [&options[..], &["NAME", "INF"]].concat(),
+            _ => return None,
+        };
+        Some(keyword_candidates(&words))
     }
 
     /// Returns the keyword of the clause that contains the cursor.
@@ -654,6 +676,10 @@ mod tests {
         check("SELECT mean(x) FROM cpu GROUP BY host HAVING inc|", &["increase("]);
         check("SHOW TAG KEYS ON |", &["d", "other"]);
         check("SHOW DATABASES; DROP MEASUREMENT c|", &["cpu"]);
+        check("DROP FIELD | FROM cpu", &["usage"]);
+        check("ALTER DATABASE |", &["d", "other"]);
+        check("ALTER DATABASE d R|", &["RENAME TO"]);
+        check("ALTER RETENTION POLICY r ON d FU|", &["FUTURE LIMIT"]);
     }
 
     #[test]
