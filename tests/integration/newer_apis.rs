@@ -87,7 +87,11 @@ fn delete_covers_only_its_bucket_range_and_predicate() {
     }
     assert_eq!(rows(&client, "SELECT count(v) FROM m"), json!([[0, 3]]));
     let forever = json!({"start": "0001-01-01T00:00:00Z", "stop": "9999-01-01T00:00:00Z"});
-    for (bucket, status) in [("", 404), ("db/nope", 404), ("db", 204)] {
+    let reversed = json!({"start": forever["stop"], "stop": forever["start"]});
+    send(&client, "POST /api/v2/delete?bucket=db", reversed, 400);
+    for (bucket, status) in
+        [("", 404), ("db&rp=long", 400), ("db/long&measurement=m", 400), ("db/nope", 404), ("db", 204)]
+    {
         send(&client, &format!("POST /api/v2/delete?bucket={bucket}"), &forever, status);
     }
     assert_eq!(rows(&client, "SELECT v FROM m, n"), Value::Null);

@@ -13,6 +13,9 @@ use super::request::{BucketName, Request};
 use crate::error::ApiError;
 use crate::http::{Head, Http, reply};
 
+/// URL parameters that look as if they narrow the delete. Ignoring one would delete the wrong points.
+const REJECTED_PARAMETERS: [&str; 5] = ["db", "rp", "measurement", "_measurement", "predicate"];
+
 /// Unknown members are rejected, because ignoring a misspelled `predicate` would delete every series.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,12 +37,19 @@ impl Http {
             (name, id) if name == id => BucketName::new(name),
             _ => return Err(ApiError::bad_request("\"bucket\" and \"bucketID\" differ")),
         };
-        if head.parameters.find("predicate").is_some() {
-            return Err(ApiError::bad_request("the predicate must be in the request body"));
+        if let Some(name) = REJECTED_PARAMETERS.into_iter().find(|name| head.parameters.find(name).is_some())
+        {
+            return Err(ApiError::bad_request(format!(
+                "unsupported parameter {name:?}: use bucket=database/retention-policy, and put the \
+                 predicate in the request body"
+            )));
         }
         request.require(Privilege::Write, bucket.database)?;
         let body: DeleteBody = request.read_json(body).await?;
         let time = parse_time("start", &body.start)?..parse_time("stop", &body.stop)?;
+        if time.start > time.end {
+            return Err(ApiError::bad_request(format!("start {} is after stop {}", body.start, body.stop)));
+        }
         let predicate = Predicate::parse(body.predicate.as_deref().unwrap_or_default())
             .map_err(|reason| ApiError::bad_request(format!("invalid delete predicate: {reason}")))?;
         let policy = request.find(bucket).await?;
