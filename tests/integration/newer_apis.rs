@@ -61,6 +61,9 @@ fn buckets_are_created_listed_changed_and_dropped() {
     let patch = |body: Value, status| send(&client, &format!("PATCH {path}"), body, status);
     patch(json!({"retentionRules": [{"everySeconds": 7200}]}), 200);
     patch(json!({"name": "db/moved"}), 400);
+    for invalid in [rules(60, 0), rules(3600, 7200), rules(i64::MAX, 0)] {
+        patch(json!({"name": format!("{name}2"), "retentionRules": invalid}), 400);
+    }
     assert_eq!(patch(json!({"description": "x"}), 200)["retentionRules"], rules(7200, 3600));
     for (suffix, status) in [("/labels/1", 404), ("", 204), ("", 404)] {
         send(&client, &format!("DELETE {path}{suffix}"), "", status);

@@ -6,8 +6,8 @@ use http::{Method, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
-use tidemark_meta::apply::DEFAULT_REPLICAS_MAX;
-use tidemark_meta::{Privilege, RetentionPolicyInfo};
+use tidemark_meta::apply::{DEFAULT_REPLICAS_MAX, apply};
+use tidemark_meta::{ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo};
 use tidemark_net::http1::{RequestBody, ResponseBody};
 
 use super::organizations::ORGANIZATION_ID;
@@ -138,7 +138,9 @@ async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody
     if renamed.database != bucket.database {
         return Err(ApiError::bad_request(format!("cannot move bucket \"{bucket}\" to another database")));
     }
-    let changes = duration_clauses(settings.rule()?, &*request.find(bucket).await?);
+    let rule = fit_shard_groups(settings.rule()?, &*request.find(bucket).await?);
+    check_rule(rule, bucket, &request.http.cores.view().current())?;
+    let changes = duration_clauses(rule);
     // A shorter duration deletes data, so it comes last and takes effect only if the request succeeds.
     if renamed != bucket {
         let statement = format!("ALTER {} RENAME TO {}", policy_clause(bucket), quote_ident(renamed.policy));
@@ -150,13 +152,33 @@ async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody
     describe(request, renamed).await
 }
 
-/// Returns the clauses of `ALTER RETENTION POLICY` that apply `rule` to `policy`.
-fn duration_clauses(rule: RetentionRule, policy: &RetentionPolicyInfo) -> String {
-    // A shard group must not be longer than the retention period.
+/// Makes `rule` derive the shard group duration if the current one exceeds the new retention period.
+fn fit_shard_groups(rule: RetentionRule, policy: &RetentionPolicyInfo) -> RetentionRule {
     let group_seconds = (policy.shard_group_duration / SECOND_NS) as u64;
     let needs_shorter_groups = rule.every_seconds.is_some_and(|every| (1..group_seconds).contains(&every));
     let shard_seconds = rule.shard_group_duration_seconds.or(needs_shorter_groups.then_some(0));
-    [("DURATION", rule.every_seconds), ("SHARD DURATION", shard_seconds)]
+    RetentionRule { shard_group_duration_seconds: shard_seconds, ..rule }
+}
+
+/// Tries `rule` on a copy of the metadata, so that an invalid request fails before it renames the bucket.
+fn check_rule(rule: RetentionRule, bucket: BucketName<'_>, meta: &ClusterMeta) -> Result<(), ApiError> {
+    let to_nanoseconds = |seconds: u64| {
+        i64::try_from(i128::from(seconds) * i128::from(SECOND_NS))
+            .map_err(|_| ApiError::bad_request(format!("a duration of {seconds} seconds is too long")))
+    };
+    let change = RetentionPolicyChange {
+        duration: rule.every_seconds.map(to_nanoseconds).transpose()?,
+        shard_group_duration: rule.shard_group_duration_seconds.map(to_nanoseconds).transpose()?,
+        ..Default::default()
+    };
+    let (database, name) = (bucket.database.to_owned(), bucket.policy.to_owned());
+    let outcome = apply(&mut meta.clone(), &Command::AlterRetentionPolicy { database, name, change });
+    outcome.map(drop).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// Returns the clauses of `ALTER RETENTION POLICY` that apply `rule`.
+fn duration_clauses(rule: RetentionRule) -> String {
+    [("DURATION", rule.every_seconds), ("SHARD DURATION", rule.shard_group_duration_seconds)]
         .into_iter()
         .filter_map(|(clause, seconds)| Some(format!(" {clause} {}s", seconds?)))
         .collect()
