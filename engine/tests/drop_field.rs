@@ -61,3 +61,17 @@ fn dropped_field_stays_dropped_after_replay_and_compaction() {
         }
     }
 }
+
+#[test]
+fn large_cache_is_flushed_instead_of_rewritten() {
+    let store = block_on(open(&SimDisk::new(1), options(0, &[0]))).expect("open failed");
+    let points = |fields: &[u8]| Vec::from_iter((0..60_000).map(|time| point(0, time, fields)));
+    for (version, batch) in (1..).zip(points(&[0, 1]).chunks(5_000)) {
+        assert_eq!(count_conflicts(&store, batch, version), 0);
+    }
+    run(&store, store.delete(drop_request(1, None), SECOND)).expect("drop failed");
+    assert!(store.stats().snapshots > 0);
+    let mut expected = Model::new();
+    apply_to_model(&mut expected, &points(&[0]));
+    assert!(run(&store, read_all(&store)) == Ok(expected));
+}

@@ -26,15 +26,16 @@ use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
+use crate::limits::SORT_RUN_MAX;
 use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
 
 /// A larger cache is flushed before fields are dropped. Dropping them copies the other values within the
-/// cache, and those copies must fit.
-const REWRITTEN_CACHE_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 16;
+/// cache without reserving memory, and cannot yield within a series. This size holds about 20,000 short rows,
+/// which take a few milliseconds.
+const REWRITTEN_CACHE_BYTES_MAX: u64 = 256 << 10;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
