@@ -29,6 +29,7 @@ mod node_pruning;
 mod own_writes;
 pub(crate) mod remote;
 mod remote_service;
+mod renames;
 pub(crate) mod replica_selection;
 pub(crate) mod schema_cache;
 mod tag_values;
@@ -121,6 +122,8 @@ pub(crate) struct FanOut {
     assumptions: Rc<SchemaAssumptions>,
     own_writes: Rc<OwnWrites>,
     needs_current_replicas: bool,
+    /// The metadata when the current statement began.
+    initial_meta: Option<Arc<ClusterMeta>>,
 }
 
 impl FanOut {
@@ -138,6 +141,7 @@ impl FanOut {
             assumptions,
             own_writes: Rc::default(),
             needs_current_replicas: false,
+            initial_meta: None,
         }
     }
 
@@ -145,7 +149,15 @@ impl FanOut {
     /// `needs_current_replicas` is set, a read that may miss rows fails before it returns any.
     pub(crate) fn for_statement(&self, cores: Cores, needs_current_replicas: bool) -> Self {
         let (stale_range, assumptions, own_writes) = Default::default();
-        Self { cores, stale_range, assumptions, own_writes, needs_current_replicas, ..self.clone() }
+        Self {
+            initial_meta: Some(cores.view().current()),
+            cores,
+            stale_range,
+            assumptions,
+            own_writes,
+            needs_current_replicas,
+            ..self.clone()
+        }
     }
 
     /// Returns the time range in which the statement's results may be missing writes, if there is one.
@@ -292,6 +304,7 @@ impl FanOut {
         let may_wait = self.stale_range().is_none();
         let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
         loop {
+            self.refuse_if_renamed(policy)?;
             let shards = self.route_shards(policy, time, &selector, may_wait_for_comparison);
             if shards.awaits_writes && may_wait {
                 let now_ns = self.cores.runtime().monotonic_ns();
@@ -467,7 +480,8 @@ impl DataSource for FanOut {
     }
 
     fn group_ranges(&self, policy_name: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
-        let meta = self.cores.view().current();
+        // Without any ranges, the caller could skip the read that reports the rename.
+        let meta = self.meta_before_rename(policy_name).unwrap_or_else(|| self.cores.view().current());
         let policy = meta.retention_policy(&policy_name.database, &policy_name.retention_policy);
         let mut ranges: Vec<TimeRange> =
             policy.into_iter().flat_map(|policy| policy.groups_in(time)).map(|group| group.range()).collect();

@@ -443,7 +443,7 @@ impl Executor {
         if select.target.is_none() {
             return tidemark_query::select(source, select, &context, sink).await;
         }
-        let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores);
+        let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
         tidemark_query::into::select_into(source, select, &context, &mut writer, sink).await
     }
 

@@ -10,12 +10,14 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::{PointRows, PointWriter};
 
 use crate::cores::Cores;
+use crate::read::FanOut;
 use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.
 pub(crate) struct IntoWriter<'a> {
     writer: &'a Rc<Writer<WriteBackend>>,
     cores: &'a Cores,
+    source: &'a FanOut,
     yield_budget: YieldBudget,
 }
 
@@ -23,8 +25,8 @@ pub(crate) struct IntoWriter<'a> {
 const FIELD_NS: u64 = 50;
 
 impl<'a> IntoWriter<'a> {
-    pub(crate) fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores) -> Self {
-        Self { writer, cores, yield_budget: YieldBudget::new() }
+    pub(crate) fn new(writer: &'a Rc<Writer<WriteBackend>>, cores: &'a Cores, source: &'a FanOut) -> Self {
+        Self { writer, cores, source, yield_budget: YieldBudget::new() }
     }
 }
 
@@ -47,6 +49,7 @@ impl PointWriter for IntoWriter<'_> {
             add_row(&mut points, series, &rows, row);
             self.yield_budget.consume(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
         }
+        self.source.refuse_if_renamed(rows.target)?;
         let request = WriteRequest {
             database: &rows.target.database,
             retention_policy: &rows.target.retention_policy,

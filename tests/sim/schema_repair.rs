@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_lite::future::poll_once;
 use tidemark::write::Consistency::Quorum;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_runtime::sim::Simulation;
@@ -43,6 +44,31 @@ fn dropped_field_leaves_the_schema_and_accepts_a_new_type() {
             }
             assert!(accepts(&node, 1, "m,h=a f=\"new\" 1").await && !accepts(&node, 1, "m v=1 1").await);
             assert_eq!(cells(&restart(node).await, "SELECT * FROM m").await, "new a 3i");
+        });
+    }
+}
+
+#[test]
+fn statement_fails_if_its_source_or_target_is_renamed() {
+    let (select, copy) = ("SELECT v FROM m, n", "SELECT v INTO other.autogen.m FROM m GROUP BY *");
+    for (statement, change, should_fail) in [
+        (select, "ALTER DATABASE db RENAME TO old", true),
+        (select, "ALTER RETENTION POLICY autogen ON db RENAME TO raw", true),
+        (select, "ALTER DATABASE db RENAME TO old; ALTER DATABASE other RENAME TO db", true),
+        (select, "ALTER DATABASE other RENAME TO old", false),
+        (copy, "ALTER DATABASE other RENAME TO old; CREATE DATABASE other", true),
+    ] {
+        let simulation = Simulation::new(1);
+        let sim = simulation.clone();
+        simulation.block_on(async move {
+            let node = Node::start(&sim, &SimDisk::new(1), 2).await.expect("failed to start the node");
+            cells(&node, "CREATE DATABASE db; CREATE DATABASE other").await;
+            assert!(accepts(&node, 1, "m v=1 1\nn v=2 1").await);
+            let mut running = Box::pin(node.query(0, statement));
+            assert!(poll_once(running.as_mut()).await.is_none(), "the statement did not wait for a core");
+            cells(&node, change).await;
+            let error = running.await.err();
+            assert_eq!(error.is_some(), should_fail, "{change}: {error:?}");
         });
     }
 }

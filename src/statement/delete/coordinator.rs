@@ -83,7 +83,8 @@ impl Deletes {
     async fn delete_and_free_types(&self, target: DeleteTarget, name: &ContainerName) -> Result<()> {
         self.cores.refuse_if_draining().map_err(QueryError::statement)?;
         let _request = self.cores.in_flight().begin_request();
-        let source = FanOut::new(self.cores.clone(), self.peers.clone());
+        let source =
+            FanOut::new(self.cores.clone(), self.peers.clone()).for_statement(self.cores.clone(), false);
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
         self.run_on_cluster(target.clone(), name).await?;
         let freed = async {
