@@ -97,7 +97,8 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
     let bucket = BucketName::qualified(settings.name.as_deref().unwrap_or_default())?;
-    if let Some(other) = settings.rp.as_deref().filter(|name| !["", bucket.policy].contains(name)) {
+    // The Python client sends "0" by default.
+    if let Some(other) = settings.rp.as_deref().filter(|name| !["", "0", bucket.policy].contains(name)) {
         return Err(ApiError::bad_request(format!(
             "two retention policies specified: {:?} differs from {other:?}",
             bucket.policy
