@@ -160,6 +160,20 @@ pub(crate) fn authorize(
     Ok(())
 }
 
+/// Checks an authorized statement again if the user's grants have changed since its request began. After a
+/// rename, its names may refer to another database.
+pub(crate) fn reauthorize(
+    statement: &ResolvedStatement,
+    user: Option<&UserInfo>,
+    meta: &ClusterMeta,
+) -> Result<(), NotAuthorized> {
+    let Some(user) = user.filter(|user| !user.admin) else { return Ok(()) };
+    match meta.user(&user.name).filter(|current| current.privileges != user.privileges) {
+        None => Ok(()),
+        current => authorize(std::slice::from_ref(statement), current, meta),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tidemark_influxql::{Parameters, parse_query};
@@ -169,6 +183,20 @@ mod tests {
     fn user(privileges: &[(&str, Privilege)]) -> UserInfo {
         let privileges = privileges.iter().map(|(name, privilege)| (name.to_string(), *privilege)).collect();
         UserInfo { name: "u".into(), hash: String::new(), admin: false, privileges }
+    }
+
+    #[test]
+    fn grant_that_follows_a_rename_no_longer_covers_the_old_name() {
+        let [before, after] = ["old", "new"].map(|name| user(&[(name, Privilege::Read)]));
+        let root = UserInfo { name: "root".into(), admin: true, ..user(&[]) };
+        let mut meta = ClusterMeta::default();
+        meta.users.extend([root, after]);
+        let select =
+            tidemark_influxql::parse_statement("SELECT v FROM m").expect("failed to parse the query");
+        let is_allowed = |name| {
+            reauthorize(&ResolvedStatement::new(select.clone(), name, ""), Some(&before), &meta).is_ok()
+        };
+        assert_eq!(["old", "new"].map(is_allowed), [false, true]);
     }
 
     fn check(text: &str, database: &str, user: Option<&UserInfo>, admin_exists: bool) -> String {

@@ -27,6 +27,7 @@ use super::node_environment::NodeEnvironment;
 use super::node_status::ReportCollector;
 use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};
+use crate::auth::privilege;
 use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
@@ -410,6 +411,8 @@ impl Executor {
         sink: &mut S,
     ) -> Result<()> {
         let inner = &*self.0;
+        privilege::reauthorize(statement, user, &inner.cores.view().current())
+            .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
         match statement.statement() {
             Statement::Select(select) => self.select(select, query_context, source, sink).await,
             Statement::Explain(explain) => {
