@@ -31,6 +31,14 @@ fn sketches_count_distinct_values() {
 }
 
 #[test]
+fn cores_send_each_value_of_a_sketch_once() {
+    let lines: String = (0..1_000).map(|at| format!("m id={}i {at}\n", at % 7)).collect();
+    let (source, query) = (source(&lines, ""), "SELECT count_hll(sum_hll(id)) FROM m");
+    assert_eq!(values(&source, query), "[[0,7");
+    assert!(query_chunks(&source, query).1 < 100);
+}
+
+#[test]
 fn values_that_are_not_sketches_are_errors() {
     let source = visits();
     for (call, expected) in [

@@ -25,7 +25,7 @@ const QUOTED_BYTES_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct SketchAggregate {
     /// True for `merge_hll`, whose input is sketches, and false for `sum_hll`.
-    merges: bool,
+    pub merges: bool,
     /// True if the result is the sketch's estimate.
     pub counts: bool,
 }
