@@ -167,7 +167,7 @@ impl Windows {
         self.interval.filter(|_| !self.is_irregular())
     }
 
-    /// Returns windows for the storage engine that cross no boundary of these windows in the inclusive `range`.
+    /// Returns windows for the engine that cross no boundary of these windows in the inclusive `range`.
     pub(crate) fn for_scan(&self, range: (i64, i64)) -> Option<Window> {
         match self.calendar() {
             Some(months) => Some(Window::Months(months)),

@@ -157,7 +157,7 @@ fn show_tag_values_reads_the_policy_that_a_source_names() {
         assert_eq!(rows(&client, &show(sources)), json!([["h", "b"]]), "{sources}");
     }
     assert_eq!(rows(&client, &show("m")), json!([["h", "a"], ["h", "b"]]));
-    assert!(client.query("db", &show("nope.m")).contains("retention policy not found"));
+    assert_eq!(rows(&client, &show("nope.m")), rows(&client, &show("m")));
 }
 
 #[test]

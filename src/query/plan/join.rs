@@ -32,8 +32,8 @@ impl ResolvedSelect {
         let listed: Option<Vec<String>> = self.compiled.sources.iter().map(name).collect();
         let can_join = listed.as_ref().is_some_and(|names| names.len() <= SOURCES_MAX);
         self.joined = listed.unwrap_or_else(|| measurement_names(&self.sources));
-        // In other raw queries, a dotted name that is not stored is simply a missing field.
-        let may_join = !self.compiled.is_raw || (can_join && self.joined.len() > 1);
+        // Over other sources, a dotted name that is not stored is just a missing field.
+        let may_join = if can_join { self.joined.len() > 1 } else { self.combines_measurements() };
         if may_join && let Some(fields) = self.qualified_fields() {
             self.fields = fields;
             return can_join.then_some(()).ok_or_else(|| QueryError::statement(format!(
@@ -51,6 +51,11 @@ impl ResolvedSelect {
         }
         self.joined.clear();
         Ok(())
+    }
+
+    /// Returns whether one column has fields of several measurements.
+    fn combines_measurements(&self) -> bool {
+        self.fields.iter().any(|field| self.unqualify(&field.expr).is_err())
     }
 
     fn selects_plain_field(&self) -> bool {

@@ -27,7 +27,7 @@ fn extensions_return_the_documented_rows() {
         ("sum(v) FROM m GROUP BY h HAVING count(v) > 2", "[[0,8"),
         ("v FROM (SELECT v FROM m ORDER BY v DESC LIMIT 2)", "[[10,9],[2678400,10"),
         ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
-        ("sum(m.v) FROM m", "[[0,27"),
+        ("sum(m.v) FROM m", EMPTY),
         ("sum(m.v) FROM m, dots", "[[0,8"),
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
         ("sum(CASE WHEN x > 1 THEN 1 END), sum(x::integer), sum(x) FROM dots", "[[0,1,1,1.5"),

@@ -63,14 +63,20 @@ pub async fn tag_values(
     let value_condition = condition.expr.as_ref().and_then(|expr| extract_terms(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| extract_terms(expr, false));
     let patterns = compile_patterns(value_condition.as_ref())?;
-    for name in statement.sources.iter().filter_map(named_policy) {
-        source.resolve_policy(context.database, name)?;
+    // As in InfluxDB 1.8, an unknown policy is ignored. Dashboards rely on that by naming "default".
+    let mut sources = statement.sources.clone();
+    for listed in &mut sources {
+        if let Source::Measurement(measurement) = listed {
+            measurement
+                .retention_policy
+                .take_if(|name| policies.iter().all(|it| it.retention_policy != *name));
+        }
     }
     let page = Page { limit: statement.limit, offset: statement.offset };
     let count_max = if value_condition.is_none() { page.rows_needed() } else { 0 };
     let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
     for policy in policies {
-        let Some(names) = sources_in(&statement.sources, &policy)? else { continue };
+        let Some(names) = sources_in(&sources, &policy)? else { continue };
         let keys = keys_matching(&statement.keys, source, &policy, &names, context).await?;
         if keys.is_empty() {
             continue;
