@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_influxql::ast::{BinaryOp, CASE, Expr, Field, MeasurementName, VarRef};
+use tidemark_influxql::ast::{BinaryOp, CASE, Expr, Field, Fill, MeasurementName, VarRef};
 
 use super::combine::SOURCES_MAX;
 use super::compile::CompiledSource;
@@ -82,14 +82,29 @@ impl ResolvedSelect {
                 (is_qualified, var.data_type) = (true, data_type(kind));
                 has_field |= kind != Type::Unknown;
             });
-            // Such a column can have values in InfluxDB.
-            let is_extension = field.expr.contains_call(&|name| name == CASE || is_counter_function(name));
-            if (has_reference && !is_qualified) || (has_plain_field && !is_extension) {
+            if (has_reference && !is_qualified) || (has_plain_field && self.has_values_unjoined(&field.expr))
+            {
                 return None;
             }
             fields.push(field);
         }
         has_field.then_some(fields)
+    }
+
+    /// Returns whether InfluxDB, to which a qualified field is a missing one, can compute values for a column
+    /// that also has an unqualified field. Arithmetic with a missing value gives only nulls.
+    fn has_values_unjoined(&self, column: &Expr) -> bool {
+        let mut accepts_missing = matches!(self.compiled.fill, Fill::Integer(_) | Fill::Number(_));
+        column.walk(&mut |expr| {
+            accepts_missing |= match expr {
+                Expr::Call(call) => matches!(call.name.as_str(), "top" | "bottom"),
+                Expr::Binary(binary) => {
+                    matches!(binary.op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor)
+                }
+                _ => false,
+            }
+        });
+        accepts_missing && !column.contains_call(&|name| name == CASE || is_counter_function(name))
     }
 
     /// Returns the measurement and the unqualified reference. The longest measurement name wins.
