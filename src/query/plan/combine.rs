@@ -212,7 +212,7 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
         !is_scalar_function(name)
             && !matches!(name, "count" | "sum" | "mean" | "min" | "max" | "first" | "last")
     };
-    if select.reads_subquery() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
+    if !select.reads_points() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
         return None;
     }
     let range = (windows.start, windows.end);
@@ -225,7 +225,7 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
 
 /// Returns the windows in which the cores summarize the points of a counter function, if they do.
 fn segment_windows(select: &ResolvedSelect) -> Option<Windows> {
-    let windows = Some(select.compiled.windows()).filter(|_| !select.reads_subquery())?;
+    let windows = Some(select.compiled.windows()).filter(|_| select.reads_points())?;
     if windows.interval.is_none_or(Interval::is_calendar) {
         return Some(windows);
     }
@@ -272,16 +272,18 @@ impl Builder<'_> {
             }
             PartKind::ByDateParts(reducers)
         } else if is_counter_function(&call.name) {
-            exprs = vec![raw_argument(&call.args[0], &select.sources)?];
             dimensions
                 .extend(select.tag_keys().into_iter().filter(|tag| !self.plan.dimensions.contains(tag)));
             let function = counter_function(&select, call)?;
-            match segment_windows(&select).filter(|_| matches!(exprs[0], Expr::VarRef(_))) {
-                None => select = select.into_raw(),
+            match segment_windows(&select) {
+                None => {
+                    exprs = vec![raw_argument(&call.args[0], &select.sources)?];
+                    select = select.into_raw();
+                }
                 Some(Windows { interval, zone, .. }) => {
                     let compiled = &mut select.compiled;
                     (compiled.interval, compiled.zone, compiled.fill) = (interval, zone, Fill::None);
-                    exprs = vec![Expr::call(SEGMENT, exprs)];
+                    exprs = vec![Expr::call(SEGMENT, vec![call.args[0].clone()])];
                 }
             }
             PartKind::Counter(function)

@@ -29,6 +29,20 @@ impl ResolvedSelect {
         self
     }
 
+    /// Returns whether the query only filters rows and computes columns from each.
+    fn is_row_wise(&self) -> bool {
+        let statement = &self.compiled.statement;
+        self.compiled.is_raw && !self.is_arranged() && (statement.limit, statement.offset) == (0, 0)
+    }
+
+    /// Returns whether each input row comes from one stored point, so that the cores can compute it.
+    pub(super) fn reads_points(&self) -> bool {
+        match self.sources.as_slice() {
+            [ResolvedSource::Subquery(inner)] => inner.is_row_wise() && inner.reads_points(),
+            _ => !self.reads_subquery(),
+        }
+    }
+
     /// Returns the tags that tell the series of the sources apart.
     pub(super) fn tag_keys(&self) -> BTreeSet<String> {
         let mut keys = BTreeSet::new();
@@ -43,9 +57,7 @@ impl ResolvedSelect {
             }
             // A raw subquery returns the rows of all its stored series, whatever it groups by.
             if let ResolvedSource::Subquery(inner) = source
-                && inner.compiled.is_raw
-                && !inner.is_arranged()
-                && (inner.compiled.statement.limit, inner.compiled.statement.offset) == (0, 0)
+                && inner.is_row_wise()
             {
                 keys.extend(inner.tag_keys());
             }

@@ -28,6 +28,7 @@ fn extensions_return_the_documented_rows() {
         ("v FROM (SELECT v FROM m ORDER BY v DESC LIMIT 2)", "[[10,9],[2678400,10"),
         ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
         ("sum(m.v) FROM m", EMPTY),
+        ("mean(m.v) + mean(w) FROM m, n WHERE time < 1m GROUP BY time(1m) fill(1)", "[[0,5"),
         ("sum(m.v) FROM m, dots", "[[0,8"),
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
         ("sum(CASE WHEN x > 1 THEN 1 END), sum(x::integer), sum(x) FROM dots", "[[0,1,1,1.5"),
@@ -55,6 +56,7 @@ fn unsupported_combinations_are_errors() {
         ("sum(v) FROM m, n HAVING sum(n.w) > 1", "in HAVING needs a join"),
         ("m.v + n.w FROM m, n", "outside a function"),
         ("sum(m.v) + rate(w) FROM m, n", "without a measurement"),
+        ("sum(m.v) / sum(w) FROM m, n", "without a measurement"),
         ("sum(m.v), sum(n.w) FROM m, n WHERE m.v > n.w", "cannot be combined"),
         ("CASE WHEN v > 1 THEN 1 ELSE 'x' END FROM m", "types integer and string"),
         ("sum(m.v) FROM m, n WHERE n.w > 1", "no function reads it"),
@@ -73,9 +75,17 @@ fn counters_and_months_are_reduced_on_the_cores() {
     let lines: String =
         (0..2_000).map(|at| format!("m,h={} v={}i {}\n", at % 2, at % 77, at * 3_600)).collect();
     let mut source = source(&lines, "");
-    for clauses in ["", "GROUP BY time(1w) ORDER BY time DESC", "GROUP BY time(1mo) tz('Europe/Berlin')"] {
-        let query =
-            format!("SELECT increase(v), rate(v), sum(v) FROM m WHERE time > 1d AND time < 90d {clauses}");
+    let (plain, subquery) = ("increase(v), rate(v), sum(v) FROM m", "(SELECT v * 2 AS w FROM m WHERE v > 3)");
+    for (columns, clauses) in [
+        (plain, ""),
+        (plain, "GROUP BY time(1w) ORDER BY time DESC"),
+        (plain, "GROUP BY time(1mo) tz('Europe/Berlin')"),
+        ("increase(CASE WHEN v > 3 THEN v END) FROM m", "GROUP BY time(1w)"),
+        (&format!("increase(w), rate(w) FROM {subquery}"), "GROUP BY time(1mo), h"),
+        (&format!("increase(w) FROM (SELECT w FROM {subquery} GROUP BY h)"), "AND w < 100"),
+        (&format!("sum(w) FROM {subquery}"), "GROUP BY date_part('dow', time)"),
+    ] {
+        let query = format!("SELECT {columns} WHERE time > 1d AND time < 90d {clauses}");
         let [pushed, from_rows] = [false, true].map(|reads_rows| {
             source.lacks_extended_scans = reads_rows;
             (query_json(&source, &query), query_chunks(&source, &query).1)
