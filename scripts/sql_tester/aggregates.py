@@ -98,7 +98,7 @@ class Aggregation:
             JOIN {self.in_window} AND ({present}) GROUP BY ALL"""
 
     def counter(self, number: int, call: Call) -> str:
-        stored = ", ".join(["series", *(self.query.tags if self.query.subquery else TAGS)])
+        stored = f"{self.keys}, stored_tags" if self.query.subquery else ", ".join(["series", *TAGS])
         points = f"""
             (SELECT {stored}, t, ({call.argument.sql})::DOUBLE v FROM ({self.source})) WHERE v IS NOT NULL
             WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""

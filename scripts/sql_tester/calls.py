@@ -2,7 +2,6 @@
 
 from random import Random
 
-from .data import TAGS
 from .model import Call, Expr, Kind, Precision, Query
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]
@@ -10,7 +9,7 @@ COUNTERS = ["increase", "rate", "time_weighted_mean"]
 FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
 
 
-def functions(query: Query, argument: Expr, classic_only: bool) -> list[str]:
+def functions(query: Query, argument: Expr) -> list[str]:
     """Returns the functions that have a specified result for an argument."""
     names = [*CARRIED, "count", "sum", "sum", "spread"] if argument.numeric else ["count", "first", "last"]
     if argument.fields == ("k",) and "CASE" not in argument.influxql:
@@ -21,12 +20,10 @@ def functions(query: Query, argument: Expr, classic_only: bool) -> list[str]:
     if regrouped:
         # The rows of a group can share a timestamp.
         names = [name for name in names if name not in ("first", "last")]
-    # The SQL treats each tag set of a subquery as one stored series.
-    inner = query.subquery
-    mixed = regrouped or (inner and not inner.calls and len(inner.tags) < len(TAGS))
+    has_parts = query.parts or (query.subquery and query.subquery.parts)
     if argument.precision == Precision.APPROXIMATE:
         names = [name for name in names if name not in ("min", "max")]
-    elif argument.numeric and not (mixed or query.parts or query.transformation or classic_only):
+    elif argument.numeric and not (has_parts or query.transformation):
         # Without a time range, a time-weighted mean depends on now().
         names += COUNTERS if query.time_range else COUNTERS[:2]
     if query.fill == "carry":

@@ -173,7 +173,7 @@ class Generator:
             case = self.expressions.case(argument, fields, others, numeric=True)
             present = " OR ".join(f"{name} IS NOT NULL" for name in case.fields)
             argument = replace(case, sql=f"CASE WHEN {present} THEN {case.sql} END")
-        function = self.random.choice(functions(query, argument, classic_only="CASE" in argument.influxql))
+        function = self.random.choice(functions(query, argument))
         return add_call(self.random, query, function, argument)
 
     def choose_aggregates(self, query: Query) -> None:

@@ -1,6 +1,7 @@
 """Translates a query to SQL that returns the series name, the tags, the time and the columns, in order."""
 
 from .aggregates import Aggregation
+from .data import TAGS
 from .model import Query
 from .oracle import Oracle
 
@@ -56,6 +57,10 @@ def translate(oracle: Oracle, query: Query) -> str:
         sql = f"SELECT *, {firsts} FROM ({sql})"
     sql = keep(sql, f"dense_rank() OVER (ORDER BY {series_order})", query.series_limit)
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
+    if query.nested:
+        # The tags that tell series apart for a counter function.
+        tags = query.tags if query.calls or query.order or query.row_limit else list(TAGS)
+        columns.append(f"concat_ws(',', {', '.join(['series', *tags])}) AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:
         return written_points(query, sql)
