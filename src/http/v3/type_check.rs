@@ -38,7 +38,14 @@ pub(super) async fn find_conflict(
         return Ok(None);
     };
     let name = PolicyName { database: request.database.to_owned(), retention_policy: policy.name.clone() };
-    let mut checker = TypeChecker { http, policy: name, types: HashMap::new(), field_count: 0 };
+    let mut checker = TypeChecker {
+        http,
+        policy: name,
+        types: HashMap::new(),
+        stored: HashMap::new(),
+        field_count: 0,
+        stored_count: 0,
+    };
     let mut layouts = LayoutCollector { policy, seen: HashSet::new(), unchecked: Vec::new() };
     let (mut parser, yield_budget) = (Parser::new(request.options(), Scratch::default()), YieldBudget::new());
     loop {
@@ -98,7 +105,10 @@ struct TypeChecker<'a> {
     policy: PolicyName,
     /// The types in earlier lines, by the start of the shard group and the measurement, and then by field.
     types: HashMap<(i64, Vec<u8>), HashMap<Vec<u8>, FieldType>>,
+    /// The stored types, with the same keys. Each schema is read once, however many layouts need it.
+    stored: HashMap<(i64, Vec<u8>), HashMap<Vec<u8>, Vec<FieldType>>>,
     field_count: usize,
+    stored_count: usize,
 }
 
 impl TypeChecker<'_> {
@@ -108,14 +118,22 @@ impl TypeChecker<'_> {
             let text = "too many different fields to check for accept_partial=false; send smaller batches";
             return Err(ApiError::new(413, text));
         }
-        let stored = match layout.group {
-            Some(group) if !self.matches_cache(group, &layout) => self.read_types(group, &layout).await?,
-            _ => HashMap::new(),
-        };
-        let Layout { group_start, measurement, fields, .. } = layout;
-        let earlier = self.types.entry((group_start, measurement.clone())).or_default();
+        let key = (layout.group_start, layout.measurement.clone());
+        if let Some(group) = layout.group
+            && !self.stored.contains_key(&key)
+            && !self.matches_cache(group, &layout)
+        {
+            if self.stored_count > FIELDS_MAX {
+                (self.stored, self.stored_count) = Default::default();
+            }
+            let types = self.read_types(group, &layout).await?;
+            self.stored_count += types.len();
+            self.stored.insert(key.clone(), types);
+        }
+        let Layout { measurement, fields, .. } = layout;
+        let (stored, earlier) = (self.stored.get(&key), self.types.entry(key).or_default());
         for (input_type, field) in fields {
-            let existing = match stored.get(&field) {
+            let existing = match stored.and_then(|stored| stored.get(&field)) {
                 Some(types) if !types.contains(&input_type) => types[0],
                 _ => *earlier.entry(field.clone()).or_insert(input_type),
             };
