@@ -5,9 +5,12 @@ use std::collections::{HashMap, HashSet};
 use chrono::{DateTime, Datelike};
 use tidemark_engine::model::{ShardId, TimeRange};
 
+use crate::repository::coverage::Coverage;
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
 
+const NAME_REUSED: &str =
+    "the last one of a renamed or dropped database or policy; remove it with -snapshot if you do not need it";
 const BEFORE_LOSS: &str = "the last one before the server lost files of a shard";
 const AFTER_LOSS: &str =
     "it shows that the server lost files; remove it with -snapshot if you have restored them";
@@ -27,6 +30,7 @@ pub(super) struct Candidate {
     pub time: i64,
     pub cluster_id: u64,
     pub scope: Scope,
+    pub coverage: Coverage,
     pub is_complete: bool,
     /// Each stored shard, and whether the server had lost files of it.
     pub shards: Vec<(ShardId, bool)>,
@@ -39,6 +43,7 @@ impl From<&Snapshot> for Candidate {
             time: snapshot.time,
             cluster_id: snapshot.meta.cluster_id,
             scope: snapshot.scope.clone(),
+            coverage: Coverage::new(snapshot),
             is_complete: snapshot.is_complete(),
             shards: shards.filter_map(|(id, it)| Some((*id, it.as_ref().ok()?.has_lost_files))).collect(),
         }
@@ -46,12 +51,12 @@ impl From<&Snapshot> for Candidate {
 }
 
 impl Candidate {
-    /// Returns whether both come from what is probably the same backup job.
-    fn is_in_series_with(&self, other: &Self) -> bool {
-        let has_time_limit = |scope: &Scope| scope.time != TimeRange::ALL;
-        self.cluster_id == other.cluster_id
-            && (&self.scope.database, &self.scope.policy) == (&other.scope.database, &other.scope.policy)
-            && has_time_limit(&self.scope) == has_time_limit(&other.scope)
+    /// Returns a key that is equal for the snapshots of what is probably one backup job. It has the newest
+    /// names under which the same objects were backed up, so that a job can follow a rename.
+    fn series<'a>(&'a self, all: &'a [Self]) -> (u64, Option<&'a str>, Option<&'a str>, bool) {
+        let newest = all.iter().rfind(|it| it.cluster_id == self.cluster_id && it.coverage == self.coverage);
+        let Scope { database, policy, .. } = &newest.unwrap_or(self).scope;
+        (self.cluster_id, database.as_deref(), policy.as_deref(), self.scope.time != TimeRange::ALL)
     }
 
     fn supersedes(&self, older: &Self) -> bool {
@@ -59,7 +64,8 @@ impl Candidate {
         self.is_complete
             && self.time >= older.time
             && self.cluster_id == older.cluster_id
-            && self.scope.covers(&older.scope)
+            && self.coverage.includes(&older.coverage)
+            && self.scope.time.intersect(&older.scope.time) == older.scope.time
     }
 }
 
@@ -74,15 +80,16 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
         ("weekly", rules.weekly, &|at| (date(at).iso_week().year(), date(at).iso_week().week())),
         ("monthly", rules.monthly, &|at| (date(at).year(), date(at).month())),
     ];
+    let series = Vec::from_iter(snapshots.iter().map(|it| it.series(snapshots)));
     let mut reasons = vec![Vec::new(); snapshots.len()];
     for (at, snapshot) in snapshots.iter().enumerate().rev() {
         let newer = || at + 1..snapshots.len();
         // An incomplete snapshot ages like any other, but never displaces a complete one.
-        let displaces = |other: &Candidate| {
-            other.is_in_series_with(snapshot) && (other.is_complete || !snapshot.is_complete)
+        let displaces = |other: usize| {
+            series[other] == series[at] && (snapshots[other].is_complete || !snapshot.is_complete)
         };
         for (name, count, period) in periods {
-            let kept = newer().filter(|it| reasons[*it].contains(&name) && displaces(&snapshots[*it]));
+            let kept = newer().filter(|it| reasons[*it].contains(&name) && displaces(*it));
             let kept: HashSet<_> = kept.map(period).collect();
             if kept.len() < count && !kept.contains(&period(at)) {
                 reasons[at].push(name);
@@ -90,7 +97,9 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
         }
         let is_superseded = newer().any(|it| !reasons[it].is_empty() && snapshots[it].supersedes(snapshot));
         if reasons[at].is_empty() && !is_superseded {
-            reasons[at].push("no newer complete snapshot covers it");
+            let is_last = !newer()
+                .any(|it| series[it] == series[at] && snapshots[it].coverage.includes(&snapshot.coverage));
+            reasons[at].push(if is_last { NAME_REUSED } else { "no newer complete snapshot covers it" });
         }
     }
     for (before, after) in losses(snapshots) {
@@ -124,6 +133,7 @@ fn losses(snapshots: &[Candidate]) -> Vec<(usize, usize)> {
 mod tests {
     use super::*;
     use crate::common::units::parse_time;
+    use crate::repository::fixtures::snapshot;
 
     fn on(date: &str) -> Candidate {
         let time = parse_time("time", &format!("{date}:00:00Z")).unwrap();
@@ -131,6 +141,7 @@ mod tests {
             time,
             cluster_id: 1,
             scope: Scope::ALL,
+            coverage: Coverage::default(),
             is_complete: true,
             shards: vec![(ShardId(1), false)],
         }
@@ -184,10 +195,37 @@ mod tests {
     #[test]
     fn other_clusters_and_databases_are_counted_separately() {
         let whole = on("2026-01-01T01");
-        let database =
-            Candidate { scope: Scope { database: Some("a".into()), ..Scope::ALL }, ..whole.clone() };
+        let database = Candidate { time: whole.time, ..Candidate::from(&snapshot("a.* a1")) };
         let other = Candidate { cluster_id: 2, ..whole.clone() };
         check(&[whole.clone(), whole, database.clone(), database, other], [1, 0, 0, 0], "-k-kk");
+    }
+
+    #[track_caller]
+    fn check_last(count: usize, snapshots: &[&str], expected: &str) {
+        let snapshots = Vec::from_iter(snapshots.iter().map(|it| Candidate::from(&snapshot(it))));
+        check(&snapshots, [count, 0, 0, 0], expected);
+    }
+
+    #[test]
+    fn last_snapshot_stays_if_its_name_is_reused() {
+        check_last(1, &["a.* a1", "a.* a1", "a.* a2", "a.* a2"], "-k-k");
+        check_last(1, &["a.r a1.r2", "a.r a1.r2", "a.r a1.r3"], "-kk");
+        check_last(1, &["*.r a1.r2 b3.r4", "*.r a1.r2 b3"], "kk");
+        check_last(1, &["a.r a1.r2", "a.* a3.r4", "a.r a3.r4"], "kkk");
+    }
+
+    #[test]
+    fn wider_snapshot_proves_a_drop() {
+        check_last(1, &["*.* a1", "*.* a2"], "-k");
+        check_last(1, &["a.* a1", "*.* a2", "a.* a2"], "-kk");
+        check_last(1, &["a.r a1.r2", "a.* a1.r3", "a.r a1.r3"], "-kk");
+    }
+
+    #[test]
+    fn counts_follow_renames_and_swaps() {
+        check_last(1, &["a.* a1", "b.* b1"], "-k");
+        check_last(1, &["a.r a1.r2", "b.s b1.s2"], "-k");
+        check_last(2, &["a.* a1", "b.* b2", "b.* b1", "a.* a2", "a.* a2"], "k-kkk");
     }
 
     #[test]

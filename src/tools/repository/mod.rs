@@ -15,7 +15,10 @@
 //! A file that no snapshot lists may still be needed, because its snapshot may be lost.
 
 pub(crate) mod checkout;
+pub(crate) mod coverage;
 pub(crate) mod files;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub(crate) mod legacy;
 pub(crate) mod location;
 pub(crate) mod problem;
