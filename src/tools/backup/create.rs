@@ -28,14 +28,15 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
     let server = AdminClient { connection: connect(host, &args.login)? };
     // Check the request before anything is created.
-    let meta = server.metadata()?;
-    resolve_scope(&scope, args.shard, &meta)?;
+    let initial = server.metadata()?;
+    resolve_scope(&scope, args.shard, &initial)?;
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
-    let mut audit = Audit::run(&repository, &meta, if args.verify { Sample::All } else { Sample::Rotating })?;
+    let mut audit =
+        Audit::run(&repository, &initial, if args.verify { Sample::All } else { Sample::Rotating })?;
 
-    if meta.nodes.len() > 1 {
+    if initial.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");
     }
     let mut other_nodes = server.connection.node_count() - 1;
@@ -43,6 +44,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         // Only the node that has waited for the backup point knows which replicas have reached it.
         let node = AdminClient { connection: server.connection.pinned() };
         let attempt = wait_for_backup_point(&node).and_then(|(point, mut meta)| {
+            check_still_selected(&scope, &initial, &meta)?;
             let (scope, unscoped) = (resolve_scope(&scope, args.shard, &meta)?, meta.clone());
             scope.apply(&mut meta);
             let download = Download {
@@ -122,6 +124,23 @@ fn resolve_scope(scope: &Scope, shard: Option<u64>, meta: &ClusterMeta) -> Resul
     scope.narrow_to_shard(meta, ShardId(shard)).ok_or_else(|| format!("shard {shard} not found in {scope}"))
 }
 
+/// Fails if a rename has moved a retention policy out of `scope`. The snapshot would lack writes that were
+/// acknowledged before the command started. The download uses ids, so a later rename does not affect it.
+fn check_still_selected(scope: &Scope, initial: &ClusterMeta, current: &ClusterMeta) -> Result<()> {
+    for (old_database, old_policy) in scope.policies(initial) {
+        if let Some(database) = current.database_by_id(old_database.id)
+            && let Some(policy) = database.retention_policies.iter().find(|it| it.id == old_policy.id)
+            && !scope.has_policy(&database.name, &policy.name)
+        {
+            return Err(format!(
+                "{}.{} was renamed to {}.{} during the backup; run it again with the new name",
+                old_database.name, old_policy.name, database.name, policy.name
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the point in time that a backup covers, and the metadata as of then or later.
 fn wait_for_backup_point(server: &AdminClient) -> Result<(BackupPoint, ClusterMeta)> {
     // Fetch the metadata after the backup point, so that it has every shard that acknowledged an earlier
@@ -140,4 +159,24 @@ fn wait_for_backup_point(server: &AdminClient) -> Result<(BackupPoint, ClusterMe
         point.timestamp = point.timestamp.max(1);
     }
     Ok((point, meta))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_still_selected;
+    use crate::repository::fixtures::{meta, snapshot};
+
+    #[test]
+    fn backup_fails_if_a_rename_moves_data_out_of_its_scope() {
+        for (initial, current, is_ok) in [
+            ("a.* a1.r2", "b1.r2 a3.r4", false),
+            ("a.r a1.r2", "a1.s2.r3", false),
+            ("a.* a1.r2", "a1.s2", true),
+            ("*.* a1.r2", "b1.s2", true),
+        ] {
+            let initial = snapshot(initial);
+            let checked = check_still_selected(&initial.scope, &initial.meta, &meta(current));
+            assert_eq!(checked.is_ok(), is_ok, "{current}");
+        }
+    }
 }
