@@ -272,6 +272,15 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     }
     let locations: BTreeMap<u64, String> =
         listed_shards(&metadata).map(|shard| (shard.id, location(shard.database, shard.policy))).collect();
+    if shards.keys().any(|(old, id)| locations.get(id).is_some_and(|new| new != old)) {
+        // If older metadata is unreadable, its archives keep their names and are reported as not imported.
+        let older = metadata_paths[..at]
+            .iter()
+            .filter_map(|path| PortableMeta::read(&read_metadata_file(path).ok()?).ok());
+        for older in older.filter(|older| older.cluster_id == metadata.cluster_id) {
+            follow_renames(&mut shards, &older, &locations);
+        }
+    }
     let (time, manifest, _) = manifests[at];
     for (id, backup_time, path, message) in unlisted {
         // What is left of an older backup can be used without its manifest, and must not block the newer one.
@@ -300,6 +309,21 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
     let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+}
+
+/// Moves the shards of an `older` backup of the same cluster to their newest `locations`.
+fn follow_renames(shards: &mut FoundShards, older: &InfluxMeta, locations: &BTreeMap<u64, String>) {
+    for ListedShard { database, policy, id, .. } in listed_shards(older) {
+        let old = location(database, policy);
+        let Some(new) = locations.get(&id).filter(|new| **new != old) else { continue };
+        let Some(found) = shards.remove(&(old, id)) else { continue };
+        let shard = shards.entry((new.clone(), id)).or_default();
+        shard.origin = found.origin;
+        shard.files.unpacked_bytes = shard.files.unpacked_bytes.saturating_add(found.files.unpacked_bytes);
+        shard.files.missing.extend(found.files.missing);
+        shard.files.archives.extend(found.files.archives);
+        shard.files.archives.sort();
+    }
 }
 
 /// Moves the time of a backup back, because it lacks the results of a continuous query that was due or
@@ -372,7 +396,38 @@ fn starts_after(shard: ListedShard<'_>, time: Option<i64>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Name;
+    use std::fs;
+
+    use prost::Message;
+    use serde_json::json;
+
+    use super::{Name, list};
+    use crate::tsm1::meta::{Database, Group, InfluxMeta, Policy, PortableMeta, Shard};
+
+    #[test]
+    fn portable_backups_of_one_cluster_merge_across_a_rename() {
+        for (second_cluster, expected) in [(1, (2, 0)), (2, (1, 1))] {
+            let dir = tempfile::tempdir().unwrap();
+            for (day, name, cluster_id) in [(1, "a", 1), (2, "b", second_cluster)] {
+                let groups = vec![Group { id: 1, end: 1, shards: vec![Shard { id: 1 }], ..Group::default() }];
+                let policies = vec![Policy { name: "r".into(), groups, ..Policy::default() }];
+                let databases = vec![Database { name: name.into(), policies, ..Database::default() }];
+                let data = InfluxMeta { cluster_id, databases, ..InfluxMeta::default() }.to_bytes();
+                let file = |extension: &str| format!("2024010{day}T000000Z.{extension}");
+                let archive = file("s1.tar.gz");
+                let manifest = json!({
+                    "meta": { "fileName": file("meta") },
+                    "files": [{ "database": name, "policy": "r", "shardID": 1, "fileName": archive }],
+                });
+                let meta = PortableMeta { data, last_node_id: 0 };
+                fs::write(dir.path().join(file("meta")), meta.encode_to_vec()).unwrap();
+                fs::write(dir.path().join(file("manifest")), manifest.to_string()).unwrap();
+                fs::write(dir.path().join(archive), "").unwrap();
+            }
+            let source = list(dir.path(), None, None).unwrap().into_source();
+            assert_eq!((source.groups[0].shards[0].archives.len(), source.unlisted.len()), expected);
+        }
+    }
 
     #[test]
     fn only_the_files_of_a_backup_are_recognized() {
