@@ -68,3 +68,17 @@ fn to_user(user: &influxdb::User) -> User {
     let hash = if user.hash.starts_with("$2") { user.hash.clone() } else { String::new() };
     User { name: user.name.clone(), hash: Some(hash), admin: user.admin, privileges: privileges.collect() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{WriteLimits, influxdb, to_schema};
+
+    #[test]
+    fn future_and_past_limits_are_imported() {
+        // One database with two policies. The first has the protobuf fields 7 and 8.
+        let bytes = [0x2a, 8, 0x1a, 4, 0x38, 5, 0x40, 6, 0x1a, 0, 0x48, 0];
+        let schema = to_schema(&influxdb::InfluxMeta::read(&bytes).unwrap(), None);
+        let limits = Vec::from_iter(schema.databases[0].policies.iter().map(|it| it.write_limits));
+        assert_eq!(limits, [WriteLimits { future: 5, past: 6 }, WriteLimits::default()]);
+    }
+}
