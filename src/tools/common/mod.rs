@@ -8,6 +8,7 @@ pub(crate) mod login;
 pub(crate) mod metadata;
 pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
+pub(crate) mod pinned_names;
 pub(crate) mod request_failure;
 pub(crate) mod restore_target;
 mod same_cluster;

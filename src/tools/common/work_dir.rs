@@ -83,6 +83,8 @@ const PAUSED: &str = "paused";
 const PLANNED: &str = "planned";
 /// The file that holds the id of the target cluster and the names of the incomplete source shard groups.
 const INCOMPLETE: &str = "import-incomplete";
+/// The file that holds the ids and names of the databases and policies being imported into.
+pub(super) const NAMES: &str = "target-names";
 /// The start of the name of a file that holds a [`Backlog`](super::metadata::Backlog).
 pub(super) const BACKLOG_PREFIX: &str = "tidemark-catch-up-";
 
@@ -95,7 +97,8 @@ fn layout() -> Layout {
     // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|(target|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket".to_owned(),
+        r"lock|(target|target-names|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket"
+            .to_owned(),
         format!(r"{BACKLOG_PREFIX}[0-9a-f]{{16}}(\.tmp)?"),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
@@ -225,7 +228,7 @@ impl WorkDir {
         }
     }
 
-    fn load_or_default<T: BinaryCodec + Default>(&self, name: &str) -> Result<T> {
+    pub(super) fn load_or_default<T: BinaryCodec + Default>(&self, name: &str) -> Result<T> {
         let path = self.path().join(name);
         match fs::read(&path) {
             Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| failed_to("decode", &path)(error.0)),
@@ -234,7 +237,7 @@ impl WorkDir {
         }
     }
 
-    fn save(&self, name: &str, value: &impl BinaryCodec) -> Result<()> {
+    pub(super) fn save(&self, name: &str, value: &impl BinaryCodec) -> Result<()> {
         let (path, temp_path) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
         let mut file = File::create(&temp_path).map_err(failed_to("create", &temp_path))?;
         file.write_all(&binary::encode(value))
@@ -274,9 +277,9 @@ impl WorkDir {
         let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
         match self.paused_policies()?.is_empty() && !has_unfinished {
             true => self.directory.remove(),
-            false => {
-                self.directory.delete("", |name| ![PAUSED, LOCK].contains(&name) && !is_unfinished(name))
-            }
+            false => self
+                .directory
+                .delete("", |name| ![PAUSED, NAMES, LOCK].contains(&name) && !is_unfinished(name)),
         }
     }
 }

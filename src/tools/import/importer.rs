@@ -15,6 +15,7 @@ use super::source::{Source, SourceGroup};
 use super::target_check::unreadable_shards;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::pinned_names::PinnedNames;
 use crate::common::shard_groups::ensure_shard_groups;
 use crate::common::work_dir::{TaskRecord, WorkDir};
 
@@ -45,13 +46,15 @@ impl Importer<'_> {
     /// left out, and counts as missing.
     pub(super) fn import_values(&self) -> Result<Totals> {
         let (initial_fingerprint, before) = (self.source.fingerprint(), self.target.metadata()?);
+        let pinned = PinnedNames::new(&self.source.schema, &before);
         let (tasks, meta) = self.in_range_tasks()?;
+        pinned.check(&meta)?;
         let (mut failures, mut missing) = (Failures::default(), self.source.missing());
         let mut completed = self.run_tasks(tasks, &meta, &mut failures)?;
         if failures.groups.is_empty()
             && self.source.groups.iter().all(|group| group.missing().next().is_none())
         {
-            let (extra_tasks, meta) = self.out_of_range_tasks(&completed)?;
+            let (extra_tasks, meta) = self.out_of_range_tasks(&completed, &pinned)?;
             if !extra_tasks.is_empty() {
                 outln!("importing values outside their shard group's time range:");
                 completed.extend(self.run_tasks(extra_tasks, &meta, &mut failures)?);
@@ -64,6 +67,7 @@ impl Importer<'_> {
             failures.groups.extend(waiting.map(|(task, _)| task.group.id));
         }
         let meta = self.target.metadata()?;
+        pinned.check(&meta)?;
         for (task, record) in &completed {
             if !is_live(task, &meta) {
                 missing.push(format!("{} expired or was removed during the import", task.group.name()));
@@ -115,6 +119,7 @@ impl Importer<'_> {
     fn out_of_range_tasks(
         &self,
         completed: &[(ImportTask, TaskRecord)],
+        pinned: &PinnedNames,
     ) -> Result<(Vec<ImportTask>, ClusterMeta)> {
         let mut meta = self.target.metadata()?;
         let mut tasks = Vec::new();
@@ -126,6 +131,7 @@ impl Importer<'_> {
             }
             seen_groups.push(group.id);
             loop {
+                pinned.check(&meta)?;
                 let policy = meta.retention_policy(&group.database, &group.policy);
                 let policy = policy.ok_or_else(|| {
                     format!("retention policy {}.{} no longer exists", group.database, group.policy)

@@ -53,6 +53,7 @@ use super::common::admin_client::AdminClient;
 use super::common::login::connect;
 use super::common::metadata::{Backlog, Outcome, QUERY_DELAY_NS, Schema};
 use super::common::offline_server::{OfflineServer, load_config};
+use super::common::pinned_names::PinnedNames;
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
@@ -105,8 +106,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let target = AdminClient { connection };
     let is_online = server.is_none();
     let retention = Retention { source: &source, target: &target, work: &work };
-    retention.record_new_policies()?;
     let before = target.metadata()?;
+    PinnedNames::check_saved(&work, &before)?;
+    retention.record_new_policies()?;
     let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
     if args.finish && !args.ignore_missing {
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
@@ -128,6 +130,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
             Some(totals) => totals.missing_groups.clone(),
             None => incomplete.map(SourceGroup::required_range).collect(),
         };
+        PinnedNames::new(&source.schema, &before).check(&target.metadata()?)?;
         let mut schema = source.schema.clone();
         let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
@@ -187,9 +190,11 @@ fn create_services(
     backlog: &mut Backlog,
     missing: &[RequiredRange],
 ) -> Result<Outcome> {
-    let postponed = schema.postpone_queries(&target.metadata()?, missing);
+    let before = target.metadata()?;
+    let postponed = schema.postpone_queries(&before, missing);
     let notes = schema.skip_source_results(target, backlog, QUERY_DELAY_NS)?;
     let mut outcome = schema.create_services(target, backlog)?;
+    PinnedNames::new(&schema, &before).check(&target.metadata()?)?;
     outcome.failures.extend(postponed);
     outcome.notes.extend(notes);
     Ok(outcome)

@@ -12,6 +12,7 @@ use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::{Outcome, Policy, Schema};
+use crate::common::pinned_names::PinnedNames;
 use crate::common::units::now_ns;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 
@@ -40,6 +41,7 @@ impl Retention<'_> {
         }
         self.work.set_planned_policies(meta.cluster_id, planned)?;
         let outcome = schema.create_containers(self.target)?;
+        PinnedNames::new(&schema, &self.target.metadata()?).save(self.work)?;
         self.record_new_policies()?;
         Ok(outcome)
     }

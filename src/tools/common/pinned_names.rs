@@ -1,0 +1,93 @@
+//! Detects the rename of a database or retention policy that a restore or import addresses by name.
+
+use tidemark_engine::binary_struct;
+use tidemark_meta::ClusterMeta;
+
+use super::metadata::Schema;
+use super::work_dir::{NAMES, WorkDir};
+use crate::Result;
+
+/// The ids of databases and retention policies, which share one sequence, with their earlier names.
+#[derive(Default)]
+pub(crate) struct PinnedNames {
+    cluster_id: u64,
+    names: Vec<(u64, String)>,
+}
+
+binary_struct!(PinnedNames { cluster_id, names });
+
+impl PinnedNames {
+    /// Pins the objects of `schema` that `target` has.
+    pub(crate) fn new(schema: &Schema, target: &ClusterMeta) -> Self {
+        let mut names = Vec::new();
+        for database in &schema.databases {
+            let Some(info) = target.database(&database.name) else { continue };
+            let policies = database.policies.iter().filter_map(|it| info.retention_policy(&it.name));
+            names.push((info.id.0, info.name.clone()));
+            names.extend(policies.map(|it| (it.id.0, it.name.clone())));
+        }
+        Self { cluster_id: target.cluster_id, names }
+    }
+
+    /// Adds the names that were pinned earlier in the same cluster.
+    pub(crate) fn merge(&mut self, earlier: Self) {
+        if earlier.cluster_id == self.cluster_id {
+            self.names.extend(earlier.names);
+            self.names.sort();
+            self.names.dedup();
+        }
+    }
+
+    /// Adds the names to those in the work directory durably.
+    pub(crate) fn save(mut self, work: &WorkDir) -> Result<()> {
+        self.merge(work.load_or_default(NAMES)?);
+        work.save(NAMES, &self)
+    }
+
+    /// Like [`check`](Self::check), for the names that earlier runs have saved.
+    pub(crate) fn check_saved(work: &WorkDir, target: &ClusterMeta) -> Result<()> {
+        work.load_or_default::<Self>(NAMES)?.check(target).map_err(|error| {
+            format!("{error}, or delete {} to import into the old name", work.path().join(NAMES).display())
+        })
+    }
+
+    /// Fails if a pinned object has another name in `target`. A dropped object is not an error.
+    pub(crate) fn check(&self, target: &ClusterMeta) -> Result<()> {
+        let check = |kind: &str, id: u64, new: &str| {
+            self.names.iter().find(|it| it.0 == id && it.1 != new).map_or(Ok(()), |(_, old)| {
+                Err(format!(
+                    "{kind}{old} was renamed to {new} during the restore or import; rename it back and run \
+                     the same command again"
+                ))
+            })
+        };
+        for database in target.databases.iter().filter(|_| target.cluster_id == self.cluster_id) {
+            check("database ", database.id.0, &database.name)?;
+            let kind = format!("retention policy {}.", database.name);
+            database.retention_policies.iter().try_for_each(|it| check(&kind, it.id.0, &it.name))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::metadata::{Database, Policy};
+    use crate::repository::fixtures::meta;
+
+    #[test]
+    fn import_does_not_resume_after_its_target_is_renamed() {
+        let policies = vec![Policy { name: "r".into(), ..Policy::default() }];
+        let databases = vec![Database { name: "a".into(), policies, ..Database::default() }];
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        PinnedNames::new(&Schema { databases, ..Schema::default() }, &meta("a1.r2 b3")).save(&work).unwrap();
+        let check = |target: &str| PinnedNames::check_saved(&work, &meta(target));
+        assert!(check("b1.r2 a3").unwrap_err().starts_with("database a was renamed to b"));
+        assert!(check("a1.s2.r4").unwrap_err().starts_with("retention policy a.r was renamed to s"));
+        assert_eq!(check("a1.r2 c3"), Ok(()));
+        assert_eq!(check("a4.r5"), Ok(()));
+        assert_eq!(PinnedNames::check_saved(&work, &ClusterMeta { cluster_id: 2, ..meta("b1") }), Ok(()));
+    }
+}
