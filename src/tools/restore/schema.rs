@@ -2,6 +2,7 @@
 
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, UserInfo};
 
+use super::renames::overrides;
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
 use crate::repository::snapshot::Snapshot;
 
@@ -13,8 +14,10 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     for (at, Snapshot { meta, scope, .. }) in snapshots.iter().enumerate() {
         let newer = || snapshots[..at].iter().map(|newer| &newer.scope);
         for info in &meta.databases {
-            let is_known = |name: &str| newer().any(|newer| newer.has_policy(&info.name, name));
-            let policies = info.retention_policies.iter().filter(|policy| !is_known(&policy.name));
+            let is_known = |policy: &RetentionPolicyInfo| {
+                snapshots[..at].iter().any(|newer| overrides(newer, info, policy))
+            };
+            let policies = info.retention_policies.iter().filter(|policy| !is_known(policy));
             let policies = policies.map(|policy| convert_policy(policy));
             match schema.databases.iter_mut().find(|database| database.name == info.name) {
                 Some(database) => database.policies.extend(policies),

@@ -132,7 +132,10 @@ impl Selector<'_> {
         while !selected.iter().any(|snapshot| snapshot.scope.covers(&request.scope)) {
             let Some(older) = snapshots.next().transpose()? else { break };
             let older = renames::follow(older, &selected)?;
-            if older.meta.cluster_id == selected[0].meta.cluster_id && !is_covered(&selected, &older) {
+            if older.meta.cluster_id == selected[0].meta.cluster_id
+                && !is_covered(&selected, &older)
+                && !renames::is_displaced(&older, &selected)
+            {
                 selected.push(older);
             }
         }
@@ -205,7 +208,11 @@ impl Selector<'_> {
 }
 
 fn is_covered(newer: &[Snapshot], older: &Snapshot) -> bool {
-    newer.iter().any(|newer| newer.scope.covers(&older.scope))
+    newer.iter().filter(|newer| newer.scope.covers(&older.scope)).any(|newer| {
+        older.meta.databases.iter().all(|database| {
+            database.retention_policies.iter().all(|policy| renames::overrides(newer, database, policy))
+        })
+    })
 }
 
 /// Returns whether a shard group has files in the snapshot, or may have had some that are missing from it.
@@ -220,7 +227,9 @@ pub(super) fn parts<'s>(snapshots: &'s [Snapshot], scope: &Scope) -> Vec<Part<'s
     for (at, snapshot) in snapshots.iter().enumerate() {
         for group in scope.groups(&snapshot.meta) {
             let (database, policy) = (&group.database.name, &group.policy.name);
-            let newer = snapshots[..at].iter().filter(|newer| newer.scope.has_policy(database, policy));
+            let newer = snapshots[..at]
+                .iter()
+                .filter(|newer| renames::overrides(newer, group.database, group.policy));
             // The points of a policy that was dropped later stay dropped, even if it was created again.
             let has_same_policy = |newer: &Snapshot| {
                 newer.meta.retention_policy(database, policy).is_some_and(|it| it.id == group.policy.id)
