@@ -13,6 +13,7 @@ mod data;
 mod leftovers;
 mod plan;
 mod renames;
+mod reused_names;
 mod schema;
 mod select;
 
@@ -33,6 +34,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::metadata::{Backlog, Schema};
+use crate::common::pinned_names::PinnedNames;
 use crate::common::restore_target::{early_temp_dir, peek_metadata, with_target};
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::temp_dir::TempDir;
@@ -140,7 +142,11 @@ struct Restore<'a> {
 
 impl<'a> Restore<'a> {
     /// Returns the shard groups to restore. Fails if retention would delete one, unless it may be skipped.
+    /// Also fails if a rename has made the destination ambiguous.
     fn plan(&self, target: &ClusterMeta) -> Result<Vec<Task<'a>>> {
+        for (at, snapshot) in self.snapshots.iter().enumerate() {
+            reused_names::check(snapshot, &self.snapshots[..at], &self.request.scope, self.names, target)?;
+        }
         let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
         let tasks = plan::tasks(&parts, self.names, target).into_iter();
         let (expired, tasks): (Vec<_>, _) =
@@ -205,11 +211,14 @@ impl<'a> Restore<'a> {
         let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;
         let mut metadata = schema.plan_catch_up(target, &mut backlog, None)?;
         metadata.merge(schema.create_containers(target)?);
-        let (missing, values) = self.restore_data(&tasks, target, temp.path())?;
+        let mut pinned = PinnedNames::new(&schema, &target.metadata()?);
+        pinned.merge(PinnedNames::new(&schema, &before));
+        let (missing, values) = self.restore_data(&tasks, target, &pinned, temp.path())?;
         let restored = tasks.len() - missing.len();
         if !self.request.selects_points() {
             metadata.failures.extend(schema.postpone_queries(&before, &missing));
             metadata.merge(schema.create_services(target, &mut backlog)?);
+            pinned.check(&target.metadata()?)?;
         }
         let is_complete = metadata.print() && restored == tasks.len();
         if restored < tasks.len() {
@@ -243,10 +252,12 @@ impl<'a> Restore<'a> {
         &self,
         tasks: &[Task<'_>],
         target: &AdminClient,
+        pinned: &PinnedNames,
         temp_parent: &Path,
     ) -> Result<(Vec<RequiredRange>, u64)> {
         // A policy that could not be created has been reported, and its tasks fail below.
         let meta = target.metadata()?;
+        pinned.check(&meta)?;
         let ranges = tasks.iter().map(|task| task.target.clone());
         let ranges = ranges.filter(|it| meta.retention_policy(&it.database, &it.policy).is_some());
         ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
@@ -256,6 +267,7 @@ impl<'a> Restore<'a> {
             GroupRestore { repository, target, cluster_id: meta.cluster_id, request, replace, temp_parent };
         let (mut written, mut missing, mut values) = (Vec::new(), Vec::new(), 0);
         for (at, task) in tasks.iter().enumerate() {
+            pinned.check(&meta)?;
             let RequiredRange { database, policy, time } = &task.target;
             let groups =
                 meta.retention_policy(database, policy).into_iter().flat_map(|it| it.groups_in(*time));
@@ -285,6 +297,7 @@ impl<'a> Restore<'a> {
             }
         }
         let meta = target.metadata()?;
+        pinned.check(&meta)?;
         for (task, groups) in written {
             if groups.iter().any(|group| meta.live_group(group.id).is_none()) {
                 outln!("MISSING: {}: the shard group was dropped during the restore", task.describe());
