@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::Response;
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{Privilege, UserInfo};
+use tidemark_meta::{ContainerId, Privilege, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, ResponseBody, content_length, is_length_missing};
 use tidemark_net::pool::Reservation;
 
@@ -28,6 +28,13 @@ pub(crate) struct WriteTarget<'a> {
     pub database: &'a str,
     pub retention_policy: &'a str,
     pub precision: Precision,
+}
+
+/// The destination for which a write was authorized, and the write's consistency level.
+#[derive(Clone, Copy)]
+pub(crate) struct AuthorizedWrite {
+    destination_id: ContainerId,
+    consistency: Consistency,
 }
 
 impl Http {
@@ -104,7 +111,7 @@ impl Http {
         let started_ns = self.cores.runtime().monotonic_ns();
 
         self.authorize_console_change(head)?;
-        let consistency = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, user).await?;
         let path = match head.parts.headers.get(FORWARDED_BY) {
             Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
             None => ForwardPath::default(),
@@ -118,16 +125,16 @@ impl Http {
             && !self.config.http.write_tracing
             && !self.should_buffer_bodies(target.database)
             && let Some(streaming) =
-                self.writer.begin_streaming(self.write_request(&target, consistency, head))
+                self.writer.begin_streaming(self.write_request(&target, authorized, head))
         {
             let written = self.write_streaming(head, body, streaming).await?;
-            self.record_rejects(head, &self.write_request(&target, consistency, head), None, &written);
+            self.record_rejects(head, &self.write_request(&target, authorized, head), None, &written);
             let written = self.record_write_result(written);
             counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
         let body = self.read_lines(head, target.database, body).await?;
-        let request = self.write_request(&target, consistency, head);
+        let request = self.write_request(&target, authorized, head);
         let written = self.writer.write_forwarded_lines(&request, &body, path).await;
         self.record_rejects(head, &request, Some(&*body), &written);
         let written = self.record_write_result(written);
@@ -171,15 +178,14 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Checks the database, privilege and consistency level, in InfluxDB's order, and returns the consistency
-    /// level. The caller must authenticate first, so that anonymous clients cannot discover which databases
-    /// exist.
+    /// Checks the database, privilege and consistency level, in InfluxDB's order. The caller must
+    /// authenticate first, so that anonymous clients cannot discover which databases exist.
     pub(crate) async fn authorize_target(
         &self,
         head: &Head,
         target: &WriteTarget<'_>,
         user: Option<UserInfo>,
-    ) -> Result<Consistency, ApiError> {
+    ) -> Result<AuthorizedWrite, ApiError> {
         let (database, policy) = (target.database, target.retention_policy);
         if database.is_empty() {
             return Err(WriteError::DatabaseRequired.into());
@@ -191,24 +197,30 @@ impl Http {
             // Another node may have just created the database or policy, so wait for the latest metadata.
             self.cores.catch_up().await;
         }
-        if self.cores.view().current().database(database).is_none() {
-            return Err(WriteError::DatabaseNotFound(target.database.to_owned()).into());
-        }
-        self.authorize_write(user, target.database)?;
-        Ok(consistency.ok_or(WriteError::InvalidConsistency)?)
+        let meta = self.cores.view().current();
+        let Some(destination_id) = meta.container_id(database, policy) else {
+            return Err(WriteError::DatabaseNotFound(database.to_owned()).into());
+        };
+        // Read the grants again, because a rename may have changed them since the user was authenticated.
+        self.authorize_write(user.and_then(|user| meta.user(&user.name)), database)?;
+        Ok(AuthorizedWrite {
+            destination_id,
+            consistency: consistency.ok_or(WriteError::InvalidConsistency)?,
+        })
     }
 
     pub(crate) fn write_request<'t>(
         &self,
         target: &WriteTarget<'t>,
-        consistency: Consistency,
+        authorized: AuthorizedWrite,
         head: &Head,
     ) -> WriteRequest<'t> {
         WriteRequest {
             database: target.database,
             retention_policy: target.retention_policy,
+            destination_id: Some(authorized.destination_id),
             precision: target.precision,
-            consistency,
+            consistency: authorized.consistency,
             now: self.cores.runtime().wall_ns(),
             // Official InfluxDB builds reject integers with a `u` suffix, but exports contain them.
             unsigned: head.parameters.is_true("unsigned"),
@@ -307,7 +319,7 @@ impl Http {
         }
     }
 
-    fn authorize_write(&self, user: Option<UserInfo>, database: &str) -> Result<(), ApiError> {
+    fn authorize_write(&self, user: Option<&UserInfo>, database: &str) -> Result<(), ApiError> {
         if !self.config.http.auth_enabled {
             return Ok(());
         }

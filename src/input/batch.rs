@@ -45,6 +45,7 @@ impl Settings {
         WriteRequest {
             database: &self.database,
             retention_policy: &self.retention_policy,
+            destination_id: None,
             precision: Precision::Nanosecond,
             consistency: self.consistency,
             now,
@@ -165,11 +166,12 @@ async fn write<B: Backend>(
     batch: Batch,
 ) {
     let Batch { points, senders } = batch;
-    let (request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
+    let (mut request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
     let database = &settings.database;
     let mut attempts = 0;
     let written = loop {
         attempts += 1;
+        request.begin_attempt(&writer.backend().metadata());
         match writer.write_points(&request, &points).await {
             Err(WriteError::Busy(_)) if attempts < BUSY_ATTEMPTS_MAX => runtime.sleep(BUSY_RETRY_DELAY).await,
             written => break written,

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use futures_lite::AsyncReadExt;
 use tidemark_line_protocol::BYTE_ORDER_MARK;
+use tidemark_meta::{ClusterMeta, Privilege};
 use tidemark_net::socket::BoxStream;
 use tidemark_runtime::{LocalFuture, Runtime};
 
 use super::closing_error;
+use crate::write::WriteRequest;
 
 /// Checks that a user and password are authorized to write. The error is sent to the client.
 pub(crate) type Authenticator = Rc<dyn Fn(String, String) -> LocalFuture<Result<(), String>>>;
@@ -42,6 +44,16 @@ pub(crate) async fn login(
     };
     closing_error::send_and_close(stream, &format!("{error}\n"), runtime).await?;
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
+}
+
+/// Checks that `user` may write a batch. The listener's database name may have been given to another database
+/// since the login.
+pub(crate) fn reauthorize(user: &str, request: &WriteRequest<'_>, meta: &ClusterMeta) -> Result<(), String> {
+    let database = request.destination(meta).map_or(request.database, |(database, _)| database.name.as_str());
+    match meta.user(user).is_some_and(|user| user.is_authorized(Privilege::Write, database)) {
+        true => Ok(()),
+        false => Err(format!("\"{user}\" user is not authorized to write to database \"{database}\"")),
+    }
 }
 
 /// Returns the first line and the bytes that were read after it.
@@ -111,6 +123,27 @@ mod tests {
                 login(&mut server, &authenticate, &runtime).await
             });
             assert_eq!(actual.map_err(|_| ()), expected, "{input:?}");
+        }
+    }
+
+    #[test]
+    fn login_does_not_cover_a_database_that_reuses_the_name() {
+        use crate::write::Backend;
+        use crate::write::tests::{fake_backend, request};
+
+        let (backend, mut retried) = (fake_backend(0), request(""));
+        retried.begin_attempt(&backend.metadata());
+        backend.rename_and_reuse_name();
+        let mut meta = ClusterMeta::clone(&backend.metadata());
+        meta.users.push(tidemark_meta::UserInfo {
+            name: "me".into(),
+            hash: String::new(),
+            admin: false,
+            privileges: vec![("old".into(), Privilege::Write)],
+        });
+        for (mut batch, expected) in [(retried, true), (request(""), false)] {
+            batch.begin_attempt(&meta);
+            assert_eq!(reauthorize("me", &batch, &meta).is_ok(), expected);
         }
     }
 }

@@ -213,9 +213,10 @@ impl<B: Backend> TcpInput<B> {
         if buffer.lines == 0 {
             return Ok(());
         }
-        let request = WriteRequest {
+        let mut request = WriteRequest {
             database: &self.settings.database,
             retention_policy: &self.settings.retention_policy,
+            destination_id: None,
             precision: self.settings.precision,
             consistency: Consistency::One,
             now: self.runtime.wall_ns(),
@@ -224,6 +225,13 @@ impl<B: Backend> TcpInput<B> {
         };
         let lines = &buffer.bytes[..buffer.complete_len];
         let written = loop {
+            let meta = self.writer.backend().metadata();
+            request.begin_attempt(&meta);
+            if self.authenticator.is_some()
+                && let Err(error) = login::reauthorize(&buffer.user, &request, &meta)
+            {
+                break Err(WriteError::Failed(error));
+            }
             match self.writer.write_lines(&request, lines).await {
                 Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_RETRY_DELAY).await,
                 written => break written,

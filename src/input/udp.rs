@@ -231,9 +231,10 @@ impl<B: Backend + 'static> UdpInput<B> {
     }
 
     async fn write(&self, batch: &LineBatch) {
-        let request = WriteRequest {
+        let mut request = WriteRequest {
             database: &self.settings.database,
             retention_policy: &self.settings.retention_policy,
+            destination_id: None,
             precision: self.settings.precision,
             consistency: Consistency::One,
             now: self.runtime.wall_ns(),
@@ -242,6 +243,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         };
         for _ in 0..BUSY_ATTEMPTS_MAX {
             let lines = batch.lines as u64;
+            request.begin_attempt(&self.writer.backend().metadata());
             let written = self.writer.write_lines(&request, &batch.bytes).await;
             self.writer.rejects.record_lines(&request, &written, &batch.bytes, || batch.senders.clone());
             match written {

@@ -15,6 +15,7 @@ mod backup_point;
 mod changes;
 pub mod codec;
 mod command;
+mod container_id;
 pub mod data;
 pub mod directory_kind;
 mod error;
@@ -42,6 +43,7 @@ pub use command::{
     Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, OwnerChange, Registration,
     RetentionPolicyChange, RetentionPolicySpec, RunProgress, ShardMove,
 };
+pub use container_id::ContainerId;
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
     MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, Removal, RetentionPolicyInfo,

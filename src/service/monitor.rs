@@ -57,6 +57,7 @@ async fn store(
     let request = WriteRequest {
         database,
         retention_policy: POLICY,
+        destination_id: None,
         precision: Precision::Nanosecond,
         consistency: Consistency::Any,
         now,

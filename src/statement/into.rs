@@ -50,9 +50,12 @@ impl PointWriter for IntoWriter<'_> {
             self.yield_budget.consume(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
         }
         self.source.refuse_if_renamed(rows.target)?;
+        let id =
+            self.cores.view().current().container_id(&rows.target.database, &rows.target.retention_policy);
         let request = WriteRequest {
             database: &rows.target.database,
             retention_policy: &rows.target.retention_policy,
+            destination_id: id,
             precision: Precision::Nanosecond,
             consistency: Consistency::Reachable,
             now: self.cores.runtime().wall_ns(),

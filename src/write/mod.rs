@@ -1,6 +1,6 @@
 //! The write path, from a line protocol body to durable points or an error.
 //!
-//! 1. Look up the retention policy in the cluster metadata.
+//! 1. Look up the retention policy in the cluster metadata. Later steps use its id ([`request`]).
 //! 2. Parse the body with `line_protocol`, yielding to other tasks every 64 KiB.
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
 //!    per shard. Missing shard groups are created.
@@ -24,6 +24,7 @@ pub(crate) mod late_points;
 pub(crate) mod local_cores;
 pub(crate) mod rejects;
 pub(crate) mod replicas;
+mod request;
 pub mod router;
 mod stream_queue;
 pub(crate) mod streaming;
@@ -38,7 +39,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use tidemark_engine::store::WriteOutcome;
-use tidemark_line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, Step};
+use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
 
 use forward_path::ForwardPath;
@@ -52,6 +53,7 @@ pub use local_cores::LocalCores;
 pub use rejects::RejectCollector;
 pub(crate) use rejects::Senders;
 pub use replicas::WriteCoordinator;
+pub use request::WriteRequest;
 pub use router::RoutedBatch;
 pub(crate) use streaming::StreamingWrite;
 pub use subscription_tap::SubscriberQueues;
@@ -103,34 +105,6 @@ pub trait Backend {
 
     /// Lets other tasks run.
     async fn yield_now(&self);
-}
-
-/// The destination and parsing options of a write.
-#[derive(Debug, Clone, Copy)]
-pub struct WriteRequest<'a> {
-    pub database: &'a str,
-    /// Empty selects the default policy.
-    pub retention_policy: &'a str,
-    pub precision: Precision,
-    pub consistency: Consistency,
-    /// The wall-clock time at which the server received the request, in nanoseconds. It is the timestamp of
-    /// points that have none.
-    pub now: i64,
-    /// Accept unsigned numbers (`1u`).
-    pub unsigned: bool,
-    /// Drop points whose keys are not printable.
-    pub validate_keys: bool,
-}
-
-impl WriteRequest<'_> {
-    pub(crate) fn options(&self) -> Options {
-        Options {
-            precision: self.precision,
-            now: self.now,
-            unsigned: self.unsigned,
-            validate_keys: self.validate_keys,
-        }
-    }
 }
 
 /// The result of a fully successful write.
@@ -213,6 +187,7 @@ impl<B: Backend> Writer<B> {
         path: ForwardPath,
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
+        let request = &request.resolved(&self.backend.metadata())?;
         let mut buffers = self.take_buffers();
         let result = self.parse_and_send_lines(request, body, &mut buffers).await;
         self.notify_observers(request, Body::Lines(body), path, &mut buffers).await;
@@ -236,6 +211,7 @@ impl<B: Backend> Writer<B> {
             );
         }
         self.admit(request.consistency).await?;
+        let request = &request.resolved(&self.backend.metadata())?;
         let mut buffers = self.take_buffers();
         let result = self.route_and_send_points(request, points, &mut buffers.router).await;
         self.notify_observers(request, Body::Points(points), ForwardPath::default(), &mut buffers).await;
@@ -381,15 +357,8 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
     ) -> Result<Arc<tidemark_meta::RetentionPolicyInfo>, WriteError> {
         let meta = self.backend.metadata();
-        let database = meta
-            .database(request.database)
-            .ok_or_else(|| WriteError::DatabaseNotFound(request.database.to_owned()))?;
-        let name = match request.retention_policy {
-            "" => &database.default_retention_policy,
-            name => name,
-        };
-        let policy = database.retention_policy(name);
-        Ok(policy.ok_or_else(|| WriteError::RetentionPolicyNotFound(name.to_owned()))?.clone())
+        let (_, policy) = request.destination(&meta)?;
+        Ok(Arc::clone(policy))
     }
 
     /// Creates the shard group that the router is waiting for.
@@ -399,9 +368,19 @@ impl<B: Backend> Writer<B> {
         router: &mut Router,
     ) -> Result<(), WriteError> {
         let Some(timestamp) = router.take_missing_group_time() else { return Ok(()) };
-        let policy = self.policy(request)?;
-        if policy.group_at(timestamp).is_none() {
-            self.backend.create_shard_group(request.database, &policy.name, timestamp).await?;
+        loop {
+            let meta = self.backend.metadata();
+            let (database, policy) = request.destination(&meta)?;
+            if policy.group_at(timestamp).is_some() {
+                break;
+            }
+            let created = self.backend.create_shard_group(&database.name, &policy.name, timestamp).await;
+            // The command has names instead of ids, so it must be repeated if a rename was committed first.
+            let current = self.backend.metadata();
+            if current.retention_policy(&database.name, &policy.name).is_some_and(|it| it.id == policy.id) {
+                created?;
+                break;
+            }
         }
         let policy = self.policy(request)?;
         if policy.group_at(timestamp).is_none_or(|group| group.shards.is_empty()) {

@@ -39,6 +39,7 @@ impl<B: Backend> Writer<B> {
         if !self.late_tracker.is_empty() || !self.taps.is_empty() {
             return None;
         }
+        let request = request.resolved(&self.backend.metadata()).ok()?;
         let policy = self.policy(&request).ok()?;
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router } = self.take_buffers();

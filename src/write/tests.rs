@@ -6,14 +6,19 @@ use std::collections::BTreeMap;
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldTypeConflict;
-use tidemark_engine::model::{Batch, FieldType, NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{
+    Batch, DatabaseId, FieldType, NodeId, RetentionPolicyId, ShardGroupId, ShardId,
+};
 use tidemark_engine::store::DropReason;
+use tidemark_line_protocol::Precision;
 use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::*;
 
 const HOUR: i64 = 3_600_000_000_000;
 const NOW: i64 = 400_000 * HOUR;
+/// The id of `db.autogen`.
+pub(crate) const POLICY: RetentionPolicyId = RetentionPolicyId(2);
 
 /// A backend that records the batches it receives and can inject failures.
 #[derive(Default)]
@@ -29,14 +34,15 @@ pub(crate) struct FakeBackend {
     error_after_storing: RefCell<Option<WriteError>>,
     /// Makes shard group creation fail.
     has_no_leader: Cell<bool>,
+    pub(super) renames_before_next_group: Cell<bool>,
     yields: Cell<u64>,
 }
 
-/// Returns a backend with the database `db`, whose default policy retains data for `duration` ns.
-pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
-    let policy = |name: &str, duration| {
+/// Returns a database named `db`. Its two policies have the ids that follow `id`.
+fn database_info(id: u64, duration: i64) -> Arc<DatabaseInfo> {
+    let policy = |id, name: &str, duration| {
         Arc::new(RetentionPolicyInfo {
-            id: Default::default(),
+            id: RetentionPolicyId(id),
             name: name.to_owned(),
             duration,
             shard_group_duration: HOUR,
@@ -46,14 +52,18 @@ pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
             write_limits: Default::default(),
         })
     };
-    let database = DatabaseInfo {
-        id: Default::default(),
+    Arc::new(DatabaseInfo {
+        id: DatabaseId(id),
         name: "db".to_owned(),
         default_retention_policy: "autogen".to_owned(),
-        retention_policies: vec![policy("autogen", duration), policy("other", 0)],
+        retention_policies: vec![policy(id + 1, "autogen", duration), policy(id + 2, "other", 0)],
         continuous_queries: Vec::new(),
-    };
-    let meta = ClusterMeta { databases: vec![Arc::new(database)], ..ClusterMeta::default() };
+    })
+}
+
+/// Returns a backend with the database `db`, whose default policy retains data for `duration` ns.
+pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
+    let meta = ClusterMeta { databases: vec![database_info(1, duration)], ..ClusterMeta::default() };
     FakeBackend { meta: RefCell::new(Arc::new(meta)), ..FakeBackend::default() }
 }
 
@@ -68,14 +78,17 @@ impl Backend for FakeBackend {
         policy: &str,
         timestamp: i64,
     ) -> Result<(), MetaError> {
-        assert_eq!(database, "db");
+        if self.renames_before_next_group.take() {
+            self.rename_and_reuse_name();
+        }
         if self.has_no_leader.get() {
             return Err(MetaError::Unavailable("no leader".to_owned()));
         }
         let group_id = self.groups_created.get() + 1;
         self.groups_created.set(group_id);
         let mut meta = (**self.meta.borrow()).clone();
-        let mut database = (*meta.databases[0]).clone();
+        let position = meta.databases.iter().position(|it| it.name == database).expect("database not found");
+        let mut database = (*meta.databases[position]).clone();
         let at = database
             .retention_policies
             .iter()
@@ -98,7 +111,7 @@ impl Backend for FakeBackend {
             shards: (0..4).map(shard).collect(),
         }));
         database.retention_policies[at] = Arc::new(updated_policy);
-        meta.databases[0] = Arc::new(database);
+        meta.databases[position] = Arc::new(database);
         *self.meta.borrow_mut() = Arc::new(meta);
         Ok(())
     }
@@ -158,6 +171,15 @@ impl FakeBackend {
         self.groups_created.get()
     }
 
+    /// Renames `db` to `old`, and creates another `db`.
+    pub(crate) fn rename_and_reuse_name(&self) {
+        let mut meta = ClusterMeta::clone(&self.metadata());
+        meta.databases.iter_mut().for_each(|database| Arc::make_mut(database).name = "old".into());
+        meta.databases.push(database_info(4, 0));
+        meta.last_id = 6;
+        *self.meta.borrow_mut() = Arc::new(meta);
+    }
+
     /// Drops every database.
     pub(crate) fn drop_all(&self) {
         *self.meta.borrow_mut() = Arc::new(ClusterMeta::default());
@@ -168,6 +190,7 @@ pub(crate) fn request(policy: &str) -> WriteRequest<'_> {
     WriteRequest {
         database: "db",
         retention_policy: policy,
+        destination_id: None,
         precision: Precision::Nanosecond,
         consistency: Consistency::One,
         now: NOW,

@@ -385,6 +385,7 @@ impl Node {
         let request = WriteRequest {
             database: "db",
             retention_policy: "",
+            destination_id: None,
             precision: Precision::Nanosecond,
             consistency,
             now: core.core.cores.runtime().wall_ns(),

@@ -72,10 +72,10 @@ impl Http {
             retention_policy: head.parameters.get("rp"),
             precision: Precision::Nanosecond,
         };
-        let consistency = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, user).await?;
         let (bytes, _reservation) = self.snappy_body(head, body).await?;
         let message = message::WriteRequest::decode(bytes).map_err(decode_error)?;
-        let request = self.write_request(&target, consistency, head);
+        let request = self.write_request(&target, authorized, head);
         self.record_write_result(self.write_series(head, &request, &message.timeseries).await)?;
         Ok(reply::no_content())
     }

@@ -47,9 +47,9 @@ impl Http {
         let _active = GaugeGuard::new(&counters.write_requests_active_now);
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
-        let consistency = self.authorize_target(head, &target, user).await?;
+        let authorized = self.authorize_target(head, &target, user).await?;
         let body = self.read_lines(head, database, body).await?;
-        let request = WriteRequest { unsigned: true, ..self.write_request(&target, consistency, head) };
+        let request = WriteRequest { unsigned: true, ..self.write_request(&target, authorized, head) };
         if !accepts_partial && let Some(line) = self.find_unwritable_line(&request, &body).await? {
             counters::add(&counters.points_written_fail, 1);
             let data = describe(&body, std::slice::from_ref(&line)).pop();

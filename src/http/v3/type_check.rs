@@ -34,10 +34,10 @@ pub(super) async fn find_conflict(
     body: &[u8],
 ) -> Result<Option<RejectedLine>, ApiError> {
     let meta = http.cores.view().current();
-    let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
+    let Ok((database, policy)) = request.destination(&meta) else {
         return Ok(None);
     };
-    let name = PolicyName { database: request.database.to_owned(), retention_policy: policy.name.clone() };
+    let name = PolicyName { database: database.name.clone(), retention_policy: policy.name.clone() };
     let mut checker = TypeChecker { http, policy: name, types: HashMap::new(), field_count: 0 };
     let mut layouts = LayoutCollector { policy, seen: HashSet::new(), unchecked: Vec::new() };
     let (mut parser, yield_budget) = (Parser::new(request.options(), Scratch::default()), YieldBudget::new());

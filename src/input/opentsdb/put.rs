@@ -98,7 +98,8 @@ impl<B: Backend> OpenTsdbInput<B> {
         points: Points,
         mut put_result: PutResult,
     ) -> Result<PutResult, WriteError> {
-        let request = self.batcher.settings.request(self.runtime.wall_ns());
+        let mut request = self.batcher.settings.request(self.runtime.wall_ns());
+        request.begin_attempt(&self.writer.backend().metadata());
         let written = self.writer.write_points(&request, &points).await;
         self.writer.rejects.record_points(&request, &written, points, || Senders::single("", from));
         match written {

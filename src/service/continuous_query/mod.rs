@@ -531,6 +531,7 @@ impl Service {
         let request = WriteRequest {
             database,
             retention_policy: "",
+            destination_id: None,
             precision: Precision::Nanosecond,
             consistency: Consistency::Any,
             now,

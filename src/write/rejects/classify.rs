@@ -78,7 +78,7 @@ async fn check_lines(
     mut types: Option<FieldTypeCache<'_>>,
 ) -> Vec<RejectedLine> {
     let meta = cores.view().current();
-    let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
+    let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
     let mut parser = Parser::new(request.options(), Scratch::default());
@@ -117,7 +117,7 @@ pub(crate) async fn find_rejected_points(
     points: &Points,
 ) -> Vec<RejectedLine> {
     let meta = cores.view().current();
-    let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
+    let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
     let mut types = FieldTypeCache { cores, definitions: HashMap::new() };

@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use tidemark_engine::model::DatabaseId;
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_meta::View;
+use tidemark_meta::{ContainerId, View};
 use tidemark_net::socket::Peer;
 use tidemark_query::Reject;
 
@@ -74,8 +74,8 @@ struct QueuedWrite {
     payload: Payload,
     senders: Senders,
     database: String,
-    /// The database's id at the time of the write, or `None` if it did not exist.
-    database_id: Option<DatabaseId>,
+    /// `None` if the database did not exist at the time of the write.
+    destination_id: Option<ContainerId>,
     retention_policy: String,
     precision: Precision,
     now: i64,
@@ -170,10 +170,9 @@ impl RejectCollector {
             payload,
             senders,
             database: request.database.to_owned(),
-            database_id: self
-                .meta_view
-                .get()
-                .and_then(|view| Some(view.current().database(request.database)?.id)),
+            destination_id: request.destination_id.or_else(|| {
+                self.meta_view.get()?.current().container_id(request.database, request.retention_policy)
+            }),
             retention_policy: request.retention_policy.to_owned(),
             precision: request.precision,
             now: request.now,
@@ -206,10 +205,11 @@ impl RejectCollector {
 impl QueuedWrite {
     /// Returns the rejected lines of this write.
     async fn find_rejects(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
-        let Some(database_id) = self.database_id else { return Vec::new() };
+        let Some(id) = self.destination_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
             retention_policy: &self.retention_policy,
+            destination_id: Some(id),
             precision: self.precision,
             consistency: Consistency::Any,
             now: self.now,
@@ -232,7 +232,7 @@ impl QueuedWrite {
             reason: line.reason,
             line: line.text,
         });
-        rejects.map(|reject| (database_id, reject)).collect()
+        rejects.map(|reject| (id.database, reject)).collect()
     }
 }
 

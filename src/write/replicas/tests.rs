@@ -378,6 +378,7 @@ fn write_to(
         let request = WriteRequest {
             database: "db",
             retention_policy: "",
+            destination_id: None,
             precision: Precision::Nanosecond,
             consistency: level,
             now: 0,
