@@ -6,7 +6,7 @@ use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{
-    DatabaseId, FieldSet, NodeId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
+    DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
 };
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
@@ -140,6 +140,8 @@ pub enum CoreRequest {
 pub struct LatePointsWatch {
     /// An id chosen by the caller.
     pub id: u32,
+    /// The watched retention policy. The names are used only if it is `None` or has been dropped.
+    pub policy: Option<RetentionPolicyId>,
     pub database: String,
     pub retention_policy: String,
     /// `None` matches all measurements.

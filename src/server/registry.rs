@@ -84,7 +84,9 @@ impl NodeServices for ServiceRegistry {
 
     fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport> {
         let services = self.services.get()?;
-        services.writer.late_tracker.exchange(request, services.cores.next_version())
+        let report = services.writer.late_tracker.exchange(request, services.cores.next_version());
+        services.writer.late_tracker.resolve_missing_sources(&services.cores.view().current());
+        report
     }
 
     fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {
@@ -160,6 +162,7 @@ impl NodeServices for ServiceRegistry {
         let Some(services) = self.services.get() else { return };
         services.executor.meta_changed();
         services.update_initial_watches();
+        services.writer.late_tracker.resolve_missing_sources(&services.cores.view().current());
         if let Some(subscriber) = self.subscriber.get() {
             subscriber.sync_with_metadata(&services.cores.view().current());
         }

@@ -307,24 +307,17 @@ impl<B: Backend> Writer<B> {
             return;
         }
         let Some(earliest) = buffers.router.earliest_timestamp() else { return };
-        let Ok(policy) = self.policy(request) else { return };
-        let (database, policy) = (request.database, policy.name.as_str());
+        let Some(policy) = request.destination_id.and_then(|id| id.retention_policy) else { return };
         // Check for late points even if the write failed, because it may have stored some of them.
-        let is_late = self.late_tracker.may_be_late(database, policy, earliest, request.now);
-        let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(database, policy);
+        let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
+        let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(policy);
         if is_late {
-            self.reparse(
-                request,
-                body,
-                buffers,
-                &mut self.late_tracker.recorder(database, policy, request.now),
-            )
-            .await;
+            self.reparse(request, body, buffers, &mut self.late_tracker.recorder(policy, request.now)).await;
         }
         if is_subscribed {
             let mut collector = subscription_tap::LineCollector::default();
             self.reparse(request, body, buffers, &mut collector).await;
-            self.taps.publish(database, policy, &subscription_tap::Lines { path, ..collector.into_lines() });
+            self.taps.publish(policy, &subscription_tap::Lines { path, ..collector.into_lines() });
         }
     }
 

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use tidemark_engine::model::RetentionPolicyId;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 
 use super::forward_path::ForwardPath;
@@ -21,11 +22,10 @@ pub struct Lines {
     pub path: ForwardPath,
 }
 
-/// The sending end of one consumer's queue, which receives the writes to one database and retention policy.
+/// The sending end of one consumer's queue, which receives the writes to one retention policy.
 #[derive(Clone)]
 pub struct SubscriberQueue {
-    pub database: String,
-    pub retention_policy: String,
+    pub policy: RetentionPolicyId,
     pub sender: flume::Sender<Lines>,
     /// Bytes queued for the consumer, limited by `bytes_max`.
     pub queued_bytes: Rc<Cell<u64>>,
@@ -47,14 +47,14 @@ impl SubscriberQueues {
         self.0.borrow().is_empty()
     }
 
-    pub(crate) fn has_tap_for(&self, database: &str, retention_policy: &str) -> bool {
-        self.0.borrow().iter().any(|tap| tap.database == database && tap.retention_policy == retention_policy)
+    pub(crate) fn has_tap_for(&self, policy: RetentionPolicyId) -> bool {
+        self.0.borrow().iter().any(|tap| tap.policy == policy)
     }
 
     /// Queues lines for every matching subscriber.
-    pub(crate) fn publish(&self, database: &str, retention_policy: &str, lines: &Lines) {
+    pub(crate) fn publish(&self, policy: RetentionPolicyId, lines: &Lines) {
         for tap in self.0.borrow().iter() {
-            if tap.database != database || tap.retention_policy != retention_policy {
+            if tap.policy != policy {
                 continue;
             }
             let bytes = tap.queued_bytes.get() + lines.bytes.len() as u64;
@@ -146,8 +146,7 @@ mod tests {
     fn slow_consumer_loses_whole_bodies() {
         let (sender, receiver) = flume::bounded(1);
         let tap = SubscriberQueue {
-            database: "db".into(),
-            retention_policy: "rp".into(),
+            policy: RetentionPolicyId(1),
             sender,
             queued_bytes: Rc::default(),
             bytes_max: 100,
@@ -157,11 +156,11 @@ mod tests {
         taps.replace(vec![tap.clone()]);
         let lines =
             |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3, path: ForwardPath::default() };
-        taps.publish("db", "rp", &lines(101));
+        taps.publish(tap.policy, &lines(101));
         assert_eq!(tap.points_dropped.get(), 3);
-        taps.publish("db", "other", &lines(10));
-        taps.publish("db", "rp", &lines(10));
-        taps.publish("db", "rp", &lines(10));
+        taps.publish(RetentionPolicyId(2), &lines(10));
+        taps.publish(tap.policy, &lines(10));
+        taps.publish(tap.policy, &lines(10));
         assert_eq!((tap.points_dropped.get(), tap.queued_bytes.get(), receiver.len()), (6, 10, 1));
     }
 }

@@ -401,8 +401,7 @@ fn write_uses_the_named_retention_policy() {
 fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::Lines> {
     let (sender, receiver) = flume::unbounded();
     writer.taps.replace(vec![subscription_tap::SubscriberQueue {
-        database: "db".to_owned(),
-        retention_policy: "autogen".to_owned(),
+        policy: POLICY,
         sender,
         queued_bytes: Default::default(),
         bytes_max: 1 << 20,
@@ -432,6 +431,7 @@ fn structured_points_are_routed_and_published_like_lines() {
     let receiver = subscribe(&writer);
     writer.late_tracker.replace_watches(vec![crate::cores::request::LatePointsWatch {
         id: 0,
+        policy: Some(POLICY),
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         measurement: None,
@@ -475,4 +475,18 @@ fn points_outside_the_write_limits_are_dropped() {
     );
     assert_eq!(rows(&writer), [("m".to_owned(), NOW - 2 * HOUR), ("m".to_owned(), NOW + HOUR)]);
     assert_eq!(writer.backend().groups_created.get(), 2);
+}
+
+#[test]
+fn observers_see_a_write_that_runs_during_a_rename() {
+    let writer = Writer::new(fake_backend(0));
+    let receiver = subscribe(&writer);
+    writer.late_tracker.replace_watches(vec![late_points::tests::watch(100)]);
+    writer.backend().renames_before_next_group.set(true);
+    // The second write goes to the database that has reused the name.
+    for expected in [1, 0] {
+        write(&writer, "m v=1 5").expect("write failed");
+        let late = writer.late_tracker.replace_watches(vec![late_points::tests::watch(100)]);
+        assert_eq!((receiver.drain().count(), late.len()), (expected, expected));
+    }
 }

@@ -525,6 +525,7 @@ fn query_keeps_its_late_points_across_a_rename() {
     run_query_at(&client, "cq", 11 * MINUTE);
     client.write("db=db", &format!("m v=7 {}\nm v=5 {}\n", 4 * MINUTE, 11 * MINUTE));
     client.query("", "ALTER RETENTION POLICY autogen ON db RENAME TO raw");
+    client.write("db=db", &format!("m v=3 {}\n", 6 * MINUTE));
     run_query_at(&client, "cq", 12 * MINUTE);
-    assert_eq!(windows(&client, "raw.n"), [(4, 7.0), (11, 5.0)]);
+    assert_eq!(windows(&client, "raw.n"), [(4, 7.0), (6, 3.0), (11, 5.0)]);
 }

@@ -1,6 +1,7 @@
 //! Subscriptions forward writes to their destinations.
 
-use std::net::UdpSocket;
+use std::io::{BufRead, BufReader};
+use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use crate::support::receiver::LOCALHOST_PEM;
@@ -68,6 +69,29 @@ fn any_subscription_fails_over_and_survives_restart() {
     node.restart();
     assert_eq!(node.client().write("db=db", "m v=5 5\n").status, 204);
     receiver.wait_for_lines(5);
+}
+
+#[test]
+fn queued_points_are_sent_with_the_new_name() {
+    let node = Node::start("");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
+    listener.set_nonblocking(true).expect("failed to configure the socket");
+    subscribe(&node, &[listener.local_addr().expect("failed to get the local address").to_string()]);
+    let accept = || {
+        let mut accepted = None;
+        wait_until("the node connects", || {
+            accepted = listener.accept().ok();
+            accepted.is_some()
+        });
+        accepted.expect("no connection").0
+    };
+    assert_eq!(node.client().write("db=db", "m v=1 1\n").status, 204);
+    let first_attempt = accept();
+    node.client().query("", "ALTER DATABASE db RENAME TO old; CREATE DATABASE db");
+    drop(first_attempt);
+    let mut line = String::new();
+    BufReader::new(accept()).read_line(&mut line).expect("failed to read the request");
+    assert!(line.contains("&db=old&"), "{line}");
 }
 
 #[test]

@@ -132,6 +132,8 @@ pub(crate) struct Service {
     persisted_runs: BTreeMap<QueryKey, ContinuousQueryRun>,
     /// Each query's metadata and its parsed definition.
     definitions: BTreeMap<QueryKey, (ContinuousQueryInfo, Definition)>,
+    /// The metadata of the latest round, in which the names in `definitions` are valid.
+    round_meta: Arc<ClusterMeta>,
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     late_reports: ReportCollector,
@@ -154,6 +156,7 @@ impl Service {
             persisted_runs,
             progress,
             definitions: BTreeMap::new(),
+            round_meta: Arc::default(),
             cores,
             executor,
             writer,
@@ -225,6 +228,7 @@ impl Service {
     async fn run_round(&mut self, now: i64, request: Option<&RunRequest>) {
         let meta = self.cores.view().current();
         let jobs = self.plan_jobs(&meta, now, request);
+        self.round_meta = Arc::clone(&meta);
         if jobs.is_empty() && !self.is_watching {
             return;
         }
@@ -327,7 +331,7 @@ impl Service {
     /// Installs new watches and collects late points, on this node and on `members` (step 2).
     async fn exchange_watches(&mut self, members: &[NodeId], jobs: &[Job]) {
         let queries = jobs.iter().map(|job| (&job.key, &job.definition, self.progress[&job.key].last_run));
-        let watches = watches::of_queries(queries);
+        let watches = watches::of_queries(&self.round_meta, queries);
         self.is_watching = !watches.is_empty();
         let mut late_ranges = self.late_reports.collect_local(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
@@ -337,12 +341,15 @@ impl Service {
         }
         let meta = self.cores.view().current();
         for job in jobs {
+            let is_redefined = self.is_redefined(job, &meta);
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
             let id = watches::watch_id(&job.key);
             for late in late_ranges.iter().filter(|late| late.watch_id == id) {
                 progress.add_late(late, &job.definition);
             }
-            progress.remove_deleted(&job.definition, &meta);
+            if !is_redefined {
+                progress.remove_deleted(&job.definition, &meta);
+            }
         }
     }
 

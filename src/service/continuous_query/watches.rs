@@ -7,8 +7,10 @@ use super::schedule::Definition;
 use super::{QueryKey, cycles};
 use crate::cores::LatePointsWatch;
 
-/// Returns the watches of `queries`, each of which comes with the time of its last run.
+/// Returns the watches of `queries`, each of which comes with the time of its last run. `meta` must be the
+/// metadata that their definitions came from.
 pub(super) fn of_queries<'a>(
+    meta: &ClusterMeta,
     queries: impl Iterator<Item = (&'a QueryKey, &'a Definition, Option<i64>)>,
 ) -> Vec<LatePointsWatch> {
     let queries: Vec<_> = queries.filter(|(_, definition, _)| definition.recomputes_late_points()).collect();
@@ -19,6 +21,7 @@ pub(super) fn of_queries<'a>(
         let Some(last_run) = last_run.filter(|_| !in_cycle) else { continue };
         watches.extend(definition.sources().into_iter().map(|source| LatePointsWatch {
             id: watch_id(key),
+            policy: meta.retention_policy(&source.database, &source.retention_policy).map(|policy| policy.id),
             database: source.database,
             retention_policy: source.retention_policy,
             measurement: source.measurement,
@@ -39,7 +42,7 @@ pub(crate) fn initial_watches(meta: &ClusterMeta, now: i64) -> Vec<LatePointsWat
         Some(((run.database, run.name.clone()), definition, Progress::restore(run).last_run))
     });
     let queries: Vec<_> = queries.collect();
-    of_queries(queries.iter().map(|(key, definition, last_run)| (key, definition, *last_run)))
+    of_queries(meta, queries.iter().map(|(key, definition, last_run)| (key, definition, *last_run)))
 }
 
 /// Returns the id of a query's watches. It is the same in every round and on every leader, so that delayed

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidemark_engine::model::RetentionPolicyId;
 use tidemark_influxql::redact_url;
 use tidemark_meta::{ClusterMeta, SubscriptionMode};
 use tidemark_net::socket::Connector;
@@ -45,11 +46,18 @@ pub(crate) struct Settings {
 /// Identifies a queue: a whole ANY subscription, or one destination of an ALL subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct QueueKey {
-    database: String,
-    retention_policy: String,
+    policy: RetentionPolicyId,
     name: String,
     mode: SubscriptionMode,
     urls: Vec<String>,
+}
+
+/// The latest names of a queue's database and retention policy. Queued points are sent with them, even after
+/// the policy is dropped.
+#[derive(Clone, Default)]
+struct SourceName {
+    database: String,
+    retention_policy: String,
 }
 
 /// Send statistics for one destination.
@@ -62,6 +70,7 @@ struct DestinationStats {
 /// A subscription queue and its statistics.
 struct Queue {
     subscription: QueueKey,
+    source: Rc<RefCell<SourceName>>,
     /// The sending end of the queue, into which the write path copies written points.
     tap: SubscriberQueue,
     /// One entry per URL, in the order of `subscription.urls`.
@@ -82,9 +91,20 @@ impl Subscriber {
         Self { cores, writer, settings, queues: RefCell::default(), create_failures: Cell::new(0) }
     }
 
-    /// Starts queues for new subscriptions and stops those of dropped ones.
+    /// Applies changes of the subscriptions. A queue keeps its points and statistics across a rename.
     pub(crate) fn sync_with_metadata(&self, meta: &ClusterMeta) {
-        let required = required_queues(meta);
+        self.set_queues(required_queues(meta));
+        for queue in self.queues.borrow().iter() {
+            if let Some((database, policy)) = meta.policy_by_id(queue.subscription.policy) {
+                let mut source = queue.source.borrow_mut();
+                source.database.clone_from(&database.name);
+                source.retention_policy.clone_from(&policy.name);
+            }
+        }
+    }
+
+    /// Starts queues for new subscriptions and stops those of dropped ones.
+    fn set_queues(&self, required: Vec<QueueKey>) {
         let mut queues = self.queues.borrow_mut();
         if queues.len() == required.len()
             && queues.iter().zip(&required).all(|(queue, subscription)| queue.subscription == *subscription)
@@ -116,18 +136,19 @@ impl Subscriber {
         };
         let (sender, receiver) = flume::bounded(self.settings.queue_capacity.max(1));
         let tap = SubscriberQueue {
-            database: subscription.database.clone(),
-            retention_policy: subscription.retention_policy.clone(),
+            policy: subscription.policy,
             sender,
             queued_bytes: Rc::default(),
             bytes_max: QUEUE_BYTES_MAX,
             points_dropped: Rc::default(),
         };
         let stats: Vec<Rc<DestinationStats>> = destinations.iter().map(|_| Rc::default()).collect();
+        let source = Rc::new(RefCell::new(SourceName::default()));
         let shared = Rc::new(QueueSender {
             cores: self.cores.clone(),
             settings: self.settings.clone(),
             subscription: subscription.clone(),
+            source: Rc::clone(&source),
             destinations,
             stats: stats.clone(),
             queued_bytes: Rc::clone(&tap.queued_bytes),
@@ -138,7 +159,7 @@ impl Subscriber {
             let (shared, receiver) = (Rc::clone(&shared), receiver.clone());
             self.cores.runtime().spawn(Priority::Background, async move { shared.send_all(receiver).await });
         }
-        Some(Queue { subscription, tap, stats })
+        Some(Queue { subscription, source, tap, stats })
     }
 
     /// Returns statistics per destination, in InfluxDB's format.
@@ -150,16 +171,16 @@ impl Subscriber {
             values: vec![("createFailures", self.create_failures.get())],
         }];
         for queue in queues.iter() {
-            let subscription = &queue.subscription;
+            let (subscription, source) = (&queue.subscription, queue.source.borrow());
             for (url, stats) in subscription.urls.iter().zip(&queue.stats) {
                 statistics.push(TaggedStats {
                     name: "subscriber",
                     tags: vec![
-                        ("database", subscription.database.clone()),
+                        ("database", source.database.clone()),
                         ("destination", without_credentials(url)),
                         ("mode", mode_name(subscription.mode).to_owned()),
                         ("name", subscription.name.clone()),
-                        ("retention_policy", subscription.retention_policy.clone()),
+                        ("retention_policy", source.retention_policy.clone()),
                     ],
                     values: vec![
                         ("pointsWritten", stats.points.get()),
@@ -180,8 +201,7 @@ fn required_queues(meta: &ClusterMeta) -> Vec<QueueKey> {
         for policy in &database.retention_policies {
             for info in &policy.subscriptions {
                 let queue_for = |urls: &[String]| QueueKey {
-                    database: database.name.clone(),
-                    retention_policy: policy.name.clone(),
+                    policy: policy.id,
                     name: info.name.clone(),
                     mode: info.mode,
                     urls: urls.to_vec(),
@@ -221,6 +241,7 @@ struct QueueSender {
     cores: Cores,
     settings: Settings,
     subscription: QueueKey,
+    source: Rc<RefCell<SourceName>>,
     destinations: Vec<Destination>,
     stats: Vec<Rc<DestinationStats>>,
     queued_bytes: Rc<Cell<u64>>,
@@ -280,13 +301,14 @@ impl QueueSender {
     ) -> SendOutcome {
         let (runtime, destination) = (self.cores.runtime(), &self.destinations[destination_index]);
         let path = lines.path.through(self.cores.view().current().cluster_id);
+        let source = self.source.borrow().clone();
         let sending = async {
             // The server may have closed an idle connection, so reconnect once without counting a failure.
             if let Some(open_connection) = connection {
                 let sent = destination.send(
                     open_connection,
-                    &self.subscription.database,
-                    &self.subscription.retention_policy,
+                    &source.database,
+                    &source.retention_policy,
                     &lines.bytes,
                     &path,
                 );
@@ -301,13 +323,7 @@ impl QueueSender {
                     Err(error) => return SendOutcome::TransientFailure(error.to_string()),
                 };
             destination
-                .send(
-                    open_connection,
-                    &self.subscription.database,
-                    &self.subscription.retention_policy,
-                    &lines.bytes,
-                    &path,
-                )
+                .send(open_connection, &source.database, &source.retention_policy, &lines.bytes, &path)
                 .await
         };
         let sent = runtime.timeout(self.settings.timeout, sending).await;

@@ -22,7 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::{Batch, ShardGroupId, TimeRange, Version};
+use tidemark_engine::model::{Batch, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
 
@@ -90,7 +90,15 @@ impl TimeRangeSet {
     }
 }
 
-binary_struct!(LatePointsWatch { id, database, retention_policy, measurement, before, granularity_ns });
+binary_struct!(LatePointsWatch {
+    id,
+    policy,
+    database,
+    retention_policy,
+    measurement,
+    before,
+    granularity_ns
+});
 binary_struct!(LatePointRanges { watch_id, ranges, replica_ranges });
 binary_struct!(LatePointsPoll { watches, acknowledged });
 binary_struct!(LatePointsReport { id, by_watch });
@@ -190,6 +198,17 @@ impl LateTracker {
         }
     }
 
+    /// Looks up the names of the watches whose policy is missing or was dropped, because a query also reads a
+    /// source that is created later. An id above `meta.last_id` is only too new for this node's metadata.
+    pub(crate) fn resolve_missing_sources(&self, meta: &ClusterMeta) {
+        for (watch, _) in self.watches.borrow_mut().iter_mut() {
+            if watch.policy.is_none_or(|id| id.0 <= meta.last_id && meta.policy_by_id(id).is_none()) {
+                let policy = meta.retention_policy(&watch.database, &watch.retention_policy);
+                watch.policy = policy.map(|policy| policy.id);
+            }
+        }
+    }
+
     /// Replaces the watches, and keeps the ranges of the previous ones for the next report.
     fn install(&self, watches: Vec<LatePointsWatch>) {
         let mut unreported = self.unreported.borrow_mut();
@@ -227,36 +246,17 @@ impl LateTracker {
     }
 
     /// Returns whether a point with timestamp `earliest` may be late for any watch.
-    pub(crate) fn may_be_late(
-        &self,
-        database: &str,
-        retention_policy: &str,
-        earliest: i64,
-        now: i64,
-    ) -> bool {
-        self.watches.borrow().iter().any(|(watch, _)| {
-            earliest < watch.late_before(now)
-                && watch.database == database
-                && watch.retention_policy == retention_policy
-        })
+    pub(crate) fn may_be_late(&self, policy: RetentionPolicyId, earliest: i64, now: i64) -> bool {
+        self.watches
+            .borrow()
+            .iter()
+            .any(|(watch, _)| watch.policy == Some(policy) && earliest < watch.late_before(now))
     }
 
     /// Returns a sink that records the late points of a write request. The coordinator parses the request
     /// into it after storing the points.
-    pub(crate) fn recorder<'a>(
-        &'a self,
-        database: &'a str,
-        retention_policy: &'a str,
-        now: i64,
-    ) -> LateRecorder<'a> {
-        LateRecorder {
-            tracker: self,
-            database,
-            retention_policy,
-            now,
-            generation: 0,
-            watches_by_layout: Vec::new(),
-        }
+    pub(crate) fn recorder(&self, policy: RetentionPolicyId, now: i64) -> LateRecorder<'_> {
+        LateRecorder { tracker: self, policy, now, generation: 0, watches_by_layout: Vec::new() }
     }
 
     /// Returns a recorder for rows that this core stores in `group`, which contains `time`. Returns `None` if
@@ -271,8 +271,8 @@ impl LateTracker {
             return None;
         }
         let reads_group = |watch: &LatePointsWatch| {
-            let policy = meta.retention_policy(&watch.database, &watch.retention_policy);
-            policy.and_then(|policy| policy.group_at(time)).is_some_and(|found| found.id == group)
+            let policy = watch.policy.and_then(|id| meta.policy_by_id(id));
+            policy.and_then(|(_, policy)| policy.group_at(time)).is_some_and(|found| found.id == group)
         };
         let watched = self.watches.borrow();
         let watches = watched.iter().map(|(watch, _)| watch).filter(|watch| reads_group(watch));
@@ -349,8 +349,7 @@ impl WriteObserver for ReplicaRecorder<'_> {
 /// Records the late points of one write request, on its coordinator.
 pub(crate) struct LateRecorder<'a> {
     tracker: &'a LateTracker,
-    database: &'a str,
-    retention_policy: &'a str,
+    policy: RetentionPolicyId,
     /// The time when the request was received, in nanoseconds.
     now: i64,
     /// The tracker's generation when `watches_by_layout` was filled.
@@ -373,9 +372,7 @@ impl LateRecorder<'_> {
         }
         let layout_watches = self.watches_by_layout[layout].get_or_insert_with(|| {
             let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
-                watch.database == self.database
-                    && watch.retention_policy == self.retention_policy
-                    && watch.matches_measurement(&point.layout.measurement[..])
+                watch.policy == Some(self.policy) && watch.matches_measurement(&point.layout.measurement[..])
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
@@ -402,118 +399,4 @@ impl Sink for LateRecorder<'_> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use tidemark_line_protocol::{Options, Parser, Precision, Scratch};
-
-    use super::*;
-
-    fn ranges(pairs: &[(i64, i64)]) -> Vec<TimeRange> {
-        pairs.iter().map(|(start, end)| TimeRange::new(*start, *end)).collect()
-    }
-
-    /// Returns a report of late points that their coordinator recorded.
-    fn written(watch_id: u32, pairs: &[(i64, i64)]) -> LatePointRanges {
-        LatePointRanges { watch_id, ranges: ranges(pairs), replica_ranges: Vec::new() }
-    }
-
-    #[test]
-    fn adjacent_ranges_are_merged() {
-        let mut set = TimeRangeSet::default();
-        for (start, end) in [(10, 20), (40, 50), (20, 30), (0, 5), (45, 60), (7, 7)] {
-            set.add(TimeRange::new(start, end));
-        }
-        assert_eq!(set.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
-        set.remove(TimeRange::new(15, 45));
-        assert_eq!(set.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
-        set.remove(TimeRange::new(i64::MIN, 12));
-        assert_eq!(set.0, ranges(&[(12, 15), (45, 60)]));
-    }
-
-    #[test]
-    fn excess_ranges_are_merged_without_losing_coverage() {
-        let mut set = TimeRangeSet::default();
-        for at in 0..10_000 {
-            set.add(TimeRange::new(at * 10, at * 10 + 1 + at % 7));
-        }
-        assert_eq!(set.0.len(), RANGES_MAX);
-        assert!((0..10_000).all(|at| set.0.iter().any(|range| range.contains(at * 10))));
-    }
-
-    /// Returns a watch on measurement `m` with buckets of 10 ns.
-    pub(crate) fn watch(before: i64) -> LatePointsWatch {
-        LatePointsWatch {
-            id: 0,
-            database: "db".into(),
-            retention_policy: "rp".into(),
-            measurement: Some("m".into()),
-            before,
-            granularity_ns: 10,
-        }
-    }
-
-    pub(crate) fn write(tracker: &LateTracker, body: &str, now: i64) {
-        let options =
-            Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
-        let mut parser = Parser::new(options, Scratch::default());
-        parser.step(body.as_bytes(), &mut tracker.recorder("db", "rp", now), usize::MAX);
-    }
-
-    #[test]
-    fn only_late_points_of_watched_sources_are_recorded() {
-        let watch = |id, measurement: Option<&str>| LatePointsWatch {
-            id,
-            database: "db".into(),
-            retention_policy: "rp".into(),
-            measurement: measurement.map(Into::into),
-            before: 100,
-            granularity_ns: 10,
-        };
-        let tracker = LateTracker::default();
-        assert_eq!(tracker.replace_watches(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
-        assert!(tracker.may_be_late("db", "rp", 99, 0));
-        assert!(!tracker.may_be_late("db", "rp", 100, 0) && !tracker.may_be_late("db", "other", 0, 0));
-        write(&tracker, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
-        let mut late_ranges = tracker.replace_watches(vec![]);
-        late_ranges.sort_by_key(|late| late.watch_id);
-        assert_eq!(
-            late_ranges,
-            vec![written(0, &[(0, 10), (40, 50)]), written(1, &[(0, 10), (40, 50), (60, 70)]),]
-        );
-        write(&tracker, "m v=1 5\n", 0);
-        assert_eq!(tracker.replace_watches(vec![]), vec![]);
-    }
-
-    #[test]
-    fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
-        let tracker = LateTracker::default();
-        tracker.replace_watches(vec![watch(100)]);
-        let mut recorder =
-            ReplicaRecorder { tracker: &tracker, written: vec![(watch(100), VersionedRanges::default())] };
-        recorder.add_rows(b"m", &[(5, (1, 0)), (7, (3, 0)), (105, (2, 0)), (115, (4, 0))]);
-        recorder.add_rows(b"other", &[(50, (1, 0))]);
-        assert_eq!(tracker.replace_watches(vec![watch(110)]), []);
-        recorder.on_stored(0);
-        let replica_ranges = vec![(TimeRange::new(0, 10), (3, 0)), (TimeRange::new(100, 110), (2, 0))];
-        assert_eq!(
-            tracker.replace_watches(vec![]),
-            [LatePointRanges { watch_id: 0, ranges: Vec::new(), replica_ranges }]
-        );
-    }
-
-    #[test]
-    fn outdated_watch_records_points_of_ended_windows() {
-        let (database, retention_policy) = ("db".into(), "rp".into());
-        let tracker = LateTracker::default();
-        tracker.replace_watches(vec![LatePointsWatch {
-            id: 0,
-            database,
-            retention_policy,
-            measurement: None,
-            before: 103,
-            granularity_ns: 10,
-        }]);
-        assert!(tracker.may_be_late("db", "rp", 152, 155) && !tracker.may_be_late("db", "rp", 153, 155));
-        write(&tracker, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
-        assert_eq!(tracker.replace_watches(vec![]), [written(0, &[(123, 133), (143, 153)])]);
-    }
-}
+pub(crate) mod tests;
