@@ -6,12 +6,12 @@ use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{
-    DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
+    FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
 };
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
-use tidemark_meta::{ClusterMeta, Command, MetaError, Outcome, RaftStatus};
+use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_query::Reject;
 use tidemark_runtime::Priority;
 
@@ -121,7 +121,7 @@ pub enum CoreRequest {
     /// database's large write bodies instead of streaming them, so that it can record their rejected lines.
     WatchRejects(String),
     /// Stores rejected lines. Core 0 only.
-    StoreRejects(Vec<(DatabaseId, Reject)>),
+    StoreRejects(Vec<(ContainerId, Reject)>),
     /// Lists the rejected lines of a database, or of all if the name is empty. Core 0 only.
     Rejects {
         database: String,

@@ -7,7 +7,8 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use tidemark_engine::disk::system::SystemDisk;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -143,7 +144,7 @@ impl NodeServices for ServiceRegistry {
         }
     }
 
-    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
+    fn store_rejects(&self, rejects: Vec<(ContainerId, Reject)>) {
         self.pending_rejects.add(rejects);
     }
 

@@ -9,7 +9,7 @@
 //! erased by the next flush. A node that was down during the drop does this once its metadata catches up.
 //!
 //! In format version 1, a journal record is a list of [`Reject`]s. Version 2 appends a second list with the
-//! database id of each line.
+//! database id of each line, and version 3 a third with its optional retention policy id.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -19,10 +19,10 @@ use std::time::Duration;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
-use tidemark_engine::model::DatabaseId;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
+use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
 use tidemark_engine::task::notify::LocalMutex;
-use tidemark_meta::{ClusterMeta, View};
+use tidemark_meta::{ClusterMeta, ContainerId, View};
 use tidemark_query::Reject;
 use tidemark_runtime::Runtime;
 
@@ -56,9 +56,9 @@ struct SegmentSummary {
     databases: BTreeSet<Option<DatabaseId>>,
 }
 
-/// A rejected line with the id of its database. The id is `None` if the line was read from a version 1
+/// A rejected line with the id of its destination. The id is `None` if the line was read from a version 1
 /// record.
-type Entry = (Option<DatabaseId>, Reject);
+type Entry = (Option<ContainerId>, Reject);
 
 /// Lines that are not on disk yet. They can arrive before the journal is open, because other cores may
 /// already be serving.
@@ -69,14 +69,14 @@ pub(crate) struct RejectBuffer {
 }
 
 impl RejectBuffer {
-    pub(crate) fn add(&self, rejects: Vec<(DatabaseId, Reject)>) {
-        for (database, reject) in rejects {
+    pub(crate) fn add(&self, rejects: Vec<(ContainerId, Reject)>) {
+        for (id, reject) in rejects {
             let bytes = self.bytes.get() + estimated_size(&reject);
             if bytes > BUFFER_BYTES_MAX {
                 return;
             }
             self.bytes.set(bytes);
-            self.rejects.borrow_mut().push((Some(database), reject));
+            self.rejects.borrow_mut().push((Some(id), reject));
         }
     }
 
@@ -193,13 +193,12 @@ impl<D: Disk> RejectStore<D> {
         let _guard = self.journal_lock.lock().await;
         let meta = self.meta_view.current();
         // The database may have been renamed since a line was stored.
-        let name_of = |id: Option<DatabaseId>| Some(meta.database_by_id(id?)?.name.as_str());
+        let name_of = |id: Option<ContainerId>| Some(meta.database_by_id(id?.database)?.name.as_str());
         let filter =
             |(id, _): &Entry| name_of(*id).is_some_and(|name| database.is_empty() || name == database);
         let mut newest = self.read(&meta, now_ns, filter).await?;
         newest.extend(self.buffer.rejects.borrow().iter().filter(|entry| filter(entry)).cloned());
-        let with_name = |(id, reject): Entry| Some(Reject { database: name_of(id)?.to_owned(), ..reject });
-        Ok(newest.entries.into_iter().rev().filter_map(with_name).collect())
+        Ok(newest.entries.into_iter().rev().filter_map(|entry| with_current_names(entry, &meta)).collect())
     }
 
     /// Reads the newest lines that match `filter` from the journal, except expired ones and those of dropped
@@ -246,6 +245,19 @@ impl NewestEntries {
     }
 }
 
+/// Applies renames to a line. A line that was sent to the default policy keeps its empty policy name.
+fn with_current_names((id, mut reject): Entry, meta: &ClusterMeta) -> Option<Reject> {
+    let id = id?;
+    let database = meta.database_by_id(id.database)?;
+    reject.database.clone_from(&database.name);
+    if !reject.retention_policy.is_empty()
+        && let Some(policy) = id.retention_policy.and_then(|id| database.policy_by_id(id))
+    {
+        reject.retention_policy.clone_from(&policy.name);
+    }
+    Some(reject)
+}
+
 /// Returns whether a database was dropped. An id above `meta.last_id` does not count, because it belongs to a
 /// new database that this node's metadata does not include yet.
 fn is_dropped(id: DatabaseId, meta: &ClusterMeta) -> bool {
@@ -255,22 +267,28 @@ fn is_dropped(id: DatabaseId, meta: &ClusterMeta) -> bool {
 /// Removes the lines of dropped databases. A line without an id gets the id that its database name has now.
 fn without_dropped_databases(mut entries: Vec<Entry>, meta: &ClusterMeta) -> Vec<Entry> {
     entries.retain_mut(|(id, reject)| {
-        *id = id.or_else(|| Some(meta.database(&reject.database)?.id));
-        id.is_some_and(|id| !is_dropped(id, meta))
+        *id = id.or_else(|| meta.container_id(&reject.database, &reject.retention_policy));
+        id.is_some_and(|id| !is_dropped(id.database, meta))
     });
     entries
 }
 
 fn encode_reject_record(entries: &[Entry]) -> Vec<u8> {
-    let lists: (Vec<Reject>, Vec<DatabaseId>) =
+    let (rejects, ids): (Vec<Reject>, Vec<ContainerId>) =
         entries.iter().filter_map(|(id, reject)| Some((reject.clone(), (*id)?))).unzip();
-    encode(&lists)
+    let (databases, policies): (Vec<_>, Vec<_>) =
+        ids.iter().map(|id| (id.database, id.retention_policy)).unzip();
+    encode(&(rejects, databases, policies))
 }
 
-/// Decodes a record of either format version. Returns no lines if it is malformed.
+/// Decodes a record of any format version. Returns no lines if it is malformed.
 fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
-    if let Ok((rejects, ids)) = decode_exact::<(Vec<Reject>, Vec<DatabaseId>)>(body) {
-        return ids.into_iter().map(Some).zip(rejects).collect();
+    let mut rest = body;
+    if let Ok((rejects, databases)) = <(Vec<Reject>, Vec<DatabaseId>) as BinaryCodec>::take(&mut rest) {
+        let mut policies =
+            decode_exact::<Vec<Option<RetentionPolicyId>>>(rest).unwrap_or_default().into_iter();
+        let id = |database| Some(ContainerId { database, retention_policy: policies.next().flatten() });
+        return databases.into_iter().map(id).zip(rejects).collect();
     }
     decode_exact::<Vec<Reject>>(body).unwrap_or_default().into_iter().map(|reject| (None, reject)).collect()
 }
@@ -278,7 +296,7 @@ fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
 /// Updates the summary of the segment that starts at `first_sequence` with these lines.
 fn update_segment_summary(segments: &mut VecDeque<SegmentSummary>, first_sequence: u64, entries: &[Entry]) {
     let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
-    let databases = entries.iter().map(|(id, _)| *id);
+    let databases = entries.iter().map(|(id, _)| id.map(|id| id.database));
     match segments.back_mut() {
         Some(segment) if segment.first_sequence == first_sequence => {
             segment.newest_ns = segment.newest_ns.max(newest_ns);
@@ -291,8 +309,8 @@ fn update_segment_summary(segments: &mut VecDeque<SegmentSummary>, first_sequenc
 #[cfg(all(test, feature = "sim"))]
 mod tests {
     use tidemark_engine::disk::sim::SimDisk;
-    use tidemark_meta::Command;
     use tidemark_meta::apply::apply;
+    use tidemark_meta::{Command, ContainerName, RenamePlan};
     use tidemark_runtime::sim::Simulation;
 
     use super::*;
@@ -316,8 +334,8 @@ mod tests {
         view
     }
 
-    fn reject(time_ns: i64, database: &str, line: String) -> (DatabaseId, Reject) {
-        let id = view().current().database(database).expect("database not found").id;
+    fn reject(time_ns: i64, database: &str, line: String) -> (ContainerId, Reject) {
+        let id = view().current().container_id(database, "").expect("database not found");
         let (database, reason, sender) = (database.to_owned(), "why".to_owned(), "me".to_owned());
         let reject = Reject {
             time_ns,
@@ -429,5 +447,22 @@ mod tests {
                 RejectStore::open(disk, Rc::default(), view()).await.expect("failed to open the store");
             assert_eq!(lines(&rejects, "", 4).await, ["b4", "b2", "b1"]);
         });
+    }
+
+    #[test]
+    fn stored_rejects_follow_a_policy_rename() {
+        let view = View::default();
+        apply_commands(&view, &[Command::CreateDatabase { name: "a".into(), spec: None, autocreate: true }]);
+        let meta = view.current();
+        let entry = |policy: &str| {
+            (meta.container_id("a", policy), Reject { retention_policy: policy.into(), ..Reject::default() })
+        };
+        let record = encode_reject_record(&["autogen", "", "absent"].map(entry));
+        let from = ContainerName { database: "a".into(), retention_policy: Some("autogen".into()) };
+        let plan = RenamePlan::new(&meta, from, "raw").expect("failed to plan the rename");
+        apply_commands(&view, &[Command::Rename { plan }]);
+        let policy = |entry| Some(with_current_names(entry, &view.current())?.retention_policy);
+        let policies: Vec<_> = decode_reject_record(&record).into_iter().filter_map(policy).collect();
+        assert_eq!(policies, ["raw", "", "absent"]);
     }
 }

@@ -27,9 +27,10 @@ use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Write
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{DatabaseId, NodeId};
+use tidemark_engine::model::NodeId;
 use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::Precision;
+use tidemark_meta::ContainerId;
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::Network;
 use tidemark_query::Reject;
@@ -177,7 +178,7 @@ impl NodeServices for CoreServices {
         NodeHistory::default()
     }
 
-    fn store_rejects(&self, _: Vec<(DatabaseId, Reject)>) {}
+    fn store_rejects(&self, _: Vec<(ContainerId, Reject)>) {}
 
     fn rejects(&self, _: String) -> LocalFuture<tidemark_engine::Result<Vec<Reject>>> {
         Box::pin(async { Ok(Vec::new()) })

@@ -1,7 +1,8 @@
 //! The interface through which a core serves requests that belong to higher layers.
 
 use tidemark_engine::Result;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -55,7 +56,7 @@ pub trait NodeServices: 'static {
     /// request bodies.
     fn watch_rejects(&self, _database: &str) {}
     /// Stores rejected line protocol lines for later inspection.
-    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
+    fn store_rejects(&self, rejects: Vec<(ContainerId, Reject)>);
     /// Returns the stored rejected lines of a database, or of all databases if the name is empty.
     fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }

@@ -11,7 +11,6 @@ use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::rc::Rc;
 
-use tidemark_engine::model::DatabaseId;
 use tidemark_line_protocol::{Points, Precision};
 use tidemark_meta::{ContainerId, View};
 use tidemark_net::socket::Peer;
@@ -204,7 +203,7 @@ impl RejectCollector {
 
 impl QueuedWrite {
     /// Returns the rejected lines of this write.
-    async fn find_rejects(self, cores: &Cores) -> Vec<(DatabaseId, Reject)> {
+    async fn find_rejects(self, cores: &Cores) -> Vec<(ContainerId, Reject)> {
         let Some(id) = self.destination_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
@@ -232,7 +231,7 @@ impl QueuedWrite {
             reason: line.reason,
             line: line.text,
         });
-        rejects.map(|reject| (id.database, reject)).collect()
+        rejects.map(|reject| (id, reject)).collect()
     }
 }
 
