@@ -267,4 +267,19 @@ mod tests {
         assert_eq!(check("SHOW DATABASES", "", None, false), error);
         assert_eq!(check("SHOW DATABASES", "", None, true), "no user provided");
     }
+
+    #[test]
+    fn field_drops_and_renames_require_an_admin() {
+        let (owner, admin) =
+            (user(&[("db", Privilege::All), ("x", Privilege::All)]), UserInfo { admin: true, ..user(&[]) });
+        for text in [
+            "DROP FIELD f FROM m",
+            "ALTER DATABASE db RENAME TO x",
+            "ALTER RETENTION POLICY p ON db RENAME TO x",
+        ] {
+            let error = check(text, "db", Some(&owner), true);
+            assert!(error.ends_with("requires admin privilege"), "{text}: {error}");
+            assert_eq!(check(text, "db", Some(&admin), true), "ok", "{text}");
+        }
+    }
 }

@@ -12,6 +12,7 @@ use tidemark_meta::OwnerState::{Joining, Leaving, Serving};
 use tidemark_meta::{Command, OPERATIONS_LEVEL, OwnerChange, ShardInfo, ShardOwner};
 
 use crate::cluster::{NODES, World};
+use crate::field_types::{accepts, cells};
 use crate::node::Node;
 use crate::repair::simulate_cluster;
 
@@ -202,6 +203,29 @@ fn shard_moves_away_and_back_without_errors_or_warnings() {
             test.verify().await;
         });
     }
+}
+
+#[test]
+fn dropped_field_stays_dropped_after_a_move() {
+    simulate_cluster(async |world| {
+        let test = Scenario::start(world, 1).await;
+        let (first, second, _) = test.roles();
+        let node = test.node(first);
+        assert!(accepts(&node, 0, "m f=1,g=2 0").await);
+        // `g` is dropped during a move. `f` is dropped between two, when its values are in copied files.
+        test.start_move(first, second, 1).await;
+        cells(&node, "DROP FIELD g FROM m").await;
+        test.wait_until_removed(first, RECOVERY_SECONDS).await;
+        cells(&node, "DROP FIELD f FROM m").await;
+        test.start_move(second, first, 0).await;
+        test.wait_until_removed(second, RECOVERY_SECONDS).await;
+        test.verify().await;
+        for node in (0..NODES).map(|index| test.node(index)) {
+            assert_eq!(cells(&node, "SHOW FIELD KEYS; SELECT f::float, g::float FROM m").await, "v integer");
+        }
+        assert!(accepts(&node, 0, "m f=3i,g=4i 0").await);
+        assert_eq!(cells(&node, "SELECT * FROM m").await, "3i 4i 1i");
+    });
 }
 
 #[test]
