@@ -7,7 +7,8 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use tidemark_engine::disk::system::SystemDisk;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -84,7 +85,9 @@ impl NodeServices for ServiceRegistry {
 
     fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport> {
         let services = self.services.get()?;
-        services.writer.late_tracker.exchange(request, services.cores.next_version())
+        let report = services.writer.late_tracker.exchange(request, services.cores.next_version());
+        services.writer.late_tracker.resolve_missing_sources(&services.cores.view().current());
+        report
     }
 
     fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {
@@ -141,7 +144,7 @@ impl NodeServices for ServiceRegistry {
         }
     }
 
-    fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>) {
+    fn store_rejects(&self, rejects: Vec<(ContainerId, Reject)>) {
         self.pending_rejects.add(rejects);
     }
 
@@ -160,6 +163,7 @@ impl NodeServices for ServiceRegistry {
         let Some(services) = self.services.get() else { return };
         services.executor.meta_changed();
         services.update_initial_watches();
+        services.writer.late_tracker.resolve_missing_sources(&services.cores.view().current());
         if let Some(subscriber) = self.subscriber.get() {
             subscriber.sync_with_metadata(&services.cores.view().current());
         }
