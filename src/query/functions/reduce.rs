@@ -7,11 +7,11 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
-use tidemark_engine::scan::summary::Segment;
+use tidemark_engine::scan::summary::{Segment, Sketch};
 
 use super::Points;
 use super::counter::encode_segment;
-use super::hll::{Sketch, SketchAggregate};
+use super::hll::SketchAggregate;
 use super::statistics::{
     best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
 };

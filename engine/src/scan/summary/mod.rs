@@ -3,6 +3,7 @@
 
 mod moments;
 mod segment;
+mod sketch;
 mod value_counts;
 
 use std::ops::Range;
@@ -12,6 +13,7 @@ use smallvec::SmallVec;
 pub use self::moments::Moments;
 pub(crate) use self::moments::Sums;
 pub use self::segment::Segment;
+pub use self::sketch::Sketch;
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
 use super::request::PartialKind;

@@ -19,10 +19,14 @@
 //!
 //! The result depends only on the set of values, not on their order or on how sketches were merged.
 
+#[cfg(test)]
+mod tests;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tidemark_engine::model::varint::{put_varint, take_varint};
 use xxhash_rust::xxh64::xxh64;
+
+use crate::model::varint::{put_varint, take_varint};
 
 const PREFIX: &str = "HLL_";
 const VERSION: u8 = 2;
@@ -61,7 +65,7 @@ const BETA_POWERS: [f64; 7] = [
 
 /// Estimates the number of distinct values, with a standard error of 0.4%.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sketch {
+pub struct Sketch {
     /// Empty if the sketch is dense. The first `sorted_count` keys are sorted and distinct.
     keys: Vec<u32>,
     sorted_count: usize,
@@ -71,11 +75,11 @@ pub(crate) struct Sketch {
 
 impl Sketch {
     /// Returns the memory that the sketch holds.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         (self.keys.capacity() * size_of::<u32>() + self.registers.len()) as u64
     }
 
-    pub(super) fn add(&mut self, value: &[u8]) {
+    pub fn add(&mut self, value: &[u8]) {
         self.add_keys(&[key_of(xxh64(value, 0))]);
     }
 
@@ -100,7 +104,7 @@ impl Sketch {
         }
     }
 
-    pub(super) fn make_dense(&mut self) {
+    fn make_dense(&mut self) {
         self.registers.resize(REGISTERS, 0);
         raise_registers(&mut self.registers, &std::mem::take(&mut self.keys));
         self.sorted_count = 0;
@@ -108,7 +112,7 @@ impl Sketch {
 
     /// Adds the values of an encoded sketch. Returns `None`, and changes nothing, if it is malformed.
     #[must_use]
-    pub(super) fn merge(&mut self, text: &[u8]) -> Option<()> {
+    pub fn merge(&mut self, text: &[u8]) -> Option<()> {
         // A numeric fill produces empty strings, and InfluxDB writes a bare prefix for "no values".
         if text.is_empty() || text == PREFIX.as_bytes() {
             return Some(());
@@ -127,7 +131,7 @@ impl Sketch {
         Some(())
     }
 
-    pub(super) fn into_estimate(mut self) -> u64 {
+    pub fn into_estimate(mut self) -> u64 {
         self.sort_keys();
         if self.registers.is_empty() {
             // Linear counting, which adds the expected number of collisions between keys.
@@ -145,7 +149,7 @@ impl Sketch {
         (alpha * all * (all - empty) / (beta + harmonic_sum)).round() as u64
     }
 
-    pub(super) fn into_text(mut self) -> String {
+    pub fn into_text(mut self) -> String {
         self.sort_keys();
         let mut bytes = vec![VERSION, PRECISION];
         let mut payload = self.registers;

@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use super::sketch::Sketch;
+use super::Sketch;
 
 /// Returns the input of InfluxDB's test: 3,000 results of Go's `rand.New(rand.NewSource(42)).Uint64()`. The
 /// file has the first 607, and each later one is the sum of two earlier ones.

@@ -1,15 +1,11 @@
 //! `sum_hll`, `merge_hll` and `count_hll`, which estimate the number of distinct values in bounded memory.
 
-mod sketch;
-#[cfg(test)]
-mod tests;
-
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::scan::summary::Sketch;
 use tidemark_influxql::ast::{Call, Expr};
 
-pub(crate) use self::sketch::Sketch;
 use super::Points;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
