@@ -209,6 +209,10 @@ impl<D: Disk> PartialAggregator<'_, D> {
             let cost_ns = 300 + (CALL_NS + VALUE_NS * rows.len() as u64) * columns;
             let rows = self.projection.project_and_derive(series, rows)?;
             state.table.add_rows(&rows.times, &rows.columns);
+            for (at, call) in self.calls.iter().enumerate().filter(|(_, call)| call.kind.is_sketch()) {
+                let (column, yield_budget) = (&rows.columns[call.column], &self.sources.yield_budget);
+                Box::pin(state.table.add_to_sketch(at, &rows.times, column, yield_budget)).await;
+            }
             for (is_resolved, call) in is_resolved.iter_mut().zip(self.calls) {
                 *is_resolved |= rows.columns[call.column].has_values();
             }
@@ -374,6 +378,10 @@ impl<D: Disk> PartialAggregator<'_, D> {
                     convert_column(column.clone(), *as_type, *cast).map(Cow::Owned)
                 }
             });
+            if let Some(column) = column.as_deref().filter(|_| self.calls[*call].kind.is_sketch()) {
+                let yield_budget = &self.sources.yield_budget;
+                Box::pin(state.table.add_to_sketch(*call, &rows.times, column, yield_budget)).await;
+            }
             has_value.push(column.is_some_and(|column| {
                 state.table.add_call_rows(slot, *call, &rows.times, &column);
                 kernel::first_present(column.present.as_ref(), 0..column.len()).is_some()
@@ -418,7 +426,11 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let (earliest, latest) = (block.time_min, block.time_max);
         let has_no_nulls = count == block.rows;
         match kind {
-            PartialKind::Moments | PartialKind::Values | PartialKind::Segments => StatsOutcome::Read,
+            PartialKind::Moments
+            | PartialKind::Values
+            | PartialKind::Segments
+            | PartialKind::Sketch
+            | PartialKind::SketchUnion => StatsOutcome::Read,
             PartialKind::Count => {
                 state.table.add_count(slot, call, count as u64);
                 StatsOutcome::Applied

@@ -190,12 +190,25 @@ pub enum PartialKind {
     /// A count, accompanied by a [`Segment`](super::summary::Segment) for each block. The core does not join
     /// them, because another core may hold the points between them.
     Segments,
+    /// A count, accompanied by a [`Sketch`](super::summary::Sketch) of the values.
+    Sketch,
+    /// A count, accompanied by the union of the sketches that the values encode.
+    SketchUnion,
 }
 
 impl PartialKind {
     /// Returns whether the aggregate also produces [`ScanChunk::Summaries`].
     pub fn has_summary(self) -> bool {
-        matches!(self, Self::Moments | Self::Values | Self::Segments)
+        matches!(self, Self::Moments | Self::Values | Self::Segments) || self.is_sketch()
+    }
+
+    /// Returns whether the aggregate's column holds the number of values.
+    pub(crate) fn is_count(self) -> bool {
+        self == Self::Count || self.has_summary()
+    }
+
+    pub(crate) fn is_sketch(self) -> bool {
+        matches!(self, Self::Sketch | Self::SketchUnion)
     }
 }
 

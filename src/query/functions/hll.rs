@@ -2,17 +2,13 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_engine::scan::summary::Sketch;
 use tidemark_influxql::ast::{Call, Expr};
 
 use super::Points;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
-
-/// Estimated costs of adding a value, and of processing one byte of a sketch, in nanoseconds.
-const VALUE_NS: u64 = 50;
-const SKETCH_BYTE_NS: u64 = 4;
 
 /// The bytes of a malformed sketch that an error quotes.
 const QUOTED_BYTES_MAX: usize = 32;
@@ -51,22 +47,12 @@ impl SketchAggregate {
         self,
         sketch: &mut Sketch,
         values: &Column,
-        rows: Range<usize>,
+        mut rows: Range<usize>,
         context: &QueryContext,
     ) -> Result<()> {
-        context.consume_cpu_budget(VALUE_NS * rows.len() as u64).await?;
-        for row in rows.filter(|row| values.is_present(*row)) {
-            match &values.data {
-                ColumnData::Float(values) => sketch.add(&values[row].to_be_bytes()),
-                ColumnData::Integer(values) => sketch.add(&values[row].to_be_bytes()),
-                ColumnData::Unsigned(values) => sketch.add(&values[row].to_be_bytes()),
-                ColumnData::Boolean(values) => sketch.add(&[u8::from(values[row])]),
-                ColumnData::String(values) if self.merges => merge(sketch, values.get(row), context).await?,
-                ColumnData::String(values) => {
-                    sketch.add(values.get(row));
-                    context.consume_cpu_budget(values.get(row).len() as u64).await?;
-                }
-            }
+        while !rows.is_empty() {
+            let cost_ns = sketch.add_step(values, &mut rows, self.merges).map_err(invalid_sketch_error)?;
+            context.consume_cpu_budget(cost_ns).await?;
         }
         Ok(())
     }
@@ -87,22 +73,19 @@ pub(crate) async fn count_each(
     out: &mut Points,
     context: &QueryContext,
 ) -> Result<()> {
-    let ColumnData::String(texts) = &values.data else { return Ok(()) };
+    let aggregate = SketchAggregate { merges: true, counts: true };
     for row in rows.filter(|row| values.is_present(*row)) {
         let mut sketch = Sketch::default();
-        merge(&mut sketch, texts.get(row), context).await?;
+        aggregate.push(&mut sketch, values, row..row + 1, context).await?;
         out.reserve_step(context).await?;
-        out.push(times[row], Some(Value::Unsigned(sketch.into_estimate())));
+        out.push(times[row], Some(aggregate.finish(sketch)));
     }
     Ok(())
 }
 
-async fn merge(sketch: &mut Sketch, text: &[u8], context: &QueryContext) -> Result<()> {
-    if sketch.merge(text).is_none() {
-        let start = String::from_utf8_lossy(&text[..text.len().min(QUOTED_BYTES_MAX)]);
-        return Err(QueryError::statement(format!(
-            "invalid HLL sketch starting with {start:?}: expected a result of sum_hll() or merge_hll()"
-        )));
-    }
-    context.consume_cpu_budget(VALUE_NS + SKETCH_BYTE_NS * text.len() as u64).await
+fn invalid_sketch_error(text: &[u8]) -> QueryError {
+    let start = String::from_utf8_lossy(&text[..text.len().min(QUOTED_BYTES_MAX)]);
+    QueryError::statement(format!(
+        "invalid HLL sketch starting with {start:?}: expected a result of sum_hll() or merge_hll()"
+    ))
 }

@@ -65,6 +65,8 @@ fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])
         // Among booleans with equal timestamps, `first` prefers the smaller value.
         Reduce::First if kind.is_number() || is_one_string => &[PartialKind::First],
         Reduce::Last if kind != Type::String || is_one_string => &[PartialKind::Last],
+        Reduce::Sketch(aggregate) if aggregate.merges => &[PartialKind::SketchUnion],
+        Reduce::Sketch(_) => &[PartialKind::Sketch],
         _ if !kind.is_number() => return None,
         Reduce::Segment => &[PartialKind::Segments],
         Reduce::Sum => &[PartialKind::Sum],

@@ -93,8 +93,6 @@ fn selection(plan: &Plan, window: Option<Window>) -> Option<Selection> {
         Reduce::Last if window.is_some() => (Ranking::Latest, 1),
         // Samples of the parts of a window would not add up to a uniform sample.
         Reduce::Sample(count) if !plan.windows.is_irregular() => (Ranking::Random, count),
-        // A sketch depends only on the distinct values, but unlike the cores, it tells 0.0 from -0.0.
-        Reduce::Sketch(sketch) if !sketch.merges && kind != Type::Float => (Ranking::Distinct, 1),
         Reduce::Distinct => (Ranking::Distinct, 1),
         _ => return None,
     };

@@ -30,12 +30,55 @@ fn sketches_count_distinct_values() {
     }
 }
 
+/// Returns 600 points with fields of several types. `k` holds sketches, and `e` holds one empty sketch.
+fn many_visits() -> MemorySource {
+    let sketches = ["f", "i", "s"]
+        .map(|field| values(&visits(), &format!("SELECT sum_hll({field}) FROM m")).replace("[[0,", ""));
+    let line = |at: usize| {
+        let (host, id, is_early, sketch) = (at % 3, at % 77, at < 100, &sketches[at / 200]);
+        format!("m,h={host} f={at},i={id}i,s=\"{id}\",b={is_early},k={sketch} {}\n", at * 600)
+    };
+    source(&((0..600).map(line).collect::<String>() + "m,h=0 f=-0,e=\"\" 1"), "")
+}
+
 #[test]
-fn cores_send_each_value_of_a_sketch_once() {
-    let lines: String = (0..1_000).map(|at| format!("m id={}i {at}\n", at % 7)).collect();
-    let (source, query) = (source(&lines, ""), "SELECT count_hll(sum_hll(id)) FROM m");
-    assert_eq!(values(&source, query), "[[0,7");
-    assert!(query_chunks(&source, query).1 < 100);
+fn sketches_from_the_cores_equal_those_from_rows() {
+    let mut source = many_visits();
+    for select in [
+        "sum_hll(*) FROM m",
+        "count_hll(sum_hll(f)), sum_hll(f), mean(f), median(i) FROM m",
+        "merge_hll(k), sum_hll(k), count_hll(merge_hll(k)), merge_hll(e) FROM m",
+        "sum_hll(x) FROM (SELECT i * 2 AS x FROM m)",
+    ] {
+        for clauses in
+            ["", "GROUP BY h", "GROUP BY time(1d) ORDER BY time DESC", "GROUP BY time(1d) tz('Asia/Tokyo')"]
+        {
+            let query = format!("SELECT {select} WHERE time >= 0 AND time < 7d {clauses}");
+            let [pushed, from_rows] = [false, true].map(|reads_rows| {
+                source.lacks_extended_scans = reads_rows;
+                (query_json(&source, &query), query_chunks(&source, &query).1)
+            });
+            assert_eq!(pushed.0, from_rows.0, "{query}");
+            assert!(pushed.1 < from_rows.1 / 10, "{query} read {} of {} points", pushed.1, from_rows.1);
+        }
+    }
+}
+
+#[test]
+fn sketches_that_exceed_the_budget_are_built_from_rows() {
+    let source = many_visits();
+    let query = "SELECT count_hll(sum_hll(f)) FROM m WHERE time >= 0 AND time < 100h GROUP BY time(2h)";
+    let run = |limits| pushdown::run(&source, query, limits, 0).expect("query failed");
+    assert_eq!(run(Limits { budget_bytes: 8000, ..Limits::default() }), run(Limits::default()));
+}
+
+#[test]
+fn error_quotes_the_first_invalid_sketch_in_query_order() {
+    let source = source("m,h=a k=\"middle\" 2\nm,h=b k=\"early\" 1\nm,h=b k=\"late\" 3", "");
+    for (order, expected) in [("ASC", "early"), ("DESC", "late")] {
+        let response = query_json(&source, &format!("SELECT merge_hll(k) FROM m ORDER BY time {order}"));
+        assert!(response.contains(expected), "{response}");
+    }
 }
 
 #[test]

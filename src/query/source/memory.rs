@@ -334,6 +334,10 @@ impl MemorySource {
                         PartialTable::new(*window, request.time.start, calls, &request.column_types());
                     for (_, rows) in derived_series(request, rows)? {
                         table.add_rows(&rows.times, &rows.columns);
+                        for (at, call) in calls.iter().enumerate() {
+                            let column = &rows.columns[call.column];
+                            block_on(table.add_to_sketch(at, &rows.times, column, &YieldBudget::new()));
+                        }
                     }
                     chunks.extend(block_on(table.into_chunks(
                         group,

@@ -31,6 +31,8 @@ binary_enum!(PartialKind {
     6 => Moments,
     7 => Values,
     8 => Segments,
+    9 => Sketch,
+    10 => SketchUnion,
 });
 binary_enum!(BinaryOp {
     0 => Or,
@@ -432,7 +434,9 @@ impl ScanChunk {
             }
             (Self::Summaries { summaries, .. }, ScanOutput::Partials { calls, .. }) => {
                 let kind = |call: u32| calls.get(call as usize).map(|call| call.kind);
-                summaries.iter().all(|entry| kind(entry.call) == Some(entry.summary.kind()))
+                summaries
+                    .iter()
+                    .all(|entry| kind(entry.call).is_some_and(|kind| entry.summary.belongs_to(kind)))
             }
             _ => false,
         };
@@ -444,9 +448,7 @@ impl PartialColumn {
     fn matches_call(&self, call: &PartialCall, types: &[FieldType]) -> bool {
         let column_type = types.get(call.column).copied();
         let (expected_type, has_times) = match call.kind {
-            PartialKind::Count | PartialKind::Moments | PartialKind::Values | PartialKind::Segments => {
-                (Some(FieldType::Integer), false)
-            }
+            kind if kind.is_count() => (Some(FieldType::Integer), false),
             PartialKind::Sum => (column_type, false),
             _ => (column_type, true),
         };

@@ -7,7 +7,7 @@ use crate::model::Window;
 use crate::model::binary::{BinaryCodec, Malformed, take_byte};
 use crate::model::column_binary::{put_numbers, take_numbers};
 use crate::scan::request::{Derivation, Ranking, Selection};
-use crate::scan::summary::{Moments, Segment, Summary, Sums, ValueCounts, WindowSummary};
+use crate::scan::summary::{Moments, Segment, Sketch, Summary, Sums, ValueCounts, WindowSummary};
 use crate::{binary_enum, binary_struct};
 
 binary_enum!(Ranking { 0 => Largest, 1 => Smallest, 2 => Earliest, 3 => Latest, 4 => Random, 5 => Distinct });
@@ -88,6 +88,11 @@ impl BinaryCodec for Summary {
                 out.push(2);
                 segment.put(out);
             }
+            Self::Sketch(sketch) => {
+                out.push(3);
+                sketch.put(out);
+            }
+            Self::InvalidSketch => out.push(4),
         }
     }
 
@@ -106,6 +111,8 @@ impl BinaryCodec for Summary {
                 Ok(Self::Values(ValueCounts { singles, counted }))
             }
             2 => Segment::take(bytes).map(Self::Segment),
+            3 => Sketch::take(bytes).map(Self::Sketch),
+            4 => Ok(Self::InvalidSketch),
             _ => Err(Malformed("unknown summary kind")),
         }
     }

@@ -116,7 +116,7 @@ fn expr() -> impl Strategy<Value = Expr> {
 }
 
 fn output() -> impl Strategy<Value = ScanOutput> {
-    let kind = (0u8..9).prop_map(|number| {
+    let kind = (0u8..11).prop_map(|number| {
         decode_exact::<PartialKind>(&[number]).expect("failed to decode an aggregate kind")
     });
     let call = (0usize..300, kind).prop_map(|(column, kind)| PartialCall { column, kind });

@@ -86,7 +86,8 @@ impl PartialTable {
         !self.summaries.is_empty()
     }
 
-    /// Aggregates rows of one series, which must be in ascending time order.
+    /// Aggregates rows of one series, which must be in ascending time order. Sketches also need
+    /// [`Self::add_to_sketch`].
     pub fn add_rows(&mut self, times: &[i64], columns: &[Column]) {
         let mut runs = runs(self.window, self.range_start, times);
         loop {
@@ -117,6 +118,22 @@ impl PartialTable {
         self.states[call].add_rows(slot, times, column, 0..times.len());
         if let Ok(at) = self.summaries.binary_search_by_key(&call, |summary| summary.call) {
             self.summaries[at].add_rows(slot, times, column, 0..times.len());
+        }
+    }
+
+    /// Adds rows of one series to the sketches of `call`, if it has any. This is separate from
+    /// [`Self::add_rows`] because a block of long strings takes too long to process without yielding.
+    pub async fn add_to_sketch(
+        &mut self,
+        call: usize,
+        times: &[i64],
+        column: &Column,
+        yield_budget: &YieldBudget,
+    ) {
+        let Ok(at) = self.summaries.binary_search_by_key(&call, |summary| summary.call) else { return };
+        for run in runs(self.window, self.range_start, times) {
+            let slot = self.get_or_create_slot(run.start);
+            self.summaries[at].add_to_sketch(slot, column, run.rows, yield_budget).await;
         }
     }
 
@@ -261,7 +278,9 @@ impl PartialTable {
         for builder in &mut self.summaries {
             let call = builder.call as u32;
             for (slot, &window) in self.window_starts.iter().enumerate() {
+                let mut cost_ns = SUMMARY_NS;
                 builder.finish_slot(slot, |summary| {
+                    cost_ns += summary.variable_cost_ns();
                     let summary = WindowSummary { call, window, summary };
                     bytes += summary.bytes();
                     summaries.push(summary);
@@ -271,7 +290,7 @@ impl PartialTable {
                         bytes = 0;
                     }
                 });
-                yield_budget.consume(SUMMARY_NS).await;
+                yield_budget.consume(cost_ns).await;
             }
         }
         if !summaries.is_empty() {

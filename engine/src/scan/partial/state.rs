@@ -44,9 +44,7 @@ pub(super) struct SelectorState<T> {
 impl State {
     pub(super) fn new(kind: PartialKind, field_type: FieldType) -> Self {
         match (kind, field_type) {
-            (PartialKind::Count | PartialKind::Moments | PartialKind::Values | PartialKind::Segments, _) => {
-                Self::Count(Vec::new())
-            }
+            _ if kind.is_count() => Self::Count(Vec::new()),
             (PartialKind::Sum, FieldType::Float) => Self::SumFloat(Totals::new()),
             (PartialKind::Sum, FieldType::Integer) => Self::SumInteger(Totals::new()),
             (PartialKind::Sum, FieldType::Unsigned) => Self::SumUnsigned(Totals::new()),

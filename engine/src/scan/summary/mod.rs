@@ -1,5 +1,6 @@
 //! Partial aggregates whose state is more than one value: [`Moments`] for `stddev`, [`ValueCounts`] for
-//! `median`, `percentile`, `mode` and `count(distinct())`, and a [`Segment`] for counter functions.
+//! `median`, `percentile`, `mode` and `count(distinct())`, a [`Segment`] for counter functions, and a
+//! [`Sketch`] for `sum_hll` and `merge_hll`.
 
 mod moments;
 mod segment;
@@ -14,25 +15,39 @@ pub use self::moments::Moments;
 pub(crate) use self::moments::Sums;
 pub use self::segment::Segment;
 pub use self::sketch::Sketch;
+use self::sketch::SketchSlots;
 use self::value_counts::ValueCollector;
 pub use self::value_counts::ValueCounts;
 use super::request::PartialKind;
 use crate::model::{Column, ColumnData, kernel};
+use crate::task::YieldBudget;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Summary {
     Moments(Moments),
     Values(ValueCounts),
     Segment(Segment),
+    Sketch(Sketch),
+    /// The tag set has a string that is not a sketch. Only the order of all rows determines which string the
+    /// error quotes, and whether a `LIMIT` ends the query before it, so the coordinator must read rows.
+    InvalidSketch,
 }
 
 impl Summary {
-    pub(crate) fn kind(&self) -> PartialKind {
+    /// Returns whether an aggregate of this kind can produce the summary.
+    pub(crate) fn belongs_to(&self, kind: PartialKind) -> bool {
         match self {
-            Self::Moments(_) => PartialKind::Moments,
-            Self::Values(_) => PartialKind::Values,
-            Self::Segment(_) => PartialKind::Segments,
+            Self::Moments(_) => kind == PartialKind::Moments,
+            Self::Values(_) => kind == PartialKind::Values,
+            Self::Segment(_) => kind == PartialKind::Segments,
+            Self::Sketch(_) => kind.is_sketch(),
+            Self::InvalidSketch => kind == PartialKind::SketchUnion,
         }
+    }
+
+    /// Returns the size-dependent cost of finishing or merging the summary, in nanoseconds.
+    pub fn variable_cost_ns(&self) -> u64 {
+        if let Self::Sketch(sketch) = self { sketch.cost_ns() } else { 0 }
     }
 }
 
@@ -51,7 +66,8 @@ impl WindowSummary {
         let allocated = match &self.summary {
             Summary::Moments(moments) => moments.bytes(),
             Summary::Values(values) => values.bytes(),
-            Summary::Segment(_) => 0,
+            Summary::Sketch(sketch) => sketch.bytes() as usize,
+            Summary::Segment(_) | Summary::InvalidSketch => 0,
         };
         size_of::<Self>() + allocated
     }
@@ -74,6 +90,7 @@ enum Slots {
     },
     Values(Vec<ValueCollector>),
     Segments(Vec<SmallVec<[Segment; 1]>>),
+    Sketches(SketchSlots),
 }
 
 impl SummaryBuilder {
@@ -83,6 +100,8 @@ impl SummaryBuilder {
             PartialKind::Moments => Slots::Moments { moments: Vec::new(), floats: Vec::new() },
             PartialKind::Values => Slots::Values(Vec::new()),
             PartialKind::Segments => Slots::Segments(Vec::new()),
+            PartialKind::Sketch => Slots::Sketches(SketchSlots::new(false)),
+            PartialKind::SketchUnion => Slots::Sketches(SketchSlots::new(true)),
             _ => return None,
         };
         Some(Self { call, slots, bytes: 0 })
@@ -94,9 +113,11 @@ impl SummaryBuilder {
             Slots::Moments { moments, .. } => moments.push(Moments::default()),
             Slots::Values(collectors) => collectors.push(ValueCollector::default()),
             Slots::Segments(segments) => segments.push(SmallVec::new()),
+            Slots::Sketches(sketches) => sketches.add_slot(),
         }
     }
 
+    /// Adds rows to any kind of summary except a sketch.
     pub(super) fn add_rows(&mut self, slot: usize, times: &[i64], column: &Column, rows: Range<usize>) {
         match &mut self.slots {
             Slots::Moments { moments, floats } => {
@@ -114,7 +135,21 @@ impl SummaryBuilder {
                 segments[slot].extend(Segment::of(times, column, rows));
                 self.bytes += size_of::<Segment>() + size_of::<WindowSummary>();
             }
+            Slots::Sketches(_) => {}
         }
+    }
+
+    pub(super) async fn add_to_sketch(
+        &mut self,
+        slot: usize,
+        column: &Column,
+        rows: Range<usize>,
+        yield_budget: &YieldBudget,
+    ) {
+        let Slots::Sketches(sketches) = &mut self.slots else { return };
+        self.bytes -= sketches.bytes(slot);
+        sketches.add_rows(slot, column, rows, yield_budget).await;
+        self.bytes += sketches.bytes(slot);
     }
 
     /// Passes the summaries of a slot to `emit`.
@@ -125,6 +160,7 @@ impl SummaryBuilder {
                 std::mem::take(&mut collectors[slot]).finish().map(Summary::Values).for_each(emit);
             }
             Slots::Segments(segments) => segments[slot].drain(..).map(Summary::Segment).for_each(emit),
+            Slots::Sketches(sketches) => sketches.finish_slot(slot).into_iter().for_each(emit),
         }
     }
 }

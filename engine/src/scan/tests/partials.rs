@@ -1,6 +1,7 @@
 //! Compares partial aggregates, from both rows and block statistics, with a simple reference implementation.
 
 use super::*;
+use crate::scan::summary::Summary;
 
 const KINDS: [PartialKind; 6] = [
     PartialKind::Count,
@@ -30,7 +31,12 @@ fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, V
         Some(best.clone())
     };
     match kind {
-        PartialKind::Count | PartialKind::Moments | PartialKind::Values | PartialKind::Segments => {
+        PartialKind::Count
+        | PartialKind::Moments
+        | PartialKind::Values
+        | PartialKind::Segments
+        | PartialKind::Sketch
+        | PartialKind::SketchUnion => {
             Some((0, Value::Integer(rows.len() as i64))).filter(|_| !rows.is_empty())
         }
         PartialKind::Sum => {
@@ -127,6 +133,31 @@ proptest! {
         let window = every.map(|every| Window::Fixed { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
         check_partials(&case, block_on(build_shards_with_block_rows(&case.steps, 40)), window, kinds);
+    }
+
+    /// The count makes the scan use block statistics, and then read single columns for the sketch.
+    #[test]
+    fn sketches_have_every_scanned_value(dense in dense_strategy(), mut case in case_strategy()) {
+        case.steps.truncate(4);
+        case.steps.splice(0..0, dense);
+        case.condition = if case.condition == 1 { 1 } else { 0 };
+        let calls = [PartialKind::Count, PartialKind::Sketch].map(|kind| PartialCall { column: 1, kind });
+        let mut request = request(ScanOutput::Partials { window: None, calls: calls.to_vec() });
+        case.apply_to(&mut request);
+        let sources = block_on(build_shards_with_block_rows(&case.steps, 40));
+        let (mut actual, mut expected) = (Vec::new(), Vec::new());
+        for chunk in block_on(run(sources, request)).expect("scan failed") {
+            let ScanChunk::Summaries { mut summaries, .. } = chunk else { continue };
+            let Summary::Sketch(sketch) = summaries.remove(0).summary else { panic!("expected a sketch") };
+            actual.push(sketch.into_estimate());
+        }
+        for (_, rows) in case.expected() {
+            let values = rows.iter().filter_map(|(_, _, row)| row.get("i"));
+            let distinct: hashbrown::HashSet<String> = values.map(|value| format!("{value:?}")).collect();
+            expected.push(distinct.len() as u64);
+        }
+        expected.retain(|count| *count > 0);
+        assert_eq!(actual, expected);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
-use super::summaries::{from_moments, from_segments, from_values};
+use super::summaries::{from_moments, from_segments, from_sketches, from_values};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
@@ -35,7 +35,7 @@ pub(super) async fn from_partials(
         (_, Some(column)) => (column, true),
         (_, None) => return Ok(None),
     };
-    let MergedPartials { windows, columns, moments, values, .. } = partials;
+    let MergedPartials { windows, columns, moments, values, sketches, .. } = partials;
     if *function == Reduce::Segment {
         return Ok(from_segments(partials, context).await?.map(|points| (points, Vec::new())));
     }
@@ -47,6 +47,10 @@ pub(super) async fn from_partials(
     let points = if *function == Reduce::Stddev {
         let moments = requested.position(column, PartialKind::Moments).and_then(|at| moments.get(at));
         from_moments(windows, moments.map_or(&[], Vec::as_slice), plan.ascending, context).await?
+    } else if let Reduce::Sketch(aggregate) = function {
+        let kind = if aggregate.merges { PartialKind::SketchUnion } else { PartialKind::Sketch };
+        let sketches = requested.position(column, kind).and_then(|at| sketches.get(at));
+        from_sketches(*aggregate, windows, sketches.map_or(&[], Vec::as_slice), context).await?
     } else {
         from_columns(function, call.output, column, *uses_window_time, requested, windows, columns)
     };

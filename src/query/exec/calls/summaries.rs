@@ -1,9 +1,9 @@
-//! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())` and segments from the cores'
-//! summaries.
+//! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())`, segments and sketches from the
+//! cores' summaries.
 
 use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::order_key;
-use tidemark_engine::scan::summary::{Moments, Segment, ValueCounts};
+use tidemark_engine::scan::summary::{Moments, Segment, Sketch, ValueCounts};
 
 use crate::context::QueryContext;
 use crate::error::Result;
@@ -11,6 +11,7 @@ use crate::exec::pushed::MergedPartials;
 use crate::functions::Points;
 use crate::functions::counter::encode_segment;
 use crate::functions::distribution::{self, Frequencies};
+use crate::functions::hll::SketchAggregate;
 use crate::functions::reduce::Reduce;
 use crate::functions::statistics::{median_of, median_positions, percentile_position};
 use crate::window::result_time;
@@ -30,6 +31,21 @@ pub(super) async fn from_moments(
             points.push(result_time(*start), Some(Value::Float(deviation)));
         }
         context.consume_cpu_budget(WINDOW_NS).await?;
+    }
+    Ok(points)
+}
+
+pub(super) async fn from_sketches(
+    aggregate: SketchAggregate,
+    windows: &[i64],
+    sketches: &[Option<Sketch>],
+    context: &QueryContext,
+) -> Result<Points> {
+    let mut points = Points::empty(aggregate.output(), &[]);
+    for (start, sketch) in windows.iter().zip(sketches) {
+        let Some(sketch) = sketch else { continue };
+        points.push(result_time(*start), Some(aggregate.finish(sketch.clone())));
+        context.consume_cpu_budget(WINDOW_NS + sketch.cost_ns()).await?;
     }
     Ok(points)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::scan::merge_partials;
 use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanChunk};
-use tidemark_engine::scan::summary::{Moments, Segment, Summary, ValueCounts, WindowSummary};
+use tidemark_engine::scan::summary::{Moments, Segment, Sketch, Summary, ValueCounts, WindowSummary};
 use tidemark_engine::task::YieldBudget;
 
 use crate::context::QueryContext;
@@ -23,13 +23,14 @@ pub(crate) struct MergedPartials {
     /// These are indexed like `columns`, and then by row. They are empty for other kinds of aggregate.
     pub moments: Vec<Vec<Moments>>,
     pub values: Vec<Vec<Vec<ValueCounts>>>,
+    pub sketches: Vec<Vec<Option<Sketch>>>,
     /// The segments of the plan's only call and their rows, by first timestamp and order of arrival.
     pub segments: BTreeMap<(i64, usize), (usize, Segment)>,
 }
 
 impl MergedPartials {
-    /// Returns `None` if a time zone transition makes windows overlap, or if a node has other rules for the
-    /// zone.
+    /// Returns `None` if a time zone transition makes windows overlap, if a node has other rules for the
+    /// zone, or if a core found an invalid sketch.
     pub(crate) async fn merge(
         plan: &Plan,
         calls: &[PartialCall],
@@ -58,8 +59,14 @@ impl MergedPartials {
                 merge_parts(plan, calls, &parts).await
             }
         };
-        let mut merged =
-            Self { windows, columns, moments: Vec::new(), values: Vec::new(), segments: BTreeMap::new() };
+        let mut merged = Self {
+            windows,
+            columns,
+            moments: Vec::new(),
+            values: Vec::new(),
+            sketches: Vec::new(),
+            segments: BTreeMap::new(),
+        };
         // If the windows are irregular: those of the cores, and the query's window for each of them.
         let mut subdivision = None;
         if plan.windows.is_irregular() && plan.windows.interval.is_some() {
@@ -78,8 +85,13 @@ impl MergedPartials {
         if !summaries.is_empty() {
             merged.moments.resize_with(calls.len(), Vec::new);
             merged.values.resize_with(calls.len(), Vec::new);
+            merged.sketches.resize_with(calls.len(), Vec::new);
         }
         for WindowSummary { call, window, summary } in summaries.into_iter().flatten() {
+            if matches!(summary, Summary::InvalidSketch) {
+                return Ok(None);
+            }
+            let cost_ns = WINDOW_NS + summary.variable_cost_ns();
             let window = match &subdivision {
                 _ if plan.windows.interval.is_none() => Some(plan.read_range.0),
                 Some((windows, starts)) => find_window(plan, windows, window).map(|row| starts[row]),
@@ -88,7 +100,7 @@ impl MergedPartials {
             if let Some(row) = window.and_then(|window| find_window(plan, &merged.windows, window)) {
                 merged.add_summary(call as usize, row, summary);
             }
-            context.consume_cpu_budget(WINDOW_NS).await?;
+            context.consume_cpu_budget(cost_ns).await?;
         }
         Ok(Some(merged))
     }
@@ -106,6 +118,14 @@ impl MergedPartials {
             Summary::Segment(segment) => {
                 self.segments.insert((segment.first.0, self.segments.len()), (row, segment));
             }
+            Summary::Sketch(sketch) => {
+                self.sketches[call].resize(self.windows.len(), None);
+                match &mut self.sketches[call][row] {
+                    Some(merged) => merged.union_with(&sketch),
+                    empty => *empty = Some(sketch),
+                }
+            }
+            Summary::InvalidSketch => {}
             Summary::Moments(moments) => {
                 self.moments[call].resize_with(self.windows.len(), Moments::default);
                 self.moments[call][row].merge(moments);

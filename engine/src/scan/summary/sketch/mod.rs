@@ -19,14 +19,21 @@
 //!
 //! The result depends only on the set of values, not on their order or on how sketches were merged.
 
+mod slots;
 #[cfg(test)]
 mod tests;
+
+use std::ops::Range;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use xxhash_rust::xxh64::xxh64;
 
+pub(super) use self::slots::SketchSlots;
+use crate::model::binary::{BinaryCodec, Malformed};
+use crate::model::column_binary::{put_numbers, take_numbers};
 use crate::model::varint::{put_varint, take_varint};
+use crate::model::{Column, ColumnData};
 
 const PREFIX: &str = "HLL_";
 const VERSION: u8 = 2;
@@ -45,10 +52,18 @@ const EXTRA_BITS: u8 = KEY_BITS - PRECISION;
 /// InfluxDB switches to registers when the encoded keys are larger, at about 34,000 keys. This limit is a
 /// little higher, so that its sparse sketches stay sparse and give the same estimate.
 const KEYS_MAX: usize = 36_000;
-/// The number of new keys that are sorted at once.
+/// Bounds on the number of new keys that are sorted at once. Between them, it equals the number of sorted
+/// keys, so that repeated values use little memory.
+const UNSORTED_KEYS_MIN: usize = 64;
 const UNSORTED_KEYS_MAX: usize = 2048;
 /// Bounds the work of decoding. A valid sketch has at most about 100 kB.
 const TEXT_BYTES_MAX: usize = 256 << 10;
+
+/// Estimated costs of adding a value, and of processing one byte of a sketch, in nanoseconds.
+const VALUE_NS: u64 = 50;
+const SKETCH_BYTE_NS: u64 = 4;
+/// The cost after which [`Sketch::add_step`] returns, so that its caller can yield.
+const STEP_NS: u64 = 20_000;
 
 /// The bias correction of LogLog-Beta for 2^16 registers: the factor of the number of empty registers `z`,
 /// and the coefficients of the first seven powers of `ln(z + 1)`.
@@ -64,7 +79,7 @@ const BETA_POWERS: [f64; 7] = [
 ];
 
 /// Estimates the number of distinct values, with a standard error of 0.4%.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Sketch {
     /// Empty if the sketch is dense. The first `sorted_count` keys are sorted and distinct.
     keys: Vec<u32>,
@@ -79,7 +94,45 @@ impl Sketch {
         (self.keys.capacity() * size_of::<u32>() + self.registers.len()) as u64
     }
 
-    pub fn add(&mut self, value: &[u8]) {
+    /// Returns the estimated cost of merging, encoding or counting the sketch, in nanoseconds.
+    pub fn cost_ns(&self) -> u64 {
+        VALUE_NS + SKETCH_BYTE_NS * self.bytes()
+    }
+
+    /// Adds some rows from the start of `rows`, skipping nulls, and advances the range. Returns the estimated
+    /// cost in nanoseconds. If `merges` is set, strings are encoded sketches, and a malformed one is returned
+    /// as the error.
+    pub fn add_step<'a>(
+        &mut self,
+        column: &'a Column,
+        rows: &mut Range<usize>,
+        merges: bool,
+    ) -> Result<u64, &'a [u8]> {
+        let mut cost_ns = 0;
+        while cost_ns < STEP_NS {
+            let Some(row) = rows.next() else { break };
+            cost_ns += VALUE_NS;
+            match &column.data {
+                _ if !column.is_present(row) => {}
+                ColumnData::Float(values) => self.add(&values[row].to_be_bytes()),
+                ColumnData::Integer(values) => self.add(&values[row].to_be_bytes()),
+                ColumnData::Unsigned(values) => self.add(&values[row].to_be_bytes()),
+                ColumnData::Boolean(values) => self.add(&[u8::from(values[row])]),
+                ColumnData::String(values) if merges => {
+                    let text = values.get(row);
+                    self.merge(text).ok_or(text)?;
+                    cost_ns += SKETCH_BYTE_NS * text.len() as u64;
+                }
+                ColumnData::String(values) => {
+                    self.add(values.get(row));
+                    cost_ns += values.get(row).len() as u64;
+                }
+            }
+        }
+        Ok(cost_ns)
+    }
+
+    fn add(&mut self, value: &[u8]) {
         self.add_keys(&[key_of(xxh64(value, 0))]);
     }
 
@@ -89,7 +142,9 @@ impl Sketch {
             return raise_registers(&mut self.registers, keys);
         }
         self.keys.extend_from_slice(keys);
-        if self.keys.len() - self.sorted_count >= UNSORTED_KEYS_MAX {
+        if self.keys.len() - self.sorted_count
+            >= self.sorted_count.clamp(UNSORTED_KEYS_MIN, UNSORTED_KEYS_MAX)
+        {
             self.sort_keys();
         }
     }
@@ -110,9 +165,29 @@ impl Sketch {
         self.sorted_count = 0;
     }
 
+    fn add_registers(&mut self, ranks: &[u8]) {
+        self.make_dense();
+        self.registers.iter_mut().zip(ranks).for_each(|(own, rank)| *own = (*own).max(*rank));
+    }
+
+    /// Drops repeated keys and spare capacity.
+    fn compacted(mut self) -> Self {
+        self.sort_keys();
+        self.keys.shrink_to_fit();
+        self
+    }
+
+    /// Adds the values of `other`.
+    pub fn union_with(&mut self, other: &Self) {
+        match other.registers.is_empty() {
+            true => self.add_keys(&other.keys),
+            false => self.add_registers(&other.registers),
+        }
+    }
+
     /// Adds the values of an encoded sketch. Returns `None`, and changes nothing, if it is malformed.
     #[must_use]
-    pub fn merge(&mut self, text: &[u8]) -> Option<()> {
+    fn merge(&mut self, text: &[u8]) -> Option<()> {
         // A numeric fill produces empty strings, and InfluxDB writes a bare prefix for "no values".
         if text.is_empty() || text == PREFIX.as_bytes() {
             return Some(());
@@ -121,11 +196,7 @@ impl Sketch {
         let bytes = STANDARD.decode(encoded).ok()?;
         match bytes.strip_prefix(&[VERSION, PRECISION])? {
             [SPARSE, rest @ ..] => self.add_keys(&decode_keys(rest)?),
-            [DENSE, rest @ ..] => {
-                let ranks = decode_registers(rest)?;
-                self.make_dense();
-                self.registers.iter_mut().zip(ranks).for_each(|(own, rank)| *own = (*own).max(*rank));
-            }
+            [DENSE, rest @ ..] => self.add_registers(decode_registers(rest)?),
             _ => return None,
         }
         Some(())
@@ -172,6 +243,27 @@ impl Sketch {
     }
 }
 
+/// The form between nodes: the keys and the registers, at least one of which is empty.
+impl BinaryCodec for Sketch {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.keys.len() as u32).put(out);
+        put_numbers(out, self.keys.as_slice());
+        self.registers.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let count = u32::take(bytes)? as usize;
+        let keys: Vec<u32> = take_numbers(bytes, count)?;
+        let registers: Vec<u8> = BinaryCodec::take(bytes)?;
+        let is_valid = match registers.is_empty() {
+            true => count <= KEYS_MAX + UNSORTED_KEYS_MAX && keys.iter().copied().all(is_valid_key),
+            false => keys.is_empty() && are_valid_registers(&registers),
+        };
+        let sorted_count = if keys.is_sorted_by(|a, b| a < b) { count } else { 0 };
+        if is_valid { Ok(Self { keys, sorted_count, registers }) } else { Err(Malformed("invalid sketch")) }
+    }
+}
+
 fn key_of(hash: u64) -> u32 {
     let prefix = (hash >> (64 - KEY_BITS)) as u32;
     let rank = ((hash << PRECISION).leading_zeros() as u8 + 1).min(RANK_MAX);
@@ -190,6 +282,10 @@ fn is_valid_key(key: u32) -> bool {
     register < REGISTERS && rank <= RANK_MAX && (rank <= EXTRA_BITS) == (key & 1 == 0)
 }
 
+fn are_valid_registers(ranks: &[u8]) -> bool {
+    ranks.len() == REGISTERS && ranks.iter().all(|rank| *rank <= RANK_MAX)
+}
+
 #[inline]
 fn raise_registers(registers: &mut [u8], keys: &[u32]) {
     for (register, rank) in keys.iter().copied().map(register_and_rank) {
@@ -204,8 +300,7 @@ fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
 }
 
 fn decode_registers(mut bytes: &[u8]) -> Option<&[u8]> {
-    let is_complete = take_u32(&mut bytes)? as usize == REGISTERS && bytes.len() == REGISTERS;
-    (is_complete && bytes.iter().all(|rank| *rank <= RANK_MAX)).then_some(bytes)
+    (take_u32(&mut bytes)? as usize == REGISTERS && are_valid_registers(bytes)).then_some(bytes)
 }
 
 fn decode_keys(mut bytes: &[u8]) -> Option<Vec<u32>> {
