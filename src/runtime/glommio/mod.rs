@@ -274,7 +274,7 @@ where
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Instant;
 
@@ -284,24 +284,50 @@ mod tests {
     use crate::policy::DEFAULT_SLICE;
     use crate::short_query::SHORT_QUERY_MAX;
 
-    /// Spins for `time`, yielding every 100 µs.
-    async fn work(time: Duration) {
-        let start = Instant::now();
-        while start.elapsed() < time {
+    /// Runs `test` on a core. Unlike a bare executor, a core recovers from missed wakeups.
+    pub(crate) fn on_core<F: Future<Output = ()> + 'static>(test: fn(Runtime) -> F) {
+        let core = start_core(0, None, IO_MEMORY_BYTES, 1, test);
+        core.expect("failed to start the core").join().expect("the core panicked");
+    }
+
+    /// Spins for `time`, yielding every 100 µs. As in [`ShortQuery`], the time between polls does not count.
+    async fn work(mut time: Duration) {
+        while !time.is_zero() {
             let step_start = Instant::now();
             while step_start.elapsed() < Duration::from_micros(100) {
                 std::hint::spin_loop();
             }
+            time = time.saturating_sub(step_start.elapsed());
             futures_lite::future::yield_now().await;
         }
     }
 
-    /// Spins for less than the long query threshold. Returns whether the thread was descheduled meanwhile,
-    /// because that time also counts toward the threshold.
-    async fn work_briefly() -> bool {
-        let start = Instant::now();
+    /// Spins for less than the long query threshold, and returns whether the running query is still short.
+    ///
+    /// Returns `None` if the query was demoted and the threshold has passed since `created_at`. The thread
+    /// may then have been descheduled during a poll, which counts as run time, so the caller must try again.
+    async fn stays_short(core: &Runtime, created_at: Instant) -> Option<bool> {
         work(SHORT_QUERY_MAX / 4).await;
-        start.elapsed() > SHORT_QUERY_MAX / 2
+        let is_short = !core.is_long_query();
+        (is_short || created_at.elapsed() <= SHORT_QUERY_MAX).then_some(is_short)
+    }
+
+    /// Returns whether a new query that does little work stays short.
+    async fn new_query_stays_short(runtime: &Runtime) -> bool {
+        loop {
+            let (core, created_at) = (runtime.clone(), Instant::now());
+            let query = async move { stays_short(&core, created_at).await };
+            if let Some(is_short) = runtime.run(Priority::Query, query).await.unwrap() {
+                return is_short;
+            }
+        }
+    }
+
+    fn thread_cpu_time() -> Duration {
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: `time` is valid for writes during the call.
+        assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) }, 0);
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
     }
 
     #[test]
@@ -332,35 +358,26 @@ mod tests {
     }
 
     #[test]
+    fn brief_query_is_not_demoted() {
+        on_core(|runtime| async move { assert!(new_query_stays_short(&runtime).await) });
+    }
+
+    #[test]
     fn demoted_long_query_still_receives_messages() {
-        let (request_sender, requests) = flume::bounded::<u32>(1);
-        let (response_sender, responses) = flume::bounded::<u32>(1);
-        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
-            loop {
-                let (request_sender, responses) = (request_sender.clone(), responses.clone());
-                let result = runtime.run(Priority::Query, async move {
-                    let queue = || glommio::executor().current_task_queue();
-                    let initial_queue = queue();
-                    let was_descheduled = work_briefly().await;
-                    let later_queue = queue();
-                    work(SHORT_QUERY_MAX * 2).await;
-                    request_sender.send_async(20).await.expect("the responder thread has exited");
-                    let response =
-                        responses.recv_async().await.expect("the responder thread sent no response");
-                    (was_descheduled, (initial_queue == later_queue, initial_queue == queue(), response))
-                });
-                let (was_descheduled, result) = result.await.expect("the query task was dropped");
-                if !was_descheduled {
-                    return result;
-                }
-            }
+        on_core(|runtime| async move {
+            let (request_sender, requests) = flume::bounded::<u32>(1);
+            let (response_sender, responses) = flume::bounded::<u32>(1);
+            std::thread::spawn(move || response_sender.send(requests.recv().unwrap() + 1));
+            let core = runtime.clone();
+            let query = async move {
+                let was_long = core.is_long_query();
+                work(SHORT_QUERY_MAX * 2).await;
+                request_sender.send_async(20).await.expect("the responder thread has exited");
+                let response = responses.recv_async().await.ok();
+                (was_long, core.is_long_query(), response)
+            };
+            assert_eq!(runtime.run(Priority::Query, query).await, Some((false, true, Some(21))));
         });
-        let responder = std::thread::spawn(move || {
-            requests.iter().try_for_each(|number| response_sender.send(number + 1))
-        });
-        let result = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(result, (true, false, 21));
-        assert!(responder.join().expect("the responder thread panicked").is_ok());
     }
 
     #[test]
@@ -408,18 +425,13 @@ mod tests {
                 let before = core.is_long_query();
                 core.mark_long_query().await;
                 let after = core.is_long_query();
-                let other = core.clone();
                 // One query marking itself as long must not affect the next query.
-                let next = core.run(Priority::Query, async move {
-                    futures_lite::future::yield_now().await;
-                    other.is_long_query()
-                });
-                (before, after, next.await)
+                (before, after, new_query_stays_short(&core).await)
             });
             result.await
         });
         let result = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(result, Some((false, true, Some(false))));
+        assert_eq!(result, Some((false, true, true)));
     }
 
     #[test]
@@ -429,32 +441,31 @@ mod tests {
             let (result_sender, result) = flume::unbounded();
             let connection = Rc::new(Cell::new(Priority::Interactive));
             runtime.spawn_with_dynamic_priority(connection, async move {
-                let queue = || glommio::executor().current_task_queue();
-                let connection_queue = queue();
                 let done = Rc::new(Cell::new(false));
                 let is_done = Rc::clone(&done);
                 core.begin_query(async move { is_done.set(true) }, || false).await;
                 assert!(done.get(), "a short query must complete inline");
+                // A query that only waits is not demoted, so it leaves this task by detaching.
+                let (resume, resumed) = flume::bounded::<()>(1);
+                let waiting = async move { resumed.recv_async().await.unwrap() };
+                let detached = futures_lite::future::poll_once(core.begin_query(waiting, || true)).await;
+                assert!(detached.is_some(), "the query did not detach");
+                resume.send_async(()).await.expect("the detached query was dropped");
                 loop {
                     let (chunks, received) = flume::unbounded();
                     let first = received.clone();
+                    let (query_core, created_at) = (core.clone(), Instant::now());
                     let query = async move {
-                        let was_descheduled = work_briefly().await;
-                        let _ = chunks.send((queue() == connection_queue, was_descheduled));
+                        let _ = chunks.send(stays_short(&query_core, created_at).await);
                         work(SHORT_QUERY_MAX * 2).await;
-                        let _ = chunks.send((queue() == connection_queue, was_descheduled));
+                        let _ = chunks.send(Some(!query_core.is_long_query()));
                     };
                     core.begin_query(query, move || !first.is_empty()).await;
-                    let chunks = [
-                        received.try_recv().ok(),
-                        received.try_recv().ok(),
-                        received.recv_async().await.ok(),
-                    ];
-                    if !chunks.iter().flatten().any(|(_, was_descheduled)| *was_descheduled) {
-                        let _ = result_sender
-                            .send(chunks.map(|chunk| {
-                                chunk.map(|(is_on_connection_queue, _)| is_on_connection_queue)
-                            }));
+                    let inline_chunks = received.len();
+                    let is_short_at_first = received.recv_async().await.unwrap();
+                    let is_short_at_end = received.recv_async().await.unwrap();
+                    if is_short_at_first.is_some() {
+                        let _ = result_sender.send((inline_chunks, is_short_at_first, is_short_at_end));
                         return;
                     }
                 }
@@ -462,7 +473,7 @@ mod tests {
             result.recv_async().await.ok()
         });
         let result = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(result, Some([Some(true), None, Some(false)]));
+        assert_eq!(result, Some((1, Some(true), Some(false))));
     }
 
     #[test]
@@ -497,11 +508,11 @@ mod tests {
                 work(SHORT_QUERY_MAX * 2).await;
                 let mut slices = Vec::new();
                 while slices.len() < 200 {
-                    let start = Instant::now();
+                    let start = thread_cpu_time();
                     while !glommio::executor().need_preempt() {
                         std::hint::spin_loop();
                     }
-                    slices.push(start.elapsed());
+                    slices.push(thread_cpu_time() - start);
                     futures_lite::future::yield_now().await;
                 }
                 slices.sort_unstable();
