@@ -107,9 +107,25 @@ fn time_until_next_multiple(uptime: Duration, interval: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use glommio::LocalExecutor;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::{Context, Wake};
 
     use super::*;
+    use crate::glommio::tests::on_core;
+
+    struct WakeFlag(AtomicBool);
+
+    impl Wake for WakeFlag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a timer that never expires.
+    fn sleep_forever(_: Duration) -> LocalFuture<()> {
+        Box::pin(std::future::pending())
+    }
 
     #[test]
     fn ticks_are_aligned_regardless_of_when_the_wait_starts() {
@@ -127,23 +143,24 @@ mod tests {
 
     #[test]
     fn idle_core_ticks_slowly_and_new_work_wakes_waiters() {
-        LocalExecutor::default().run(async {
-            let heartbeat = Heartbeat::new(crate::glommio::sleep);
-            assert_eq!(heartbeat.interval(), HOUSEKEEPING_INTERVAL);
-            heartbeat.idle_beats.set(BEATS_UNTIL_IDLE);
-            assert_eq!(heartbeat.interval(), IDLE_INTERVAL);
-            let start = Instant::now();
-            let waits = [(); 3].map(|()| glommio::spawn_local(Rc::clone(&heartbeat).next_tick()).detach());
-            futures_lite::future::yield_now().await;
-            heartbeat.record_work();
-            for wait in waits {
-                wait.await;
-            }
-            // Without the early wakeup, waiting tasks would sleep for almost the whole interval.
-            assert!(start.elapsed() < IDLE_INTERVAL * 3 / 4, "the waiters were not woken");
-            assert!(heartbeat.waiters.borrow().is_empty());
-            assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, 0));
+        let heartbeat = Heartbeat::new(sleep_forever);
+        assert_eq!(heartbeat.interval(), HOUSEKEEPING_INTERVAL);
+        heartbeat.idle_beats.set(BEATS_UNTIL_IDLE);
+        assert_eq!(heartbeat.interval(), IDLE_INTERVAL);
+        let waits = [(); 3].map(|()| {
+            let flag = Arc::new(WakeFlag(AtomicBool::new(false)));
+            let waker = Waker::from(Arc::clone(&flag));
+            let mut tick = Box::pin(Rc::clone(&heartbeat).next_tick());
+            assert!(tick.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+            (tick, flag)
         });
+        heartbeat.record_work();
+        for (mut tick, flag) in waits {
+            assert!(flag.0.load(Ordering::Relaxed), "a waiter was not woken");
+            assert!(tick.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready());
+        }
+        assert!(heartbeat.waiters.borrow().is_empty());
+        assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, 0));
     }
 
     #[test]
@@ -158,7 +175,7 @@ mod tests {
 
     #[test]
     fn repeated_waits_register_one_waker() {
-        LocalExecutor::default().run(async {
+        on_core(|_| async {
             let heartbeat = Heartbeat::new(crate::glommio::sleep);
             for _ in 0..3 {
                 heartbeat.wait_aligned(Duration::from_millis(2)).await;

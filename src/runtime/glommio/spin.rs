@@ -56,9 +56,8 @@ impl Spinner {
 
 #[cfg(test)]
 mod tests {
-    use glommio::LocalExecutor;
-
     use super::*;
+    use crate::glommio::tests::on_core;
     use crate::heartbeat::Heartbeat;
 
     /// Waits until the core stops spinning.
@@ -70,7 +69,7 @@ mod tests {
 
     #[test]
     fn core_spins_briefly_and_only_without_other_work() {
-        LocalExecutor::default().run(async {
+        on_core(|_| async {
             let queue = glommio::executor().current_task_queue();
             let other_work_ticker = Ticker::for_other_work(queue, &Heartbeat::new(crate::glommio::sleep));
             let spinner = Spinner::new(queue, Rc::clone(&other_work_ticker));
@@ -80,12 +79,10 @@ mod tests {
             wait_until_stopped(&spinner).await;
             spinner.keep_awake();
             assert!(spinner.is_ticking.get());
-            other_work_ticker.before_poll();
+            other_work_ticker.is_active.set(true);
             spinner.until.set(Instant::now() + Duration::from_secs(3_600));
             // Other work stops the spinning before the deadline.
             wait_until_stopped(&spinner).await;
-            // On a busy machine, the ticker may already have gone idle again.
-            other_work_ticker.before_poll();
             spinner.keep_awake();
             assert!(!spinner.is_ticking.get());
         });
