@@ -37,33 +37,40 @@ impl TimerSet {
 
 #[cfg(test)]
 mod tests {
-    use glommio::LocalExecutor;
+    use glommio::{LocalExecutorBuilder, Placement};
 
     use super::*;
+    use crate::glommio::FIRST_SLICE;
 
-    /// Returns the number of scheduler runs while the executor's only task sleeps.
-    async fn scheduler_runs_while_asleep() -> u64 {
-        let runs = || glommio::executor().executor_stats().scheduler_runs();
-        let before = runs();
-        glommio::timer::sleep(Duration::from_millis(300)).await;
-        runs() - before
+    /// Returns the number of scheduler runs while the executor's only task sleeps under an alarm with
+    /// `timers` timers. Takes the minimum of several sleeps, because unrelated wakeups are counted too.
+    async fn scheduler_runs_while_asleep(timers: usize) -> u64 {
+        // Reading the statistics resets them.
+        let take_runs = || glommio::executor().executor_stats().scheduler_runs();
+        let mut runs = u64::MAX;
+        for _ in 0..3 {
+            let alarm = TimerSet::new(timers);
+            alarm.set(Duration::from_millis(2));
+            take_runs();
+            glommio::timer::sleep(Duration::from_millis(300)).await;
+            runs = runs.min(take_runs());
+        }
+        runs
     }
 
     #[test]
     fn alarm_wakes_the_executor_without_waking_a_task() {
-        LocalExecutor::default().run(async {
-            // Take the minimum of several runs, because unrelated wakeups are counted too.
-            let (mut with_alarm, mut without_alarm) = (u64::MAX, u64::MAX);
-            for _ in 0..3 {
-                without_alarm = without_alarm.min(scheduler_runs_while_asleep().await);
-                let alarm = TimerSet::new(3);
-                alarm.set(Duration::from_millis(2));
-                with_alarm = with_alarm.min(scheduler_runs_while_asleep().await);
+        // A time slice that expires during a pause would cause a missed wakeup.
+        let builder = LocalExecutorBuilder::new(Placement::Unbound).preempt_timer(FIRST_SLICE);
+        let is_woken = builder.make().unwrap().run(async {
+            // All timers expire together during a long pause, which spoils that attempt.
+            for _ in 0..10 {
+                if scheduler_runs_while_asleep(3).await > scheduler_runs_while_asleep(0).await {
+                    return true;
+                }
             }
-            assert!(
-                with_alarm > without_alarm,
-                "{with_alarm} scheduler runs with an alarm, {without_alarm} without"
-            );
+            false
         });
+        assert!(is_woken, "the alarm caused no additional scheduler runs");
     }
 }
