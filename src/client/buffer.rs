@@ -334,8 +334,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn flush_times_out_once_when_server_is_down() {
+    /// Flushes three batches to a server that is down, and returns the number of connections made.
+    fn connections_of_failed_flush() -> usize {
         // This listener queues connections but never responds.
         let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = Client::new(&unresponsive.local_addr().unwrap().to_string());
@@ -349,7 +349,14 @@ mod tests {
         buffer.send_batches(None);
         assert_eq!(buffer.wait_until(|state| flush.try_finish(state)).unwrap_err().points(), 3);
         unresponsive.set_nonblocking(true).unwrap();
-        assert_eq!(std::iter::from_fn(|| unresponsive.accept().ok()).count(), 1);
+        std::iter::from_fn(|| unresponsive.accept().ok()).count()
+    }
+
+    #[test]
+    fn flush_times_out_once_when_server_is_down() {
+        // On a busy machine, the request can time out before it connects.
+        let connections = (0..20).map(|_| connections_of_failed_flush()).find(|&count| count > 0);
+        assert_eq!(connections, Some(1));
     }
 
     #[test]

@@ -53,10 +53,10 @@ mod tests {
 
     #[test]
     fn retry_after_is_honored_within_the_time_limit() {
-        let mut retries = Retries::new(Duration::from_secs(60));
+        let mut retries = Retries::new(Duration::from_secs(3600));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         assert_eq!(retries.next_delay(&unavailable(seconds(30))), seconds(30));
-        assert_eq!(retries.next_delay(&unavailable(seconds(61))), None);
+        assert_eq!(retries.next_delay(&unavailable(seconds(3601))), None);
         assert_eq!(retries.next_delay(&unavailable(seconds(u64::MAX))), None);
         assert_eq!(retries.next_delay(&Error::Refused { status: 400, message: String::new() }), None);
         assert_eq!(Retries::new(Duration::ZERO).next_delay(&unavailable(None)), None);

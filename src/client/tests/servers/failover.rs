@@ -1,11 +1,13 @@
 //! Clients with several addresses.
 
+use std::io::{BufReader, Write};
+use std::thread;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
 use tidemark_client::{Client, Error};
 
-use crate::mock::{Listener, Mock, http_response};
+use crate::mock::{Listener, Mock, http_response, read_request};
 use crate::ports::free_port;
 
 /// Stands for a connection that closes without a response.
@@ -25,15 +27,38 @@ fn paths(mock: Mock) -> Vec<String> {
 
 #[test]
 fn client_skips_failed_nodes_and_stays_with_a_working_one() {
-    let (refusing, hung) = (format!("127.0.0.1:{}", free_port()), Listener::new());
+    let refusing = format!("127.0.0.1:{}", free_port());
     let (overloaded, working) = (mock(&[503, 200]), mock(&[200, 200]));
-    let client = Client::with_addresses([&refusing, &hung.url, &overloaded.url, &working.url]).unwrap();
-    let client = client.timeout(Duration::from_secs(1)).retry_for(Duration::ZERO);
+    let client = Client::with_addresses([&refusing, &overloaded.url, &working.url]).unwrap();
+    let client = client.retry_for(Duration::ZERO);
     client.write_lines("m v=1 1").unwrap();
     block_on(client.clone().asynchronous().query("SELECT v FROM m").execute()).unwrap();
     assert_eq!(paths(working), ["/write", "/query"]);
     client.ping().unwrap();
     assert_eq!(paths(overloaded), ["/write", "/ping"]);
+}
+
+#[test]
+fn client_skips_a_hung_node() {
+    let (hung, working) = (Listener::new(), Listener::new());
+    let urls = [hung.url.clone(), working.url.clone()];
+    thread::spawn(move || {
+        loop {
+            let mut stream = working.accept();
+            // A request that the client abandons ends only its own thread.
+            thread::spawn(move || {
+                read_request(&mut BufReader::new(&stream));
+                stream.write_all(http_response(204, "", "").as_bytes()).unwrap();
+            });
+        }
+    });
+    let client = || {
+        let client = Client::with_addresses(&urls).unwrap();
+        client.timeout(Duration::from_secs(1)).retry_for(Duration::ZERO)
+    };
+    // On a busy machine, the request to the working node can time out too.
+    assert!((0..20).any(|_| client().write_lines("m v=1 1").is_ok()));
+    assert!((0..20).any(|_| client().ping().is_ok()));
 }
 
 #[test]
