@@ -124,7 +124,7 @@ impl Catalog {
             .iter()
             .map(|(text, field_type)| Name { text: (*text).into(), field_type: (*field_type).into() })
             .collect();
-        self.0.lock().unwrap().lists.insert(list, (Instant::now(), CACHE_TTL, names.into()));
+        self.0.lock().unwrap().lists.insert(list, (Instant::now(), Duration::MAX, names.into()));
     }
 }
 

@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn a_file_of_open_quotes_is_read_in_linear_time() {
         let line = "log s=\"it\\\"s open 1\n";
-        let started = std::time::Instant::now();
+        let cpu_seconds = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).tv_sec;
+        let started = cpu_seconds();
         let text = line.repeat(20_000);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
@@ -233,6 +234,6 @@ mod tests {
             count += 1;
         }
         assert_eq!(count, 20_000);
-        assert!(started.elapsed().as_secs() < 20);
+        assert!(cpu_seconds() - started < 20);
     }
 }
