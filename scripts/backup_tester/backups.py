@@ -98,7 +98,7 @@ class Backups:
 
     def _back_up(self, scope: Scope) -> None:
         node = self._source.any_node()
-        groups = observe.read_groups(node)
+        groups, drops = observe.read_groups(node), self._source.drops.copy()
         state = predict.backup(self._source.state, groups, scope)
         if scope != Scope() and not state.points:
             raise NotApplicable
@@ -107,11 +107,12 @@ class Backups:
         # An interrupted run may have saved a snapshot too. If it is complete, it has the same state.
         for row in rows[len(self.snapshots) : -1] if result.was_interrupted else []:
             if row["complete"]:
-                self.snapshots.append(Snapshot(row["id"], scope, state, groups))
+                self.snapshots.append(Snapshot(row["id"], scope, state, groups, drops))
             else:
                 self._tools.run("backup prune", ["-snapshot", row["id"]]).expect(0)
                 rows.remove(row)
-        self.snapshots.append(Snapshot(result.stdout.splitlines()[-1].split()[1][:8], scope, state, groups))
+        new_id = result.stdout.splitlines()[-1].split()[1][:8]
+        self.snapshots.append(Snapshot(new_id, scope, state, groups, drops))
         self._check_list(rows)
 
     def _run_to_completion(self, command: str, flags: list[str]) -> Exit:

@@ -60,6 +60,7 @@ class Source:
     def __init__(self, cluster: Cluster, random: Random, journal: Journal) -> None:
         self.cluster = cluster
         self.state = State()
+        self.drops: Counter[Entry] = Counter()
         self._random = random
         self._journal = journal
 
@@ -142,6 +143,7 @@ class Source:
     def drop_database(self) -> None:
         database = pick(self._random, self.state.entries("database")).database
         self._execute(f"DROP DATABASE {database}")
+        self.drops.update(entry for entry in self.state.metadata if entry.database == database)
         self.state.remove_entries(lambda entry: entry.database == database)
         self.state.remove_points(lambda point: point.database == database)
 
@@ -158,6 +160,7 @@ class Source:
     def drop_policy(self) -> None:
         entry = pick(self._random, self.state.entries("policy"))
         self._execute(f"DROP RETENTION POLICY {entry.name} ON {entry.database}")
+        self.drops[entry] += 1
         del self.state.metadata[entry]
         if self.state.metadata.get(Entry("default", entry.database)) == entry.name:
             del self.state.metadata[Entry("default", entry.database)]

@@ -10,6 +10,7 @@ only ever cuts shortly after the start of one. So a point's time alone decides w
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeVar
@@ -158,6 +159,26 @@ class Snapshot:
     state: State
     # All shard groups of the source, including those outside the scope.
     groups: list[Group]
+    # How often each database and policy had been dropped, which tells apart those with the same name.
+    drops: Counter[Entry]
+
+    def selected(self, kind: str) -> set[tuple[Entry, int]]:
+        """Returns the identities of the databases or policies in the scope."""
+        return {
+            (entry, self.drops[entry])
+            for entry in self.state.metadata
+            if entry.kind == kind
+            and self.scope.database in (None, entry.database)
+            and (kind == "database" or self.scope.policy in (None, entry.name))
+        }
+
+    def supersedes(self, older: "Snapshot") -> bool:
+        """A snapshot that selects by name cannot tell a drop from a rename."""
+        return (
+            self.scope.covers(older.scope)
+            and (self.scope.database is None or self.selected("database") == older.selected("database"))
+            and (self.scope.policy is None or self.selected("policy") >= older.selected("policy"))
+        )
 
 
 def differences(expected: Mapping[Key, object], found: Mapping[Key, object]) -> list[str]:

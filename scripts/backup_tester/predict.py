@@ -40,7 +40,7 @@ def keep_last(snapshots: list[Snapshot], count: int) -> list[Snapshot]:
     kept: list[Snapshot] = []
     for snapshot in reversed(snapshots):
         rank = sum(counted_as(newer.scope) == counted_as(snapshot.scope) for newer in kept)
-        if rank < count or not any(newer.scope.covers(snapshot.scope) for newer in kept):
+        if rank < count or not any(newer.supersedes(snapshot) for newer in kept):
             kept.insert(0, snapshot)
     return kept
 
