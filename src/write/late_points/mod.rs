@@ -18,10 +18,11 @@
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores
 //! reported windows that it is not due to compute yet.
 
+mod binary;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use tidemark_engine::binary_struct;
 use tidemark_engine::model::{Batch, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
@@ -89,19 +90,6 @@ impl TimeRangeSet {
         }
     }
 }
-
-binary_struct!(LatePointsWatch {
-    id,
-    policy,
-    database,
-    retention_policy,
-    measurement,
-    before,
-    granularity_ns
-});
-binary_struct!(LatePointRanges { watch_id, ranges, replica_ranges });
-binary_struct!(LatePointsPoll { watches, acknowledged });
-binary_struct!(LatePointsReport { id, by_watch });
 
 impl LatePointsWatch {
     /// Returns the start of the bucket that contains `time`. Late points are recorded in buckets of
