@@ -103,9 +103,11 @@ class Aggregation:
             (SELECT {stored}, t, ({call.argument.sql})::DOUBLE v FROM ({self.source})) WHERE v IS NOT NULL
             WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
         if call.function == "time_weighted_mean":
+            inner = self.query.subquery
+            end = min(self.end, inner.time_range[1]) if inner and inner.time_range else self.end
             return f"""
                 SELECT {self.keys}, lo AS t, sum(v * held) / sum(held) a{number} FROM (
-                    SELECT *, least(next_t, hi, {self.end}) - greatest(t, lo, {self.start}) held
+                    SELECT *, least(next_t, hi, {end}) - greatest(t, lo, {self.start}) held
                     FROM (SELECT *, lead(t) OVER w next_t FROM {points}), {self.windows})
                 WHERE held > 0 GROUP BY ALL"""
         divisor = f"(sum(t - old_t) / {call.parameter}e9)" if call.function == "rate" else "1"

@@ -2,6 +2,7 @@
 
 from random import Random
 
+from .data import TAGS
 from .model import Call, Expr, Kind, Precision, Query
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]
@@ -20,12 +21,15 @@ def functions(query: Query, argument: Expr) -> list[str]:
     if regrouped:
         # The rows of a group can share a timestamp.
         names = [name for name in names if name not in ("first", "last")]
-    has_parts = query.parts or (query.subquery and query.subquery.parts)
+    inner = query.subquery
+    has_parts = query.parts or (inner and inner.parts)
+    # Counter functions reject such a subquery.
+    mixed = inner and not inner.calls and (inner.row_limit or inner.series_limit) and inner.tags != list(TAGS)
     if argument.precision == Precision.APPROXIMATE:
         names = [name for name in names if name not in ("min", "max")]
-    elif argument.numeric and not (has_parts or query.transformation):
+    elif argument.numeric and not (has_parts or mixed or query.transformation):
         # Without a time range, a time-weighted mean depends on now().
-        names += COUNTERS if query.time_range else COUNTERS[:2]
+        names += COUNTERS if query.time_range or inner else COUNTERS[:2]
     if query.fill == "carry":
         names = [name for name in names if name in (*CARRIED, "mode", "time_weighted_mean")]
     if query.fill == "linear":

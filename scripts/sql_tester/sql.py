@@ -59,7 +59,7 @@ def translate(oracle: Oracle, query: Query) -> str:
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
     if query.nested:
         # The tags that tell series apart for a counter function.
-        tags = query.tags if query.calls or query.order or query.row_limit else list(TAGS)
+        tags = query.tags if query.calls else list(TAGS)
         columns.append(f"concat_ws(',', {', '.join(['series', *tags])}) AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:

@@ -272,8 +272,12 @@ impl Builder<'_> {
             }
             PartKind::ByDateParts(reducers)
         } else if is_counter_function(&call.name) {
-            dimensions
-                .extend(select.tag_keys().into_iter().filter(|tag| !self.plan.dimensions.contains(tag)));
+            dimensions.extend(
+                select
+                    .tag_keys(&self.plan.dimensions)?
+                    .into_iter()
+                    .filter(|tag| !self.plan.dimensions.contains(tag)),
+            );
             let function = counter_function(&select, call)?;
             match segment_windows(&select) {
                 None => {
@@ -346,14 +350,14 @@ impl Builder<'_> {
 }
 
 fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunction> {
-    let (kind, compiled) = (select.type_of(&call.args[0])?, &select.compiled);
+    let (kind, end) = (select.type_of(&call.args[0])?, select.input_end());
     Ok(match (call.name.as_str(), call.args.get(1)) {
         _ if kind != Type::Unknown && !kind.is_number() => return Err(wrong_type(call, kind)),
         ("increase", _) => CounterFunction::Increase,
         ("rate", Some(Expr::Duration(unit))) => CounterFunction::Rate { unit: *unit },
         ("rate", _) => CounterFunction::Rate { unit: SECOND },
         _ => CounterFunction::TimeWeightedMean {
-            until: if compiled.end < MAX_TIME { compiled.end + 1 } else { compiled.now },
+            until: if end < MAX_TIME { end + 1 } else { select.compiled.now },
         },
     })
 }

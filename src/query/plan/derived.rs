@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_influxql::ast::Fill;
 
 use super::rewrite::{ResolvedSelect, ResolvedSource};
+use crate::error::{QueryError, Result};
 
 impl ResolvedSelect {
     pub(super) fn clear_limits(&mut self) {
@@ -29,22 +30,33 @@ impl ResolvedSelect {
         self
     }
 
-    /// Returns whether the query only filters rows and computes columns from each.
-    fn is_row_wise(&self) -> bool {
+    fn has_limits(&self) -> bool {
         let statement = &self.compiled.statement;
-        self.compiled.is_raw && !self.is_arranged() && (statement.limit, statement.offset) == (0, 0)
+        (statement.limit, statement.offset, statement.slimit, statement.soffset) != (0, 0, 0, 0)
     }
 
     /// Returns whether each input row comes from one stored point, so that the cores can compute it.
     pub(super) fn reads_points(&self) -> bool {
         match self.sources.as_slice() {
-            [ResolvedSource::Subquery(inner)] => inner.is_row_wise() && inner.reads_points(),
+            [ResolvedSource::Subquery(inner)] => {
+                inner.compiled.is_raw && !inner.is_arranged() && !inner.has_limits() && inner.reads_points()
+            }
             _ => !self.reads_subquery(),
         }
     }
 
-    /// Returns the tags that tell the series of the sources apart.
-    pub(super) fn tag_keys(&self) -> BTreeSet<String> {
+    /// Returns the inclusive end of the time range that is read, which subqueries may shorten.
+    pub(super) fn input_end(&self) -> i64 {
+        let end_of = |source: &ResolvedSource| match source {
+            ResolvedSource::Measurement(_) => self.compiled.end,
+            ResolvedSource::Subquery(inner) => inner.input_end(),
+        };
+        self.sources.iter().map(end_of).max().unwrap_or(self.compiled.end)
+    }
+
+    /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this
+    /// query and its outer queries. Fails if grouping by more tags would change the limits of a subquery.
+    pub(super) fn tag_keys(&self, grouped: &[String]) -> Result<BTreeSet<String>> {
         let mut keys = BTreeSet::new();
         for source in &self.sources {
             match source {
@@ -57,11 +69,18 @@ impl ResolvedSelect {
             }
             // A raw subquery returns the rows of all its stored series, whatever it groups by.
             if let ResolvedSource::Subquery(inner) = source
-                && inner.is_row_wise()
+                && inner.compiled.is_raw
             {
-                keys.extend(inner.tag_keys());
+                let grouped = [grouped, &inner.dimensions].concat();
+                let stored = inner.tag_keys(&grouped)?;
+                if inner.has_limits() && !stored.is_subset(&grouped.into_iter().collect()) {
+                    return Err(QueryError::statement(
+                        "increase(), rate() and time_weighted_mean() need GROUP BY * in a subquery with limits",
+                    ));
+                }
+                keys.extend(stored);
             }
         }
-        keys
+        Ok(keys)
     }
 }

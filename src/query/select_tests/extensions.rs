@@ -33,6 +33,9 @@ fn extensions_return_the_documented_rows() {
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
         ("sum(CASE WHEN x > 1 THEN 1 END), sum(x::integer), sum(x) FROM dots", "[[0,1,1,1.5"),
         ("sum(CASE WHEN v > 1 THEN 1 END), count(h) FROM m", "[[0,4,null"),
+        ("time_weighted_mean(v) FROM (SELECT v FROM m WHERE h = 'a' AND time < 50s)", "[[0,3.25"),
+        ("increase(v) FROM (SELECT v FROM m HAVING v > 0 ORDER BY h)", "[[0,7"),
+        ("increase(v) FROM (SELECT v FROM m GROUP BY * LIMIT 2)", "[[0,5"),
         ("top(v, m.h, 1) FROM m, n", "[[2678400,10,null"),
         ("increase(v), rate(v) FROM m WHERE time >= 15s AND time < 1m", "[[15,6,0.2"),
         ("time_weighted_mean(v) FROM m WHERE h = 'a' AND time >= 30s AND time < 50s", "[[30,3.5"),
@@ -62,6 +65,7 @@ fn unsupported_combinations_are_errors() {
         ("sum(m.v) FROM m, n WHERE n.w > 1", "no function reads it"),
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
+        ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
         ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
         ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
     ] {
