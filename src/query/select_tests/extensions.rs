@@ -36,6 +36,11 @@ fn extensions_return_the_documented_rows() {
         ("time_weighted_mean(v) FROM (SELECT v FROM m WHERE h = 'a' AND time < 50s)", "[[0,3.25"),
         ("increase(v) FROM (SELECT v FROM m HAVING v > 0 ORDER BY h)", "[[0,7"),
         ("increase(v) FROM (SELECT v FROM m GROUP BY * LIMIT 2)", "[[0,5"),
+        (
+            "max(sum) FROM (SELECT sum(v) FROM m WHERE time < 1d GROUP BY time(1d)) \
+             GROUP BY date_part('hour', time) tz('America/New_York')",
+            "[[0,17,0",
+        ),
         ("top(v, m.h, 1) FROM m, n", "[[2678400,10,null"),
         ("increase(v), rate(v) FROM m WHERE time >= 15s AND time < 1m", "[[15,6,0.2"),
         ("time_weighted_mean(v) FROM m WHERE h = 'a' AND time >= 30s AND time < 50s", "[[30,3.5"),

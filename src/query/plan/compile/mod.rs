@@ -91,6 +91,8 @@ struct Compiler {
     zone: Option<Zone>,
     /// The name of the zone of this query, or else of the nearest outer query that has one.
     calendar_zone: Option<String>,
+    /// Whether this query or an outer one uses the calendar of a time zone.
+    is_calendar: bool,
     date_parts: Vec<DatePart>,
     condition: Option<Arc<Expr>>,
     start: i64,
@@ -116,10 +118,13 @@ struct Compiler {
 }
 
 impl Compiler {
-    fn preprocess(statement: &SelectStatement, now: i64, outer_zone: Option<&String>) -> Result<Self> {
+    fn preprocess(statement: &SelectStatement, now: i64, outer: Option<&Self>) -> Result<Self> {
+        let outer_zone = outer.and_then(|outer| outer.calendar_zone.as_ref());
         let calendar_zone = statement.time_zone.as_ref().or(outer_zone).cloned();
+        let is_calendar = outer.is_some_and(|outer| outer.is_calendar)
+            || (calendar_zone.is_some() && uses_calendar(statement));
         // In InfluxDB, a subquery does not inherit the zone.
-        let zone = match statement.time_zone.as_ref().or(outer_zone.filter(|_| uses_calendar(statement))) {
+        let zone = match statement.time_zone.as_ref().or(outer_zone.filter(|_| is_calendar)) {
             None => None,
             Some(name) => match Zone::from_name(name) {
                 Some(zone) => Some(zone),
@@ -148,6 +153,7 @@ impl Compiler {
             now,
             zone,
             calendar_zone,
+            is_calendar,
             date_parts,
             condition,
             start: bounds.min.unwrap_or(MIN_TIME),
@@ -246,7 +252,7 @@ impl Compiler {
     }
 
     fn compile_subquery(&self, statement: &SelectStatement) -> Result<CompiledSelect> {
-        let mut inner = Self::preprocess(statement, self.now, self.calendar_zone.as_ref())?;
+        let mut inner = Self::preprocess(statement, self.now, Some(self))?;
         if !statement.sort_fields.is_empty()
             && !statement.sorts_by_values()
             && inner.ascending != self.ascending
