@@ -138,7 +138,7 @@ impl Planner<'_> {
             }
             let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };
             if measurement.is_none() && !select.joined.is_empty() {
-                return Err(select.unsupported(format!("the field without a measurement in {expr}")));
+                return Err(select.unsupported(format!("the field without a measurement of FROM in {expr}")));
             }
             let is_shared = select.compiled.fill != Fill::Carry && !is_counter_function(&call.name);
             match groups

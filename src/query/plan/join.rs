@@ -1,5 +1,6 @@
 //! Resolves the `measurement.field` references of a query that joins several measurements.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tidemark_influxql::ast::{BinaryOp, CASE, Expr, Field, Fill, MeasurementName, VarRef};
@@ -49,8 +50,42 @@ impl ResolvedSelect {
                 )));
             }
         }
+        self.reject_incomplete_join()?;
         self.joined.clear();
         Ok(())
+    }
+
+    /// Fails if a query that is not a join was clearly meant as one, and cannot return a value. One missing
+    /// field with a dot is not enough, because it may exist in another time range.
+    fn reject_incomplete_join(&self) -> Result<()> {
+        let is_stored = |name: &str| type_in_sources(&self.sources, &VarRef::new(name)) != Type::Unknown;
+        let (mut qualifiers, mut qualified) = (HashSet::new(), None);
+        for field in &self.fields {
+            let mut has_missing_field = false;
+            field.expr.walk(&mut |expr| {
+                let Expr::VarRef(var) = expr else { return };
+                if is_stored(&var.name) {
+                    return;
+                }
+                has_missing_field = true;
+                let Some((qualifier, name)) = var.name.rsplit_once('.') else { return };
+                let measurement = qualifier.rsplit('.').next().unwrap_or(qualifier);
+                if is_stored(name) && self.joined.iter().any(|listed| listed == measurement) {
+                    qualified = Some(var.name.clone());
+                }
+                qualifiers.insert(qualifier.to_owned());
+            });
+            if !has_missing_field || self.has_values_unjoined(&field.expr) {
+                return Ok(());
+            }
+        }
+        match qualified.filter(|_| qualifiers.len() > 1) {
+            None => Ok(()),
+            Some(name) => Err(QueryError::statement(format!(
+                "{name} needs a join: list all measurements by name in FROM, and write every field as \
+                 measurement.field"
+            ))),
+        }
     }
 
     /// Returns whether one column has fields of several measurements.
@@ -148,6 +183,10 @@ impl ResolvedSelect {
         }
         let mut refs = Vec::new();
         self.compiled.condition.iter().for_each(|condition| collect_refs(condition, &mut refs));
+        if let Some(var) = refs.iter().find(|var| self.split_qualified(var).is_some_and(|it| it.1.is_time()))
+        {
+            return Err(QueryError::statement(format!("WHERE {var}: a join has one time range; use time")));
+        }
         match refs.iter().filter_map(|var| self.split_qualified(var)).find(|(name, _)| !is_read(name)) {
             None => Ok(()),
             Some((name, _)) => Err(QueryError::statement(format!(

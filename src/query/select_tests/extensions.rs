@@ -71,6 +71,12 @@ fn unsupported_combinations_are_errors() {
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
         ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
+        ("* INTO o FROM (SELECT sum(v) FROM m GROUP BY date_part('dow', time))", "in the same query"),
+        ("sum(m.v) FROM m, n WHERE m.time > 1s", "one time range"),
+        ("sum(m.v) / sum(n.w) FROM m", "needs a join"),
+        ("sum(m.v), sum(n.w) FROM /^[mn]$/", "needs a join"),
+        ("sum(rp.m.v) / sum(rp.n.w) FROM m, n", "needs a join"),
+        ("sum(m.v) / sum(n.w), sum(typo) FROM m, n", "needs a join"),
         ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
         ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
     ] {

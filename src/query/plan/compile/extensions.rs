@@ -2,7 +2,7 @@
 
 use tidemark_influxql::ast::{CASE, Expr, Field, Fill, SelectStatement, Source};
 
-use super::{Compiler, fail};
+use super::{CompiledSource, Compiler, fail};
 use crate::error::Result;
 use crate::plan::columns::field_name;
 use crate::plan::date_part::{DATE_PART, rewritten_call};
@@ -36,6 +36,12 @@ pub(super) fn uses_calendar(statement: &SelectStatement) -> bool {
     let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
     let mut exprs = fields.chain(dimensions).chain(statement.condition.as_deref()).chain(&statement.having);
     statement.has_calendar_windows() || exprs.any(|expr| expr.contains_call(&|name| name == DATE_PART))
+}
+
+/// Returns whether a source has rows that only their date parts tell apart.
+pub(super) fn has_rows_by_date_parts(source: &CompiledSource) -> bool {
+    let CompiledSource::Subquery(inner) = source else { return false };
+    !inner.date_parts.is_empty() || (inner.is_raw && inner.sources.iter().any(has_rows_by_date_parts))
 }
 
 impl Compiler {

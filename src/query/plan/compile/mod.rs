@@ -212,6 +212,11 @@ impl Compiler {
             });
         }
         let is_raw = self.calls.is_empty();
+        if self.has_target && is_raw && sources.iter().any(extensions::has_rows_by_date_parts) {
+            return fail(
+                "the rows of GROUP BY date_part() share timestamps, so INTO must be in the same query",
+            );
+        }
         // SELECT INTO does not write empty windows.
         if self.has_target && self.fill == Fill::Null && !is_raw {
             self.fill = Fill::None;
