@@ -193,7 +193,7 @@ fn check_column(select: &ResolvedSelect, expr: &Expr) -> Result<()> {
             "time_weighted_mean" => date_parts.is_empty(),
             _ if select.compiled.fill == Fill::Carry => false,
             "count" | "sum" | "spread" | "stddev" | "percentile" if !is_nested => true,
-            "increase" | "rate" | "integral" => date_parts.is_empty(),
+            "increase" | "rate" | "integral" | "sum_hll" | "merge_hll" => date_parts.is_empty(),
             _ => is_nested && date_parts.is_empty(),
         };
         if !is_supported {

@@ -41,6 +41,7 @@ fn extensions_return_the_documented_rows() {
              GROUP BY date_part('hour', time) tz('America/New_York')",
             "[[0,17,0",
         ),
+        ("count_hll(s) FROM (SELECT sum_hll(m.v) AS s, sum(n.w) FROM m, n)", "[[0,5"),
         ("top(v, m.h, 1) FROM m, n", "[[2678400,10,null"),
         ("increase(v), rate(v) FROM m WHERE time >= 15s AND time < 1m", "[[15,6,0.2"),
         ("time_weighted_mean(v) FROM m WHERE h = 'a' AND time >= 30s AND time < 50s", "[[30,3.5"),
