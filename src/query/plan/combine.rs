@@ -206,7 +206,6 @@ fn check_column(select: &ResolvedSelect, expr: &Expr) -> Result<()> {
 /// For `GROUP BY date_part()`, returns windows that each lie within one group, if the results of all
 /// functions can be derived from their results for those windows.
 fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
-    let windows = select.compiled.windows();
     let resolution = select.compiled.date_parts.iter().map(|part| part.resolution()).min()?;
     let needs_rows = |name: &str| {
         !is_scalar_function(name)
@@ -215,6 +214,7 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
     if !select.reads_points() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
         return None;
     }
+    let windows = select.clone().narrowed().compiled.windows();
     let range = (windows.start, windows.end);
     let parts =
         Windows { interval: Some(Interval::fixed(resolution, 0)), ..windows }.fixed_subdivision(range)?;
@@ -268,6 +268,7 @@ impl Builder<'_> {
             let reducers = self.reducers(&select, &group.calls, &mut exprs)?;
             select = select.into_raw();
             if self.partial_interval.is_some() {
+                select = select.narrowed();
                 (select.compiled.interval, select.compiled.zone) = (self.partial_interval, None);
             }
             PartKind::ByDateParts(reducers)

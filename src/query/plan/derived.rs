@@ -45,6 +45,21 @@ impl ResolvedSelect {
         }
     }
 
+    /// Narrows the time range of a query that [reads points](Self::reads_points) to the stored data, so that
+    /// it has few time zone transitions.
+    pub(super) fn narrowed(mut self) -> Self {
+        if let [ResolvedSource::Subquery(inner)] = self.sources.as_slice() {
+            let inner = Self::clone(inner).narrowed();
+            self.stored_range = Some((inner.compiled.start, inner.compiled.end));
+            self.sources = vec![ResolvedSource::subquery(inner)];
+        }
+        if let Some((start, end)) = self.stored_range {
+            let compiled = &mut self.compiled;
+            (compiled.start, compiled.end) = (compiled.start.max(start), compiled.end.min(end));
+        }
+        self
+    }
+
     /// Returns the inclusive end of the time range that is read, which subqueries may shorten.
     pub(super) fn input_end(&self) -> i64 {
         let end_of = |source: &ResolvedSource| match source {

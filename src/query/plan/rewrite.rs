@@ -42,6 +42,8 @@ pub(crate) struct ResolvedSelect {
     pub sources: Vec<ResolvedSource>,
     /// The measurements in FROM if the query [joins](super::join) them, and empty otherwise.
     pub joined: Vec<String>,
+    /// With `tz()`, the inclusive bounds of the shard groups that the query itself reads, if there are any.
+    pub stored_range: Option<(i64, i64)>,
 }
 
 #[derive(Debug, Clone)]
@@ -103,6 +105,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
 ) -> Pin<Box<dyn Future<Output = Result<ResolvedSelect>> + 'a>> {
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
+        let mut stored_range: Option<(i64, i64)> = None;
         for query_source in compiled.sources.clone() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -116,6 +119,11 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let time = time_range(start, compiled.end);
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
+                    if compiled.zone.is_some() {
+                        let groups = source.group_ranges(&policy, time);
+                        let ranges = groups.iter().map(|group| (group.start, group.end - 1));
+                        stored_range = ranges.chain(stored_range).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+                    }
                     // InfluxDB expands wildcards from its database-wide index, but only if this retention
                     // policy has a shard in the time range.
                     let has_shards =
@@ -150,7 +158,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                 }
             }
         }
-        expand(compiled, sources, &yield_budget).await
+        Ok(ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? })
     })
 }
 
@@ -484,7 +492,8 @@ async fn expand(
             _ => {}
         }
     }
-    let mut select = ResolvedSelect { compiled, fields, dimensions, sources, joined: Vec::new() };
+    let mut select =
+        ResolvedSelect { compiled, fields, dimensions, sources, joined: Vec::new(), stored_range: None };
     select.detect_join()?;
     Ok(select)
 }

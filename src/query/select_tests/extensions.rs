@@ -112,6 +112,18 @@ fn counters_and_months_are_reduced_on_the_cores() {
 }
 
 #[test]
+fn date_parts_in_a_time_zone_are_reduced_without_a_time_range() {
+    let lines: String = (0..1_000).map(|at| format!("m v=1 {at}\n")).collect();
+    let mut source = source(&lines, "");
+    source.shard_groups = vec![tidemark_engine::model::TimeRange::new(0, tidemark_influxql::duration::DAY)];
+    for from in ["m", "(SELECT v FROM m)"] {
+        let query = format!("SELECT sum(v) FROM {from} GROUP BY date_part('hour', time) tz('Europe/Berlin')");
+        assert_eq!(values(&source, &query), "[[0,1000,1");
+        assert!(query_chunks(&source, &query).1 < 10, "{query}");
+    }
+}
+
+#[test]
 fn limits_bound_the_memory_of_sorting() {
     let lines: String = (0..12_000).map(|at| format!("m,h={} v={at} {at}\n", at % 100)).collect();
     let source = source(&lines, "");
