@@ -50,13 +50,27 @@ impl From<&Snapshot> for Candidate {
     }
 }
 
+/// What the snapshots that are counted together have in common.
+#[derive(PartialEq)]
+enum Subject<'a> {
+    Names((Option<&'a str>, Option<&'a str>)),
+    Objects(&'a Coverage),
+}
+
 impl Candidate {
-    /// Returns a key that is equal for the snapshots of what is probably one backup job. It has the newest
-    /// names under which the same objects were backed up, so that a job can follow a rename.
-    fn series<'a>(&'a self, all: &'a [Self]) -> (u64, Option<&'a str>, Option<&'a str>, bool) {
-        let newest = all.iter().rfind(|it| it.cluster_id == self.cluster_id && it.coverage == self.coverage);
-        let Scope { database, policy, .. } = &newest.unwrap_or(self).scope;
-        (self.cluster_id, database.as_deref(), policy.as_deref(), self.scope.time != TimeRange::ALL)
+    fn names(&self) -> (Option<&str>, Option<&str>) {
+        (self.scope.database.as_deref(), self.scope.policy.as_deref())
+    }
+
+    /// Returns a key that is equal for the snapshots of what is probably one backup job. Objects that were
+    /// backed up under several names are counted alone, because others may have had each of those names.
+    fn series<'a>(&'a self, all: &[Self]) -> (u64, Subject<'a>, bool) {
+        let is_renamed = all.iter().any(|it| {
+            it.cluster_id == self.cluster_id && it.coverage == self.coverage && it.names() != self.names()
+        });
+        let subject =
+            if is_renamed { Subject::Objects(&self.coverage) } else { Subject::Names(self.names()) };
+        (self.cluster_id, subject, self.scope.time != TimeRange::ALL)
     }
 
     fn supersedes(&self, older: &Self) -> bool {
@@ -226,6 +240,8 @@ mod tests {
         check_last(1, &["a.* a1", "b.* b1"], "-k");
         check_last(1, &["a.r a1.r2", "b.s b1.s2"], "-k");
         check_last(2, &["a.* a1", "b.* b2", "b.* b1", "a.* a2", "a.* a2"], "k-kkk");
+        check_last(2, &["a.* a1", "b.* b2", "a.* a1", "b.* b2", "a.* a2"], "k-kkk");
+        check_last(2, &["a.* a1", "a.* a1", "s.* s2", "s.* s2", "a.* a2"], "kk-kk");
     }
 
     #[test]
