@@ -63,6 +63,7 @@ mod reruns;
 mod restart;
 mod restore_influxdb;
 mod restore_merge;
+mod restore_schema_changes;
 mod restore_selection;
 mod runbooks;
 mod safeguards;

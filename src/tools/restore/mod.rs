@@ -1,19 +1,20 @@
 //! `tidemarkd restore`: restores snapshots into a stopped or running server.
 //!
 //! ```text
-//! select.rs     chooses the snapshots
-//! leftovers.rs  points out requested data that only other snapshots have
-//! schema.rs     collects the metadata
-//! plan.rs       maps the data to the target's shard groups
-//! data.rs       converts and uploads one shard group
+//! select.rs       chooses the snapshots
+//! leftovers.rs    points out requested data that only other snapshots have
+//! schema.rs       collects the metadata
+//! destination.rs  follows the renames that the target has made
+//! plan.rs         maps the data to the target's shard groups
+//! data.rs         converts and uploads one shard group
 //! ```
 //! Every step can be repeated, so running the same command again completes an interrupted restore.
 
 mod data;
+mod destination;
 mod leftovers;
 mod plan;
 mod renames;
-mod reused_names;
 mod schema;
 mod select;
 
@@ -78,7 +79,6 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
         // It restores no continuous query, so none has windows to compute.
         schema.databases.iter_mut().flat_map(|it| &mut it.continuous_queries).for_each(|it| it.run = None);
     }
-    schema.rename(names.database, names.policy).iter().for_each(|note| outln!("note: {note}"));
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
     match args.dry_run {
         true => restore.print_plan(&peek_metadata(args)?),
@@ -135,22 +135,23 @@ struct Restore<'a> {
     request: Request,
     /// Newest first.
     snapshots: &'a [Snapshot],
-    /// The selected metadata, under its new names.
+    /// The selected metadata, under its names in the snapshots.
     schema: Schema,
     names: NewNames<'a>,
 }
 
 impl<'a> Restore<'a> {
-    /// Returns the shard groups to restore. Fails if retention would delete one, unless it may be skipped.
-    /// Also fails if a rename has made the destination ambiguous.
-    fn plan(&self, target: &ClusterMeta) -> Result<Vec<Task<'a>>> {
-        for (at, snapshot) in self.snapshots.iter().enumerate() {
-            reused_names::check(snapshot, &self.snapshots[..at], &self.request.scope, self.names, target)?;
-        }
+    /// Returns the metadata and the shard groups to restore, under their names in the target. Fails if
+    /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous.
+    fn plan(&self, target: &ClusterMeta) -> Result<(Schema, Vec<Task<'a>>)> {
+        let mut schema = self.schema.clone();
+        let (renames, mut notes) = destination::resolve(self.snapshots, &schema, self.names, target)?;
+        renames.apply(&mut schema);
+        notes.extend(schema.rename(self.names.database, self.names.policy));
+        notes.iter().for_each(|note| outln!("note: {note}"));
         let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
-        let tasks = plan::tasks(&parts, self.names, target).into_iter();
-        let (expired, tasks): (Vec<_>, _) =
-            tasks.partition(|task| task.is_expired(&self.schema, target, now));
+        let tasks = plan::tasks(&parts, self.names, &renames, target).into_iter();
+        let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
         let may_skip = |database| {
             self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
         };
@@ -158,16 +159,16 @@ impl<'a> Restore<'a> {
             expired.iter().map(|task| (task.target.database.as_str(), task.target.policy.as_str()));
         let refused: BTreeSet<_> = policies.filter(|(database, _)| !may_skip(*database)).collect();
         if !refused.is_empty() {
-            return Err(expiry_error(&self.schema, &refused, target));
+            return Err(expiry_error(&schema, &refused, target));
         }
         expired.iter().for_each(|task| outln!("note: skipped {}, which has expired", task.describe()));
-        Ok(tasks)
+        Ok((schema, tasks))
     }
 
     /// Returns whether the snapshots list every shard that is needed. Does not read the files.
     fn print_plan(&self, target: &ClusterMeta) -> Result<bool> {
-        let (tasks, mut is_complete) = (self.plan(target)?, true);
-        for database in &self.schema.databases {
+        let ((schema, tasks), mut is_complete) = (self.plan(target)?, true);
+        for database in &schema.databases {
             for policy in database
                 .policies
                 .iter()
@@ -176,8 +177,7 @@ impl<'a> Restore<'a> {
                 outln!("would create retention policy {}.{}", database.name, policy.name);
             }
         }
-        for user in self.schema.users.iter().filter(|it| it.hash.is_some() && target.user(&it.name).is_none())
-        {
+        for user in schema.users.iter().filter(|it| it.hash.is_some() && target.user(&it.name).is_none()) {
             outln!("would create user {}", user.name);
         }
         for task in &tasks {
@@ -204,8 +204,8 @@ impl<'a> Restore<'a> {
         if target.is_previous_release()? {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
-        let (started, before, mut schema) = (Instant::now(), target.metadata()?, self.schema.clone());
-        let tasks = self.plan(&before)?;
+        let (started, before) = (Instant::now(), target.metadata()?);
+        let (mut schema, tasks) = self.plan(&before)?;
         let notes = schema.spare_existing(&before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
         let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;

@@ -1,0 +1,32 @@
+//! Tests backups and restores across renames and `DROP FIELD`.
+
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::Repository;
+
+#[test]
+fn restore_continues_in_the_renamed_objects() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let select = "SELECT count(v) INTO x FROM other GROUP BY time(1h)";
+    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m");
+    execute(&node, "ALTER DATABASE d RENAME TO e; ALTER RETENTION POLICY autogen ON e RENAME TO r");
+    let queries = execute(&node, "SHOW CONTINUOUS QUERIES");
+    execute(&node, "DROP CONTINUOUS QUERY q ON e");
+    for _ in 0..2 {
+        repository.restore(&node, "").succeeds().prints("database d was renamed to e");
+        assert_points(&node, "e", &["m v=1 1"]);
+        assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+    }
+}
+
+#[test]
+fn discarded_database_stays_out_of_the_promoted_one() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE e");
+    write(&node, "e", &["m v=2 1"]);
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d; ALTER DATABASE e RENAME TO d");
+    repository.restore(&node, "-replace").fails_with("-database d -newdb NAME");
+    assert_points(&node, "d", &["m v=2 1"]);
+}
