@@ -29,4 +29,9 @@ fn discarded_database_stays_out_of_the_promoted_one() {
     execute(&node, "DROP DATABASE d; ALTER DATABASE e RENAME TO d");
     repository.restore(&node, "-replace").fails_with("-database d -newdb NAME");
     assert_points(&node, "d", &["m v=2 1"]);
+
+    execute(&node, "DROP MEASUREMENT m");
+    repository.snapshot(&node, "");
+    repository.restore(&node, "-db d -measurement m").succeeds();
+    assert_points(&node, "d", &["m v=2 1"]);
 }

@@ -12,6 +12,7 @@
 
 mod data;
 mod destination;
+mod identity;
 mod leftovers;
 mod plan;
 mod renames;

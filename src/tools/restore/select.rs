@@ -12,6 +12,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
 use tidemark_meta::ShardGroupInfo;
 
+use super::identity::OtherNames;
 use super::renames;
 use crate::Result;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
@@ -99,31 +100,42 @@ impl Selector<'_> {
 
     /// Returns the snapshots that the request needs, newest first.
     pub(super) fn select(&self, request: &Request) -> Result<Vec<Snapshot>> {
-        let (mut snapshots, mut without_points, mut empty_shards) =
-            (self.newest_first(), Vec::new(), HashSet::new());
+        let (mut snapshots, mut empty_shards) = (self.newest_first(), HashSet::new());
+        // The first of `without_points` determines which objects the requested names stand for.
+        let (mut without_points, mut other_names) = (Vec::<Snapshot>::new(), OtherNames::default());
+        let scope = &request.scope;
         let primary = loop {
-            match snapshots.next().map(|older| renames::follow(older?, &without_points)).transpose()? {
-                None if without_points.is_empty() => return Err(self.not_found(request)),
-                None => return Ok(without_points),
-                Some(snapshot) if request.shard.is_some_and(|id| !snapshot.shards.contains_key(&id)) => {}
-                Some(snapshot) if self.has_points(&snapshot, request, &mut empty_shards)? => break snapshot,
+            let Some(snapshot) = snapshots.next().transpose()? else {
                 // A database without points is still worth restoring.
-                Some(snapshot)
-                    if !request.selects_points() && request.scope.check_names(&snapshot.meta).is_ok() =>
-                {
-                    let is_part =
-                        snapshot.scope.time == TimeRange::ALL && !snapshot.scope.covers(&request.scope);
-                    if without_points.is_empty() || is_part && !is_covered(&without_points, &snapshot) {
-                        without_points.push(snapshot);
-                    }
-                }
-                Some(_) => {}
+                return match without_points.is_empty() || request.selects_points() {
+                    true => Err(self.not_found(request)),
+                    false => Ok(without_points),
+                };
+            };
+            other_names.record(scope, &snapshot.meta);
+            let snapshot = renames::follow(snapshot, &without_points)?;
+            if request.shard.is_some_and(|id| !snapshot.shards.contains_key(&id))
+                || without_points
+                    .first()
+                    .is_some_and(|it| other_names.is_unrelated(scope, &it.meta, &snapshot.meta))
+            {
+                continue;
+            }
+            if self.has_points(&snapshot, request, &mut empty_shards)? {
+                break snapshot;
+            }
+            let is_part = snapshot.scope.time == TimeRange::ALL && !snapshot.scope.covers(scope);
+            if scope.check_names(&snapshot.meta).is_ok()
+                && (without_points.is_empty() || is_part && !is_covered(&without_points, &snapshot))
+            {
+                without_points.push(snapshot);
             }
         };
         // A newer snapshot of one database or policy takes precedence for it, even without points.
         let mut selected = without_points;
         selected.retain(|it: &Snapshot| {
-            it.meta.cluster_id == primary.meta.cluster_id
+            !request.selects_points()
+                && it.meta.cluster_id == primary.meta.cluster_id
                 && it.scope.time == TimeRange::ALL
                 && !it.scope.covers(&request.scope)
                 && !it.scope.covers(&primary.scope)
