@@ -35,3 +35,17 @@ fn discarded_database_stays_out_of_the_promoted_one() {
     repository.restore(&node, "-db d -measurement m").succeeds();
     assert_points(&node, "d", &["m v=2 1"]);
 }
+
+#[test]
+fn data_that_is_left_out_across_a_rename_is_noted() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
+    assert_eq!(node.client().write("db=d&rp=r", "m v=2 2").status, 204);
+    let old = repository.snapshot(&node, "");
+    execute(&node, "DROP RETENTION POLICY r ON d; ALTER DATABASE d RENAME TO e; CREATE DATABASE d");
+    repository.backup(&node, "-db d").succeeds().prints("d.autogen was renamed to e.autogen");
+    let new = repository.snapshot(&node, "");
+    let note = format!("d.autogen in snapshot {old} is named e.autogen in snapshot {new}");
+    repository.restore(&node, "-db d").succeeds().prints(&note);
+    repository.restore(&node, "-db e").succeeds().prints("points of e.r (select it there as d.r)");
+}

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tidemark_cli::outln;
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId};
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
 use crate::common::units::now_ns;
 use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
 use crate::repository::problem::Problem;
+use crate::repository::scope::Scope;
 use crate::repository::snapshot::{FileCheck, StoredShard};
 use crate::repository::{Repository, legacy};
 use crate::storage::Object;
@@ -50,6 +51,8 @@ pub(super) struct Audit {
     shards: HashMap<ShardId, (ShardInfo, StoredShard)>,
     /// The shards that `SHOW LOSS` lists with a lost or rolled-back data directory.
     reported_lost: HashSet<ShardId>,
+    /// The retention policy that was last backed up under each database and policy name.
+    policies: BTreeMap<(String, String), RetentionPolicyId>,
 }
 
 impl Audit {
@@ -64,6 +67,7 @@ impl Audit {
             has_unreadable_snapshot: false,
             cluster_id: meta.cluster_id,
             shards: HashMap::new(),
+            policies: BTreeMap::new(),
             reported_lost: reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect(),
         };
         let checks = audit.read_snapshots(repository)?;
@@ -136,9 +140,25 @@ impl Audit {
             self.shards.extend(
                 shards.filter_map(|(_, it)| Some((it.id, (it.clone(), snapshot.shard(it.id).ok()?.clone())))),
             );
+            if snapshot.meta.cluster_id == self.cluster_id {
+                self.policies.retain(|(database, policy), _| !snapshot.scope.has_policy(database, policy));
+                for (database, policy) in snapshot.scope.policies(&snapshot.meta) {
+                    self.policies.insert((database.name.clone(), policy.name.clone()), policy.id);
+                }
+            }
             checks = snapshot.checks;
         }
         Ok(checks)
+    }
+
+    /// Returns the names in `scope` under which a retention policy was the last to be backed up.
+    pub(super) fn previous_names(
+        &self,
+        policy: RetentionPolicyId,
+        scope: &Scope,
+    ) -> Option<&(String, String)> {
+        let mut names = self.policies.iter().filter(|(_, id)| **id == policy).map(|(names, _)| names);
+        names.find(|(database, policy)| scope.has_policy(database, policy))
     }
 
     /// Returns whether a shard's only replica was emptied or rolled back since its last backup. That shows in

@@ -68,6 +68,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         // Selects a node of the same cluster.
         server.metadata()?;
     };
+    print_renamed(&audit, &scope, &unscoped);
     let is_sound = audit.conclude(checks);
 
     let (time, source) = (now_ns(), server.connection.target().address.url());
@@ -139,6 +140,24 @@ fn check_still_selected(scope: &Scope, initial: &ClusterMeta, current: &ClusterM
         }
     }
     Ok(())
+}
+
+/// Prints a note for each retention policy that a rename has moved out of `scope` since its previous backup.
+fn print_renamed(audit: &Audit, scope: &Scope, meta: &ClusterMeta) {
+    for database in &meta.databases {
+        for policy in
+            database.retention_policies.iter().filter(|it| !scope.has_policy(&database.name, &it.name))
+        {
+            if let Some((old_database, old_policy)) = audit.previous_names(policy.id, scope) {
+                errln!(
+                    "note: {old_database}.{old_policy} was renamed to {}.{} and is not in this snapshot; \
+                     back it up under the new name",
+                    database.name,
+                    policy.name
+                );
+            }
+        }
+    }
 }
 
 /// Returns the point in time that a backup covers, and the metadata as of then or later.

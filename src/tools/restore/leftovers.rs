@@ -3,7 +3,7 @@
 //! The newest snapshot may be from after the accident. It still has some of the requested points if, for
 //! example, Telegraf has created the database again, or a new cluster has taken its first backup.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::ShardId;
 use tidemark_meta::ShardGroupInfo;
@@ -11,7 +11,7 @@ use tidemark_meta::ShardGroupInfo;
 use super::select::{Request, has_files};
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::units::now_ns;
-use crate::repository::scope::Group;
+use crate::repository::scope::{Group, Scope};
 use crate::repository::snapshot::Snapshot;
 
 /// Returns a note for each of the `older` snapshots, given newest first, that is the newest with such data of
@@ -23,17 +23,26 @@ pub(super) fn notes(
 ) -> Vec<String> {
     let (mut notes, mut reported) = (Vec::new(), BTreeSet::new());
     let mut lost_shards: BTreeSet<_> = selected.iter().flat_map(shards_with_lost_files).collect();
+    let any_name = Scope { time: request.scope.time, ..Scope::ALL };
     for other in older {
         let mut names = Vec::new();
-        for group in request.scope.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
+        for group in any_name.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
+            let (database, policy) = later_names(group, &other, selected);
+            if !request.scope.has_policy(database, policy)
+                && !request.scope.has_policy(&group.database.name, &group.policy.name)
+            {
+                continue;
+            }
             let has_points = |id: &ShardId| {
                 other.shard(*id).is_ok_and(|shard| !shard.files.is_empty() && !shard.has_lost_files)
             };
             let shards: Vec<_> = group.info.shards.iter().map(|shard| shard.id).filter(has_points).collect();
             let is_lost = shards.iter().any(|id| lost_shards.contains(&(other.meta.cluster_id, *id)));
-            let name = format!("{}.{}", group.database.name, group.policy.name);
+            let (own, later) =
+                (format!("{}.{}", group.database.name, group.policy.name), format!("{database}.{policy}"));
+            let name = if own == later { own } else { format!("{later} (select it there as {own})") };
             if (is_lost || !shards.is_empty() && !is_restored(group, &other, selected))
-                && reported.insert((name.clone(), is_lost))
+                && reported.insert((later, is_lost))
                 && !names.contains(&name)
             {
                 names.push(name);
@@ -59,6 +68,40 @@ pub(super) fn notes(
     notes
 }
 
+/// Returns a note for each retention policy that a rename has moved out of `scope`. Snapshots are given
+/// newest first.
+pub(super) fn renamed(snapshots: impl Iterator<Item = Snapshot>, scope: &Scope) -> Vec<String> {
+    if scope.database.is_none() && scope.policy.is_none() {
+        return Vec::new();
+    }
+    // Each policy's newest name, if that is outside the scope and has not been reported.
+    let (mut notes, mut newest) = (Vec::new(), BTreeMap::new());
+    for snapshot in snapshots {
+        for database in &snapshot.meta.databases {
+            for policy in &database.retention_policies {
+                let is_requested = scope.has_policy(&database.name, &policy.name);
+                let name = || format!("{}.{} in snapshot {}", database.name, policy.name, snapshot.id);
+                let later = newest
+                    .entry((snapshot.meta.cluster_id, policy.id))
+                    .or_insert_with(|| (!is_requested).then(name));
+                if is_requested && let Some(later) = later.take() {
+                    notes.push(format!("{} is named {later}; select that name for its newest data", name()));
+                }
+            }
+        }
+    }
+    notes
+}
+
+/// Returns the names that the group's database and retention policy have in the selected snapshots.
+fn later_names<'a>(group: Group<'a>, source: &Snapshot, selected: &'a [Snapshot]) -> (&'a str, &'a str) {
+    let same_cluster = selected.iter().filter(|used| used.meta.cluster_id == source.meta.cluster_id);
+    let mut databases = same_cluster.filter_map(|used| used.meta.database_by_id(group.database.id));
+    let policy = databases.clone().flat_map(|it| &it.retention_policies).find(|it| it.id == group.policy.id);
+    let database = databases.next().map_or(group.database.name.as_str(), |it| it.name.as_str());
+    (database, policy.map_or(group.policy.name.as_str(), |it| it.name.as_str()))
+}
+
 /// Returns the cluster and the ID of each shard of which the server had lost files.
 fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, ShardId)> {
     let shards = snapshot.shards.iter().filter(|(_, it)| it.as_ref().is_ok_and(|shard| shard.has_lost_files));
@@ -67,13 +110,7 @@ fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, Sha
 
 /// Returns whether a selected snapshot has a later state of the shard group, or the group has expired.
 fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bool {
-    // The database or the policy may have been renamed since.
-    let mut same_cluster = selected.iter().filter(|used| used.meta.cluster_id == source.meta.cluster_id);
-    let later_names = same_cluster.find_map(|used| {
-        let database = used.meta.database_by_id(group.database.id)?;
-        Some((&database.name, &database.retention_policies.iter().find(|it| it.id == group.policy.id)?.name))
-    });
-    let (database, policy) = later_names.unwrap_or((&group.database.name, &group.policy.name));
+    let (database, policy) = later_names(group, source, selected);
     // `DROP SHARD` replaces a shard with an empty one.
     let ids = |info: &ShardGroupInfo| Vec::from_iter(info.shards.iter().map(|shard| shard.id));
     for used in selected.iter().filter(|used| used.scope.has_policy(database, policy)) {

@@ -110,6 +110,8 @@ fn select(
     }
     let mut request =
         Request { scope, measurement: args.measurement.clone(), shard: args.shard.map(ShardId) };
+    let notes = leftovers::renamed(selector.newest_first().flatten(), &request.scope);
+    notes.iter().for_each(|note| outln!("note: {note}"));
     let snapshots = selector.select(&request)?;
     if !args.newdb.is_empty() && request.scope.database.is_none() {
         let databases = snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases).map(|it| &it.name);

@@ -69,7 +69,7 @@ pub(super) struct Selector<'a> {
 impl Selector<'_> {
     /// Returns the snapshots, newest first. One that cannot be read is an error, because it may be the right
     /// one.
-    fn newest_first(&self) -> impl Iterator<Item = Result<Snapshot>> {
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = Result<Snapshot>> {
         let load = |entry| {
             self.repository
                 .load(entry)
