@@ -13,14 +13,16 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
         tidemarkd(&node, &[&[command, "-host", &client.address], arguments].concat())
     };
     client.query("", "CREATE DATABASE old; CREATE DATABASE d");
-    assert_eq!(client.write("db=old", "m v=1i 1\nm v=2i 2").status, 204);
-    assert_eq!(client.write("db=d", "m v=\"two\" 2\nm v=\"three\" 3").status, 204);
+    assert_eq!(client.write("db=d", "m v=1i 1\nm v=2i 2").status, 204);
+    assert_eq!(client.write("db=old", "m v=\"two\" 2\nm v=\"three\" 3").status, 204);
 
-    // Restored values do not overwrite values that the shard already has.
-    stdout_of_success(&run("backup", &["-db", "old", &path("integers")]));
-    stdout_of_success(&run("restore", &["-db", "old", "-newdb", "d", &path("integers")]));
+    // Queries prefer integers, so the restored strings hide nothing.
+    stdout_of_success(&run("backup", &["-db", "old", &path("strings")]));
+    stdout_of_success(&run("restore", &["-db", "old", "-newdb", "d", "-replace", &path("strings")]));
     stdout_of_success(&run("backup", &["-db", "d", &path("both")]));
-    stdout_of_success(&run("restore", &["-db", "d", "-newdb", "copy", &path("both")]));
+    for _ in 0..2 {
+        stdout_of_success(&run("restore", &["-db", "d", "-newdb", "copy", &path("both")]));
+    }
     for database in ["d", "copy"] {
         for (statement, expected) in [
             ("SHOW FIELD KEYS", r#"[["v","integer"],["v","string"]]"#),

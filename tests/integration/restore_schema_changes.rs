@@ -49,3 +49,22 @@ fn data_that_is_left_out_across_a_rename_is_noted() {
     repository.restore(&node, "-db d").succeeds().prints(&note);
     repository.restore(&node, "-db e").succeeds().prints("points of e.r (select it there as d.r)");
 }
+
+#[test]
+fn restore_does_not_hide_the_new_type_of_a_dropped_field() {
+    // The new value is in the same shard group, or in another one.
+    for line in ["m v=true 2", "m v=true 1000"] {
+        let (node, repository) = (node_with(&["m k=1,v=1 1"]), Repository::new());
+        let old = format!("-snapshot {}", repository.snapshot(&node, ""));
+        execute(&node, "DROP FIELD v FROM m");
+        repository.snapshot(&node, "");
+        write(&node, "d", &[line]);
+        repository.restore(&node, &old).fails_with("DROP FIELD v FROM m");
+        // The newer snapshot has the floats only under a tombstone.
+        repository.restore(&node, "").succeeds();
+        assert!(execute(&node, "SELECT v FROM m").contains("true"));
+        execute(&node, "DROP FIELD v FROM m");
+        repository.restore(&node, &old).succeeds();
+        assert_points(&node, "d", &["m k=1,v=1 1"]);
+    }
+}

@@ -16,6 +16,7 @@ use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
+use super::field_types::{conflict_error, hides, print_several_types};
 use super::select::{Part, Request};
 use crate::Result;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
@@ -96,9 +97,9 @@ impl GroupRestore<'_> {
         let is_whole = self.request.measurement.is_none()
             && self.request.scope.time.intersect(&group.range()) == group.range()
             && outcome.source_problems.is_empty();
-        let (mut positions, mut values) = (Vec::new(), Vec::new());
+        let (mut positions, mut values, group_files) = (Vec::new(), Vec::new(), files.concat());
         for (position, files) in files.iter().enumerate().filter(|(_, files)| !files.is_empty()) {
-            match self.register_fields(group, files) {
+            match self.register_fields(group, files, &group_files) {
                 Ok(count) => {
                     positions.push(position);
                     values.push(count);
@@ -176,20 +177,26 @@ impl GroupRestore<'_> {
             .collect())
     }
 
-    /// Registers the fields of a shard's files. Returns their number of values.
-    fn register_fields(&self, group: &ShardGroupInfo, files: &[PathBuf]) -> Result<u64> {
+    /// Registers the fields of a shard's files. Returns their number of values. Fails if they would hide
+    /// values of a type that is not in `group_files`, the files for all shards of the group.
+    fn register_fields(
+        &self,
+        group: &ShardGroupInfo,
+        files: &[PathBuf],
+        group_files: &[PathBuf],
+    ) -> Result<u64> {
         let (values, fields) = block_on(summarize(files)).map_err(to_message)?;
-        for (field, in_effect) in fields.iter().zip(self.target.register_fields(group, &fields)?) {
-            if *field != in_effect {
-                let [measurement, name] =
-                    [&field.measurement, &field.field].map(|it| String::from_utf8_lossy(it));
-                let (restored, current) = (field.field_type.name(), in_effect.field_type.name());
-                outln!(
-                    "note: field {name} of {measurement} is {current} in shard group {}; select the restored \
-                     values with {name}::{restored}",
-                    group.id
-                );
+        let in_effect = self.target.register_fields(group, &fields)?;
+        if fields == in_effect {
+            return Ok(values);
+        }
+        let (_, restored) = block_on(summarize(group_files)).map_err(to_message)?;
+        for (field, live) in fields.iter().zip(&in_effect).filter(|(field, live)| field != live) {
+            let is_preferred = hides(field.field_type, live.field_type);
+            if is_preferred && !restored.contains(live) {
+                return Err(conflict_error(field, live.field_type));
             }
+            print_several_types(if is_preferred { field } else { live });
         }
         Ok(values)
     }

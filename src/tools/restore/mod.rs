@@ -6,12 +6,14 @@
 //! schema.rs       collects the metadata
 //! destination.rs  follows the renames that the target has made
 //! plan.rs         maps the data to the target's shard groups
+//! field_types.rs  checks that the data would not hide the target's values
 //! data.rs         converts and uploads one shard group
 //! ```
 //! Every step can be repeated, so running the same command again completes an interrupted restore.
 
 mod data;
 mod destination;
+mod field_types;
 mod identity;
 mod leftovers;
 mod plan;
@@ -30,6 +32,7 @@ use tidemark_meta::directory_kind::is_backup;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo};
 
 use self::data::GroupRestore;
+use self::field_types::TypeCheck;
 use self::plan::{NewNames, Task};
 use self::select::{Request, Selector};
 use crate::Result;
@@ -209,6 +212,8 @@ impl<'a> Restore<'a> {
         }
         let (started, before) = (Instant::now(), target.metadata()?);
         let (mut schema, tasks) = self.plan(&before)?;
+        let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
+        TypeCheck { repository, measurement, temp_parent: temp.path() }.run(&tasks, target, &before)?;
         let notes = schema.spare_existing(&before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
         let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;
