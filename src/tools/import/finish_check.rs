@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
-use tidemark_influxql::{quote_ident, quote_string};
 use tidemark_line_protocol::KeyReader;
 use tidemark_meta::ClusterMeta;
 
 use super::archives::unpack;
 use super::convert::loss_messages;
+use super::lookup::{as_query_text, is_reserved, times_on_target};
 use super::merged_input::{Diagnostics, FieldParts, Inputs, Series};
 use super::series_reader::{Reader, spans};
 use super::source::{Source, SourceGroup};
@@ -155,7 +155,7 @@ fn compare(
         for span in spans(&series, TimeRange::new(sample.time, group.end)) {
             for times in read_times(&mut reader, &series, field, span, diagnostics).chunks(VALUES_PER_QUERY) {
                 let range = TimeRange::new(times[0], times[times.len() - 1] + 1);
-                let present = times_on_target(sample, range, group, target)?;
+                let present = times_on_target(&sample.key, &[sample.field.as_str()], range, group, target)?;
                 if let Some(&time) = times.iter().find(|time| !present.contains(time)) {
                     return Ok(Some(Sample { time, ..sample.clone() }));
                 }
@@ -176,46 +176,6 @@ fn read_times(
     field_type.map_or_else(Vec::new, |field_type| {
         reader.read_field(series, field, span, field_type, &mut Vec::new(), diagnostics).times
     })
-}
-
-/// Returns `None` for a name that InfluxQL may be unable to express.
-fn as_query_text(name: &[u8]) -> Option<&str> {
-    str::from_utf8(name).ok().filter(|name| !name.contains(char::is_control))
-}
-
-/// Returns whether a query would take this key for something other than a tag or field.
-fn is_reserved(key: &str) -> bool {
-    key.eq_ignore_ascii_case("time") || key == "_name"
-}
-
-/// Returns the times within `range` at which the target has a value for the series and field of `sample`.
-fn times_on_target(
-    sample: &Sample,
-    range: TimeRange,
-    group: &SourceGroup,
-    target: &AdminClient,
-) -> Result<BTreeSet<i64>> {
-    let (key, text) = (sample.key.as_bytes(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
-    let tags = BTreeMap::from_iter(series_key::tags(key).map(|(name, value)| (text(&name), text(&value))));
-    let conditions = tags
-        .iter()
-        .filter(|(name, _)| !is_reserved(name))
-        .map(|(name, value)| format!(" AND {}::tag = {}", quote_ident(name), quote_string(value)));
-    let conditions = Vec::from_iter(conditions);
-    let from = [&group.database, &group.policy, &text(&series_key::measurement(key))];
-    let response = target.select(&format!(
-        "SELECT {}::field FROM {} WHERE time >= {} AND time < {}{} GROUP BY *",
-        quote_ident(&sample.field),
-        from.map(|name| quote_ident(name)).join("."),
-        range.start,
-        range.end,
-        conditions.concat()
-    ))?;
-    // Series with further tags match too.
-    let exact = response.results.iter().flat_map(|result| &result.series).filter(|series| {
-        series.tags.iter().all(|(name, value)| *value == tags.get(name).map_or("", String::as_str))
-    });
-    Ok(exact.flat_map(|series| &series.values).filter_map(|row| row.first()?.as_i64()).collect())
 }
 
 /// Returns a note if the source has no continuous queries, because the migration drops those of InfluxDB.

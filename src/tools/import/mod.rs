@@ -32,6 +32,7 @@ mod fields;
 mod finish_check;
 mod importer;
 mod inventory;
+mod lookup;
 mod merged_input;
 mod metadata;
 mod progress;
