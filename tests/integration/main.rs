@@ -28,6 +28,7 @@ mod health;
 mod hostile;
 mod import;
 mod import_metadata;
+mod import_schema_changes;
 mod import_sources;
 mod incomplete_backup;
 mod inputs;

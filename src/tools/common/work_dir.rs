@@ -1,6 +1,6 @@
 //! A tool's work directory, which holds temporary files and a record of each completed import task. A task
 //! imports the data of one source shard group into one target shard group. An interrupted import resumes with
-//! the tasks that have no record.
+//! the tasks that have no valid record.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -42,6 +42,15 @@ pub(crate) struct TaskRecord {
 
 binary_struct!(MeasurementTotals { measurement, values, checksum, skipped });
 binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range });
+
+/// A point that a task imported. Together, a task's samples have one value of each of its fields.
+pub(crate) struct SamplePoint {
+    pub key: Vec<u8>,
+    pub time: i64,
+    pub fields: Vec<Vec<u8>>,
+}
+
+binary_struct!(SamplePoint { key, time, fields });
 
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
@@ -193,14 +202,34 @@ impl WorkDir {
         self.directory.remove_subdirectory(name)
     }
 
-    /// Loads the record of the named task. Returns `None` if it is missing or unreadable.
-    pub(crate) fn load_record(&self, name: &str) -> Option<TaskRecord> {
-        binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
+    /// Loads the record and the samples of the named task. Returns `None` if the file is missing or
+    /// unreadable. A record has no samples if its task was reset, or if an earlier release wrote it.
+    pub(crate) fn load_record(&self, name: &str) -> Option<(TaskRecord, Option<Vec<SamplePoint>>)> {
+        let bytes = fs::read(self.path().join(format!("{name}.record"))).ok()?;
+        binary::decode_exact(&bytes).ok().or_else(|| Some((binary::decode_exact(&bytes).ok()?, None)))
     }
 
     /// Saves a task's record durably.
-    pub(crate) fn save_record(&self, name: &str, record: &TaskRecord) -> Result<()> {
-        self.save(&format!("{name}.record"), record)
+    pub(crate) fn save_record(
+        &self,
+        name: &str,
+        record: &TaskRecord,
+        samples: Vec<SamplePoint>,
+    ) -> Result<()> {
+        self.save(&format!("{name}.record"), &(record.clone(), Some(samples)))
+    }
+
+    /// Durably marks a task as not completed, and deletes its list of skipped values. The totals stay, so
+    /// that the task can report a changed source.
+    pub(crate) fn reset_task(&self, name: &str) -> Result<()> {
+        if let Some((record, Some(_))) = self.load_record(name) {
+            self.save(&format!("{name}.record"), &record)?;
+        }
+        let path = self.path().join(format!("{name}.txt"));
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed_to("delete", &path)(error)),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
@@ -295,5 +324,22 @@ fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
             Err(error) => return Err(failed_to("create", &candidate)(error)),
         }
         candidate = path.with_extension(format!("{number}.txt"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{TaskRecord, WorkDir};
+
+    #[test]
+    fn reset_task_stays_incomplete_and_keeps_its_totals() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        let record = TaskRecord { fingerprint: 7, ..TaskRecord::default() };
+        let load = || work.load_record("1-1-0").map(|(record, samples)| (record, samples.is_some()));
+        work.save_record("1-1-0", &record, Vec::new()).unwrap();
+        assert_eq!(load(), Some((record.clone(), true)));
+        work.reset_task("1-1-0").unwrap();
+        assert_eq!(load(), Some((record, false)));
     }
 }

@@ -8,7 +8,7 @@
 //! A task that meets corruption uploads nothing. The unreadable part may overwrite or delete readable values,
 //! and a later run could not correct them, because imported points never replace existing ones.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
@@ -28,7 +28,7 @@ use super::source::SourceGroup;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
-use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
+use crate::common::work_dir::{MeasurementTotals, SamplePoint, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
 use crate::{Result, failed_to};
 
@@ -83,7 +83,7 @@ pub(crate) fn convert(
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
     let skipped_path = work.path().join(format!("{name}.txt"));
     let mut skipped = SkippedWriter::new(&skipped_path);
-    block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
+    let samples = block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
     let remove_files =
@@ -121,18 +121,22 @@ pub(crate) fn convert(
     let (measurements, data_loss_messages) =
         (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
     let mut notes = truncate_messages(diagnostics.notes.into_iter());
-    if work.load_record(&name).is_some_and(|earlier| has_stale_values(&earlier, &measurements)) {
+    if work
+        .load_record(&name)
+        .is_some_and(|(earlier, _)| has_stale_values(&earlier, fingerprint, &measurements))
+    {
         notes.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
     }
     let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
-    work.save_record(&name, &record)?;
+    work.save_record(&name, &record, samples)?;
     remove_files();
     Ok(TaskOutcome::Imported(record))
 }
 
 /// Returns whether an earlier run of a task may have imported values that the source no longer has.
-fn has_stale_values(earlier: &TaskRecord, current: &[MeasurementTotals]) -> bool {
-    earlier.measurements.iter().any(|totals| totals.values > 0 && !current.contains(totals))
+fn has_stale_values(earlier: &TaskRecord, fingerprint: u64, current: &[MeasurementTotals]) -> bool {
+    earlier.fingerprint != fingerprint
+        && earlier.measurements.iter().any(|totals| totals.values > 0 && !current.contains(totals))
         || earlier.notes.iter().any(|note| note.ends_with(SOURCE_CHANGED))
 }
 
@@ -206,7 +210,8 @@ fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fie
     (fields, has_out_of_range)
 }
 
-/// Converts every series in the task's time range and writes it to `writers`.
+/// Converts every series in the task's time range and writes it to `writers`. Returns the points that hold
+/// the first value of each field.
 async fn write(
     task: &ImportTask,
     inputs: &Inputs,
@@ -214,7 +219,8 @@ async fn write(
     writers: &mut ShardWriters,
     skipped: &mut SkippedWriter,
     diagnostics: &mut Diagnostics,
-) -> Result<()> {
+) -> Result<Vec<SamplePoint>> {
+    let mut samples = BTreeMap::<(Vec<u8>, i64), Vec<Vec<u8>>>::new();
     let (mut reader, mut keys, mut last_measurement_index) = (Reader::new(inputs), KeyReader::default(), 0);
     let (mut cursor, mut series, mut rejected) =
         (inputs.series_cursor(diagnostics), Series::default(), Vec::new());
@@ -253,6 +259,9 @@ async fn write(
                 if decoded.times.is_empty() {
                     continue;
                 }
+                if state.checksum.values == 0 {
+                    samples.entry((key.to_vec(), decoded.times[0])).or_default().push(field.name.clone());
+                }
                 let column = Column { data: decoded.values, present: None };
                 state.checksum.add(hash, &decoded.times, &column);
                 decoded.values = column.data;
@@ -275,7 +284,7 @@ async fn write(
             writers.write(&rows.times, &named_columns).await?;
         }
     }
-    Ok(())
+    Ok(samples.into_iter().map(|((key, time), fields)| SamplePoint { key, time, fields }).collect())
 }
 
 /// Reads the new files back and compares each field's count and checksum with the source.

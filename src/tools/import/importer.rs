@@ -11,6 +11,7 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use super::progress::{self, Totals};
+use super::resume::reuse_or_reset;
 use super::source::{Source, SourceGroup};
 use super::target_check::unreadable_shards;
 use crate::Result;
@@ -159,7 +160,7 @@ impl Importer<'_> {
         Ok((tasks, meta))
     }
 
-    /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records. Returns the
+    /// Runs tasks in parallel. Tasks with a valid record from an earlier run are not repeated. Returns the
     /// completed tasks, and adds those that met corruption to `failures`.
     fn run_tasks(
         &self,
@@ -172,8 +173,7 @@ impl Importer<'_> {
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
-            let saved_record = self.work.load_record(&task.name());
-            match saved_record.filter(|record| record.fingerprint == task.group.fingerprint()) {
+            match reuse_or_reset(&task, self.target, self.work)? {
                 Some(record) => completed.push((task, record)),
                 None => _ = jobs.send(task),
             }

@@ -13,6 +13,7 @@
 //! directory.rs      lists the shards in InfluxDB's directories, and backups.rs those in its backups
 //! inventory.rs      compares them with the metadata, and yields the source (source.rs)
 //! importer.rs       runs a task for each shard group
+//! resume.rs         decides which tasks of an earlier run are still complete
 //! archives.rs       unpacks the group's archives
 //! merged_input.rs   merges a group's TSM files and WAL into a sorted stream of series
 //! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
@@ -37,6 +38,7 @@ mod merged_input;
 mod metadata;
 mod progress;
 mod restore;
+mod resume;
 mod retention;
 mod series_reader;
 mod skipped;

@@ -1,0 +1,33 @@
+//! Tests imports and portable restores into a server on which objects were renamed or dropped.
+
+use crate::support::Node;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::{Repository, Run};
+
+fn portable_backup(node: &Node) -> Repository {
+    let backup = Repository::new();
+    backup.backup(node, "-portable").succeeds();
+    backup
+}
+
+fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
+    backup.run(&format!("import-influxdb -host {} {flags}", node.client().address))
+}
+
+#[test]
+fn resumed_import_repeats_the_tasks_that_a_drop_affects() {
+    let lines = ["m k=1,v=1 1", "m k=2,v=2 100", "n v=3 300"];
+    let node = node_with(&lines);
+    let backup = portable_backup(&node);
+    for statement in ["DROP FIELD v FROM m", "DROP MEASUREMENT m"] {
+        execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+        write(&node, "d", &["m v=true 101"]);
+        import(&backup, &node, "").fails_with("skipped values");
+        execute(&node, statement);
+        // A forwarded write creates the fields again.
+        write(&node, "d", &["m k=4,v=4 2"]);
+        let text = import(&backup, &node, "").succeeds().prints("resuming: 1 of 3").text;
+        assert!(!text.contains("skipped values") && !text.contains("source changed"), "{text}");
+        assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
+    }
+}
