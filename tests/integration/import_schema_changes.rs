@@ -31,3 +31,19 @@ fn resumed_import_repeats_the_tasks_that_a_drop_affects() {
         assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
     }
 }
+
+#[test]
+fn portable_restore_after_a_rename_needs_an_explicit_target() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    backup.restore(&node, "-dry-run").fails_with("d was renamed to e");
+    execute(&node, "CREATE DATABASE d; ALTER RETENTION POLICY autogen ON e RENAME TO r");
+    backup.restore(&node, "").fails_with("d was renamed to e");
+    backup.restore(&node, "-db d -newdb e").fails_with("d.autogen was renamed to r");
+    assert_points(&node, "d", &[]);
+    for flags in ["-db d -newdb d", "-db d -newdb d", "-db d -rp autogen -newdb e -newrp r"] {
+        backup.restore(&node, flags).succeeds();
+    }
+    assert_points(&node, "d", &["m v=1 1"]);
+}

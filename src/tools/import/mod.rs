@@ -37,6 +37,7 @@ mod lookup;
 mod merged_input;
 mod metadata;
 mod progress;
+mod renamed_target;
 mod restore;
 mod resume;
 mod retention;

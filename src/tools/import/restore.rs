@@ -12,7 +12,7 @@ use super::importer::Importer;
 use super::inventory::location;
 use super::retention::{expired_groups, is_expired};
 use super::source::{Source, SourceGroup};
-use super::{backups, create_services, progress};
+use super::{backups, create_services, progress, renamed_target};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::Backlog;
@@ -42,18 +42,24 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
     }
     let until = args.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
-    let mut source = backups::list(&args.dir, non_empty(args.selection.database()), until)?.into_source();
+    let inventory = backups::list(&args.dir, non_empty(args.selection.database()), until)?;
+    let cluster_id = inventory.metadata.cluster_id;
+    let mut source = inventory.into_source();
     select(&mut source, args)?;
     if args.ignore_missing {
         source.ignore_missing();
     }
+    let original_groups = source.groups.clone();
     rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
     if args.dry_run {
-        check_retention(&mut source, &peek_metadata(args)?, args)?;
+        let meta = peek_metadata(args)?;
+        renamed_target::check(cluster_id, &original_groups, args, &meta)?;
+        check_retention(&mut source, &meta, args)?;
         return Ok(progress::print_dry_run(&source));
     }
     with_target(args, |target, temp| {
         let before = target.metadata()?;
+        renamed_target::check(cluster_id, &original_groups, args, &before)?;
         check_retention(&mut source, &before, args)?;
         source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
