@@ -281,6 +281,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
             follow_renames(&mut shards, &older, &locations);
         }
     }
+    notes.extend(database.and_then(|name| note_newer_name(name, &metadata, &metadata_paths[at + 1..])));
     let (time, manifest, _) = manifests[at];
     for (id, backup_time, path, message) in unlisted {
         // What is left of an older backup can be used without its manifest, and must not block the newer one.
@@ -309,6 +310,23 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
     let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+}
+
+/// Returns a note if the shards of `database` are in one of the `newer` metadata files, which lack that name.
+fn note_newer_name(database: &str, metadata: &InfluxMeta, newer: &[PathBuf]) -> Option<String> {
+    let ids =
+        BTreeSet::from_iter(listed_shards(metadata).filter(|it| it.database == database).map(|it| it.id));
+    newer.iter().rev().find_map(|path| {
+        let newer = PortableMeta::read(&read_metadata_file(path).ok()?).ok()?;
+        let name = listed_shards(&newer).find(|it| ids.contains(&it.id))?.database.to_owned();
+        (newer.cluster_id == metadata.cluster_id).then(|| {
+            format!(
+                "database {database} is named {name} in {}; archives from after the rename are not \
+                 restored; to include them, use -db {name}",
+                path.display()
+            )
+        })
+    })
 }
 
 /// Moves the shards of an `older` backup of the same cluster to their newest `locations`.
@@ -426,6 +444,8 @@ mod tests {
             }
             let source = list(dir.path(), None, None).unwrap().into_source();
             assert_eq!((source.groups[0].shards[0].archives.len(), source.unlisted.len()), expected);
+            let notes = list(dir.path(), Some("a"), None).unwrap().notes;
+            assert_eq!(notes.iter().any(|note| note.ends_with("use -db b")), second_cluster == 1);
         }
     }
 
