@@ -78,10 +78,17 @@ fn import_removes_only_a_work_directory_that_it_created() {
     let node = Node::start(ONE_CORE);
     let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data_root().join(name));
     create_weekly_source(&source, 1);
-    stdout_of_success(&run_import(&node, &new, &source));
+    let migrate = |work: &Path| {
+        stdout_of_success(&run_import(&node, work, &source));
+        let address = node.client().address;
+        let finish =
+            ["import-influxdb", "-host", &address, "-finish", "-work", path_str(work), path_str(&source)];
+        stdout_of_success(&tidemarkd(&node, &finish));
+    };
+    migrate(&new);
     assert!(!new.exists(), "{:?}", read_tree(&new).keys());
     fs::create_dir(&empty).expect("failed to create the directory");
-    stdout_of_success(&run_import(&node, &empty, &source));
+    migrate(&empty);
     assert_eq!(fs::read_dir(&empty).expect("the directory was removed").count(), 0);
 }
 

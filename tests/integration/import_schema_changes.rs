@@ -47,3 +47,15 @@ fn portable_restore_after_a_rename_needs_an_explicit_target() {
     }
     assert_points(&node, "d", &["m v=1 1"]);
 }
+
+#[test]
+fn import_detects_a_rename_until_it_is_finished() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    for (step, next) in [("-meta-only", ""), ("", "-finish")] {
+        import(&backup, &node, step).succeeds();
+        execute(&node, "ALTER DATABASE d RENAME TO e");
+        import(&backup, &node, next).fails_with("d was renamed to e");
+        execute(&node, "ALTER DATABASE e RENAME TO d");
+    }
+}

@@ -299,18 +299,26 @@ impl WorkDir {
 
     /// Deletes the work files after a successful run. The lists of unfinished work stay until they are empty.
     pub(crate) fn remove(self) -> Result<()> {
+        self.clean()?;
+        let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
+        if self.paused_policies()?.is_empty() && !has_unfinished {
+            self.directory.remove()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the work files that the later steps of a migration do not need.
+    pub(crate) fn clean(&self) -> Result<()> {
         // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
         // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
-        let is_unfinished = |name: &str| name == INCOMPLETE || name.starts_with(BACKLOG_PREFIX);
-        let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
-        match self.paused_policies()?.is_empty() && !has_unfinished {
-            true => self.directory.remove(),
-            false => self
-                .directory
-                .delete("", |name| ![PAUSED, NAMES, LOCK].contains(&name) && !is_unfinished(name)),
-        }
+        self.directory.delete("", |name| ![PAUSED, NAMES, LOCK].contains(&name) && !is_unfinished(name))
     }
+}
+
+/// Returns whether the named file lists unfinished work.
+fn is_unfinished(name: &str) -> bool {
+    name == INCOMPLETE || name.starts_with(BACKLOG_PREFIX)
 }
 
 /// Creates `NAME.txt`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that does not exist. A user may

@@ -128,7 +128,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
     }
-    if !is_online && !args.meta_only || args.finish {
+    let is_last_step = !is_online && !args.meta_only || args.finish;
+    if is_last_step {
         let incomplete = source.groups.iter().filter(|group| incomplete_groups.contains(&group.name()));
         let missing = match &totals {
             Some(totals) => totals.missing_groups.clone(),
@@ -160,7 +161,10 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     outln!("{}", metadata.totals());
     // `-meta-only` must keep the progress of an incomplete import.
     if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
-        work.remove()?;
+        match is_last_step {
+            true => work.remove()?,
+            false => work.clean()?,
+        }
     }
     match (totals, is_complete) {
         (None, _) => {}
