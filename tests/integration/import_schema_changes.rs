@@ -59,3 +59,21 @@ fn import_detects_a_rename_until_it_is_finished() {
         execute(&node, "ALTER DATABASE e RENAME TO d");
     }
 }
+
+#[test]
+fn finish_reports_a_renamed_policy_that_stays_paused() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d");
+    import(&backup, &node, "-meta-only").succeeds();
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    let work = backup.sibling("tidemark-move-in");
+    std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
+    import(&backup, &node, "").succeeds();
+    let statement = "ALTER RETENTION POLICY r ON e DURATION 720h0m0s";
+    import(&backup, &node, "-finish").succeeds().prints(statement);
+    execute(&node, statement);
+    import(&backup, &node, "-finish").succeeds();
+    assert!(!work.exists());
+}

@@ -87,6 +87,8 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 /// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
+/// The file that holds the duration that each [`PausedPolicy`] has in its source.
+const DURATIONS: &str = "paused-durations";
 /// The file that holds the id of the target cluster and the names of the policies that are about to be
 /// created paused.
 const PLANNED: &str = "planned";
@@ -106,8 +108,8 @@ fn layout() -> Layout {
     // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|(target|target-names|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket"
-            .to_owned(),
+        r"lock|server\.log|server/socket".to_owned(),
+        r"(target|target-names|paused|paused-durations|planned|import-incomplete)(\.tmp)?".to_owned(),
         format!(r"{BACKLOG_PREFIX}[0-9a-f]{{16}}(\.tmp)?"),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
@@ -236,6 +238,19 @@ impl WorkDir {
         self.load_or_default(PAUSED)
     }
 
+    /// Returns the source's duration of each paused policy in nanoseconds. Earlier releases recorded none.
+    pub(crate) fn paused_durations(&self) -> Result<Vec<(PausedPolicy, i64)>> {
+        self.load_or_default(DURATIONS)
+    }
+
+    /// Durably adds paused policies, each with its duration in the source.
+    pub(crate) fn add_paused_policies(&self, added: &[(PausedPolicy, i64)]) -> Result<()> {
+        let mut durations = self.paused_durations()?;
+        durations.extend_from_slice(added);
+        self.save(DURATIONS, &durations)?;
+        self.update_paused_policies(|policies| policies.extend(added.iter().map(|(policy, _)| *policy)))
+    }
+
     /// Changes the list of paused policies durably.
     pub(crate) fn update_paused_policies(&self, update: impl FnOnce(&mut Vec<PausedPolicy>)) -> Result<()> {
         let mut paused = self.paused_policies()?;
@@ -312,7 +327,8 @@ impl WorkDir {
         // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
         // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
-        self.directory.delete("", |name| ![PAUSED, NAMES, LOCK].contains(&name) && !is_unfinished(name))
+        self.directory
+            .delete("", |name| ![PAUSED, DURATIONS, NAMES, LOCK].contains(&name) && !is_unfinished(name))
     }
 }
 

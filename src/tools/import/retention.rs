@@ -66,10 +66,10 @@ impl Retention<'_> {
                 && current.shard_group_duration == policy.shard_group_duration
                 && !self.has_own_history(database, policy, current)
             {
-                paused.push(paused_id(&meta, current));
+                paused.push((paused_id(&meta, current), policy.duration));
             }
         }
-        self.work.update_paused_policies(|policies| policies.extend(paused))?;
+        self.work.add_paused_policies(&paused)?;
         self.work.set_planned_policies(meta.cluster_id, Vec::new())
     }
 
@@ -115,7 +115,37 @@ impl Retention<'_> {
                 self.work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
             }
         }
+        outcome.notes.extend(self.note_still_paused(&meta)?);
         Ok(outcome)
+    }
+
+    /// Returns a note for each policy that remains paused, for example because it was renamed or belongs to
+    /// another source. Forgets those that have been given a duration.
+    fn note_still_paused(&self, meta: &ClusterMeta) -> Result<Vec<String>> {
+        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations()?);
+        let mut notes = Vec::new();
+        for database in &meta.databases {
+            for policy in
+                database.retention_policies.iter().filter(|it| paused.contains(&paused_id(meta, it)))
+            {
+                let id = paused_id(meta, policy);
+                if policy.duration != 0 {
+                    self.work.update_paused_policies(|policies| policies.retain(|it| *it != id))?;
+                    continue;
+                }
+                let duration = durations.iter().find(|it| it.0 == id).map(|it| format_duration_go(it.1));
+                notes.push(format!(
+                    "retention policy {}.{} is still paused by an import. To delete old data as its source \
+                     does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
+                    database.name,
+                    policy.name,
+                    quote_ident(&policy.name),
+                    quote_ident(&database.name),
+                    duration.as_deref().unwrap_or("<the source's duration>")
+                ));
+            }
+        }
+        Ok(notes)
     }
 }
 
