@@ -38,15 +38,24 @@ impl PinnedNames {
         }
     }
 
+    fn load(work: &WorkDir) -> Result<Self> {
+        work.load_or_default(NAMES).map_err(|error| {
+            format!(
+                "{error}; check that no database or retention policy was renamed since the import began, \
+                 then delete the file and run the same command again"
+            )
+        })
+    }
+
     /// Adds the names to those in the work directory durably.
     pub(crate) fn save(mut self, work: &WorkDir) -> Result<()> {
-        self.merge(work.load_or_default(NAMES)?);
+        self.merge(Self::load(work)?);
         work.save(NAMES, &self)
     }
 
     /// Like [`check`](Self::check), for the names that earlier runs have saved.
     pub(crate) fn check_saved(work: &WorkDir, target: &ClusterMeta) -> Result<()> {
-        work.load_or_default::<Self>(NAMES)?.check(target).map_err(|error| {
+        Self::load(work)?.check(target).map_err(|error| {
             format!("{error}, or delete {} to import into the old name", work.path().join(NAMES).display())
         })
     }
@@ -89,5 +98,7 @@ mod tests {
         assert_eq!(check("a1.r2 c3"), Ok(()));
         assert_eq!(check("a4.r5"), Ok(()));
         assert_eq!(PinnedNames::check_saved(&work, &ClusterMeta { cluster_id: 2, ..meta("b1") }), Ok(()));
+        std::fs::write(work.path().join(NAMES), "").unwrap();
+        assert!(check("a1.r2").unwrap_err().contains("delete the file"));
     }
 }
