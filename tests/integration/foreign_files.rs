@@ -78,10 +78,17 @@ fn import_removes_only_a_work_directory_that_it_created() {
     let node = Node::start(ONE_CORE);
     let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data_root().join(name));
     create_weekly_source(&source, 1);
-    stdout_of_success(&run_import(&node, &new, &source));
+    let migrate = |work: &Path| {
+        stdout_of_success(&run_import(&node, work, &source));
+        let address = node.client().address;
+        let finish =
+            ["import-influxdb", "-host", &address, "-finish", "-work", path_str(work), path_str(&source)];
+        stdout_of_success(&tidemarkd(&node, &finish));
+    };
+    migrate(&new);
     assert!(!new.exists(), "{:?}", read_tree(&new).keys());
     fs::create_dir(&empty).expect("failed to create the directory");
-    stdout_of_success(&run_import(&node, &empty, &source));
+    migrate(&empty);
     assert_eq!(fs::read_dir(&empty).expect("the directory was removed").count(), 0);
 }
 
@@ -99,7 +106,7 @@ fn import_resumes_unmarked_work_directory_and_keeps_other_files() {
     user_files
         .extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| create_user_file(work.join(name))));
     let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("invalid UTF-8");
-    assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
+    assert!(output.contains("1 of 2 tasks were already completed") && !output.contains("[1/"), "{output}");
     create_weekly_source(&node.data_root().join("nothing"), 0);
     stdout_of_success(&run_import(&node, &work, &node.data_root().join("nothing")));
     user_files.iter().for_each(|path| assert_unchanged(path));

@@ -1,6 +1,6 @@
 //! A tool's work directory, which holds temporary files and a record of each completed import task. A task
 //! imports the data of one source shard group into one target shard group. An interrupted import resumes with
-//! the tasks that have no record.
+//! the tasks that have no valid record.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -43,6 +43,15 @@ pub(crate) struct TaskRecord {
 binary_struct!(MeasurementTotals { measurement, values, checksum, skipped });
 binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range });
 
+/// A point that a task imported. Together, a task's samples have one value of each of its fields.
+pub(crate) struct SamplePoint {
+    pub key: Vec<u8>,
+    pub time: i64,
+    pub fields: Vec<Vec<u8>>,
+}
+
+binary_struct!(SamplePoint { key, time, fields });
+
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +87,8 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 /// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
+/// The file that holds the duration that each [`PausedPolicy`] has in its source.
+const DURATIONS: &str = "paused-durations";
 /// The file that holds the id of the target cluster and the names of the policies that are about to be
 /// created paused.
 const PLANNED: &str = "planned";
@@ -97,8 +108,8 @@ fn layout() -> Layout {
     // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|(target|target-names|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket"
-            .to_owned(),
+        r"lock|server\.log|server/socket".to_owned(),
+        r"(target|target-names|paused|paused-durations|planned|import-incomplete)(\.tmp)?".to_owned(),
         format!(r"{BACKLOG_PREFIX}[0-9a-f]{{16}}(\.tmp)?"),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
@@ -193,18 +204,51 @@ impl WorkDir {
         self.directory.remove_subdirectory(name)
     }
 
-    /// Loads the record of the named task. Returns `None` if it is missing or unreadable.
-    pub(crate) fn load_record(&self, name: &str) -> Option<TaskRecord> {
-        binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
+    /// Loads the record and the samples of the named task. Returns `None` if the file is missing or
+    /// unreadable. A record has no samples if its task was reset, or if an earlier release wrote it.
+    pub(crate) fn load_record(&self, name: &str) -> Option<(TaskRecord, Option<Vec<SamplePoint>>)> {
+        let bytes = fs::read(self.path().join(format!("{name}.record"))).ok()?;
+        binary::decode_exact(&bytes).ok().or_else(|| Some((binary::decode_exact(&bytes).ok()?, None)))
     }
 
     /// Saves a task's record durably.
-    pub(crate) fn save_record(&self, name: &str, record: &TaskRecord) -> Result<()> {
-        self.save(&format!("{name}.record"), record)
+    pub(crate) fn save_record(
+        &self,
+        name: &str,
+        record: &TaskRecord,
+        samples: Vec<SamplePoint>,
+    ) -> Result<()> {
+        self.save(&format!("{name}.record"), &(record.clone(), Some(samples)))
+    }
+
+    /// Durably marks a task as not completed, and deletes its list of skipped values. The totals stay, so
+    /// that the task can report a changed source.
+    pub(crate) fn reset_task(&self, name: &str) -> Result<()> {
+        if let Some((record, Some(_))) = self.load_record(name) {
+            self.save(&format!("{name}.record"), &record)?;
+        }
+        let path = self.path().join(format!("{name}.txt"));
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed_to("delete", &path)(error)),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
         self.load_or_default(PAUSED)
+    }
+
+    /// Returns the source's duration of each paused policy in nanoseconds. Earlier releases recorded none.
+    pub(crate) fn paused_durations(&self) -> Result<Vec<(PausedPolicy, i64)>> {
+        self.load_or_default(DURATIONS)
+    }
+
+    /// Durably adds paused policies, each with its duration in the source.
+    pub(crate) fn add_paused_policies(&self, added: &[(PausedPolicy, i64)]) -> Result<()> {
+        let mut durations = self.paused_durations()?;
+        durations.extend_from_slice(added);
+        self.save(DURATIONS, &durations)?;
+        self.update_paused_policies(|policies| policies.extend(added.iter().map(|(policy, _)| *policy)))
     }
 
     /// Changes the list of paused policies durably.
@@ -270,18 +314,27 @@ impl WorkDir {
 
     /// Deletes the work files after a successful run. The lists of unfinished work stay until they are empty.
     pub(crate) fn remove(self) -> Result<()> {
+        self.clean()?;
+        let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
+        if self.paused_policies()?.is_empty() && !has_unfinished {
+            self.directory.remove()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the work files that the later steps of a migration do not need.
+    pub(crate) fn clean(&self) -> Result<()> {
         // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
         // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
-        let is_unfinished = |name: &str| name == INCOMPLETE || name.starts_with(BACKLOG_PREFIX);
-        let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
-        match self.paused_policies()?.is_empty() && !has_unfinished {
-            true => self.directory.remove(),
-            false => self
-                .directory
-                .delete("", |name| ![PAUSED, NAMES, LOCK].contains(&name) && !is_unfinished(name)),
-        }
+        self.directory
+            .delete("", |name| ![PAUSED, DURATIONS, NAMES, LOCK].contains(&name) && !is_unfinished(name))
     }
+}
+
+/// Returns whether the named file lists unfinished work.
+fn is_unfinished(name: &str) -> bool {
+    name == INCOMPLETE || name.starts_with(BACKLOG_PREFIX)
 }
 
 /// Creates `NAME.txt`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that does not exist. A user may
@@ -295,5 +348,22 @@ fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
             Err(error) => return Err(failed_to("create", &candidate)(error)),
         }
         candidate = path.with_extension(format!("{number}.txt"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{TaskRecord, WorkDir};
+
+    #[test]
+    fn reset_task_stays_incomplete_and_keeps_its_totals() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        let record = TaskRecord { fingerprint: 7, ..TaskRecord::default() };
+        let load = || work.load_record("1-1-0").map(|(record, samples)| (record, samples.is_some()));
+        work.save_record("1-1-0", &record, Vec::new()).unwrap();
+        assert_eq!(load(), Some((record.clone(), true)));
+        work.reset_task("1-1-0").unwrap();
+        assert_eq!(load(), Some((record, false)));
     }
 }

@@ -13,6 +13,7 @@
 //! directory.rs      lists the shards in InfluxDB's directories, and backups.rs those in its backups
 //! inventory.rs      compares them with the metadata, and yields the source (source.rs)
 //! importer.rs       runs a task for each shard group
+//! resume.rs         decides which tasks of an earlier run are still complete
 //! archives.rs       unpacks the group's archives
 //! merged_input.rs   merges a group's TSM files and WAL into a sorted stream of series
 //! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
@@ -32,10 +33,13 @@ mod fields;
 mod finish_check;
 mod importer;
 mod inventory;
+mod lookup;
 mod merged_input;
 mod metadata;
 mod progress;
+mod renamed_target;
 mod restore;
+mod resume;
 mod retention;
 mod series_reader;
 mod skipped;
@@ -124,7 +128,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
     }
-    if !is_online && !args.meta_only || args.finish {
+    let is_last_step = !is_online && !args.meta_only || args.finish;
+    if is_last_step {
         let incomplete = source.groups.iter().filter(|group| incomplete_groups.contains(&group.name()));
         let missing = match &totals {
             Some(totals) => totals.missing_groups.clone(),
@@ -156,7 +161,10 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     outln!("{}", metadata.totals());
     // `-meta-only` must keep the progress of an incomplete import.
     if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
-        work.remove()?;
+        match is_last_step {
+            true => work.remove()?,
+            false => work.clean()?,
+        }
     }
     match (totals, is_complete) {
         (None, _) => {}

@@ -1,0 +1,79 @@
+//! Tests imports and portable restores into a server on which objects were renamed or dropped.
+
+use crate::support::Node;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::{Repository, Run};
+
+fn portable_backup(node: &Node) -> Repository {
+    let backup = Repository::new();
+    backup.backup(node, "-portable").succeeds();
+    backup
+}
+
+fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
+    backup.run(&format!("import-influxdb -host {} {flags}", node.client().address))
+}
+
+#[test]
+fn resumed_import_repeats_the_tasks_that_a_drop_affects() {
+    let lines = ["m k=1,v=1 1", "m k=2,v=2 100", "n v=3 300"];
+    let node = node_with(&lines);
+    let backup = portable_backup(&node);
+    for statement in ["DROP FIELD v FROM m", "DROP MEASUREMENT m"] {
+        execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+        write(&node, "d", &["m v=true 101"]);
+        import(&backup, &node, "").fails_with("skipped values");
+        execute(&node, statement);
+        // A forwarded write creates the fields again.
+        write(&node, "d", &["m k=4,v=4 2"]);
+        let text = import(&backup, &node, "").succeeds().prints("resuming: 1 of 3").text;
+        assert!(!text.contains("skipped values") && !text.contains("source changed"), "{text}");
+        assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
+    }
+}
+
+#[test]
+fn portable_restore_after_a_rename_needs_an_explicit_target() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    backup.restore(&node, "-dry-run").fails_with("d was renamed to e");
+    execute(&node, "CREATE DATABASE d; ALTER RETENTION POLICY autogen ON e RENAME TO r");
+    backup.restore(&node, "").fails_with("d was renamed to e");
+    backup.restore(&node, "-db d -newdb e").fails_with("d.autogen was renamed to r");
+    assert_points(&node, "d", &[]);
+    for flags in ["-db d -newdb d", "-db d -newdb d", "-db d -rp autogen -newdb e -newrp r"] {
+        backup.restore(&node, flags).succeeds();
+    }
+    assert_points(&node, "d", &["m v=1 1"]);
+}
+
+#[test]
+fn import_detects_a_rename_until_it_is_finished() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    for (step, next) in [("-meta-only", ""), ("", "-finish")] {
+        import(&backup, &node, step).succeeds();
+        execute(&node, "ALTER DATABASE d RENAME TO e");
+        import(&backup, &node, next).fails_with("d was renamed to e");
+        execute(&node, "ALTER DATABASE e RENAME TO d");
+    }
+}
+
+#[test]
+fn finish_reports_a_renamed_policy_that_stays_paused() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d");
+    import(&backup, &node, "-meta-only").succeeds();
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    let work = backup.sibling("tidemark-move-in");
+    std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
+    import(&backup, &node, "").succeeds();
+    let statement = "ALTER RETENTION POLICY r ON e DURATION 720h0m0s";
+    import(&backup, &node, "-finish").succeeds().prints(statement);
+    execute(&node, statement);
+    import(&backup, &node, "-finish").succeeds();
+    assert!(!work.exists());
+}
