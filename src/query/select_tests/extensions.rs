@@ -72,7 +72,6 @@ fn unsupported_combinations_are_errors() {
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
         ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
-        ("* INTO o FROM (SELECT sum(v) FROM m GROUP BY date_part('dow', time))", "in the same query"),
         ("sum(m.v) FROM m, n WHERE m.time > 1s", "one time range"),
         ("sum(m.v) / sum(n.w) FROM m", "needs a join"),
         ("sum(m.v), sum(n.w) FROM /^[mn]$/", "needs a join"),
@@ -84,6 +83,16 @@ fn unsupported_combinations_are_errors() {
         let response = query_json(&source, &format!("SELECT {query}"));
         assert!(response.contains(expected), "{query}: {response}");
     }
+}
+
+#[test]
+fn into_rejects_rows_that_only_date_parts_tell_apart() {
+    let query = "SELECT * INTO o FROM (SELECT sum(v) FROM m GROUP BY date_part('dow', time))";
+    let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(query) else {
+        panic!("not a SELECT")
+    };
+    let compiled = crate::plan::compile::compile(&select, 0);
+    assert!(compiled.is_err_and(|error| error.to_string().contains("in the same query")));
 }
 
 #[test]
