@@ -75,7 +75,9 @@ impl<D: Disk> Store<D> {
         let mut shards: Vec<_> = shards.iter().filter_map(find).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
-            if shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
+            // Another replay would check such batches against the fields' next types, and drop whole rows.
+            if inner.has_replayed_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX
+            {
                 self.flush_shard(shard).await?;
             }
         }

@@ -81,6 +81,7 @@ impl<D: Disk> Store<D> {
             committing: Cell::new(None),
             next_search_ns: Cell::new(0),
             max_replayed_hlc: Cell::new(0),
+            has_replayed_unchecked: Cell::new(false),
             wal_written_at_ns: Cell::new(0),
             replays: RefCell::new(Vec::new()),
             schema_changes: Cell::new(0),

@@ -226,6 +226,9 @@ impl<D: Disk> Store<D> {
                 let shard = self.shard(shard);
                 // Batches are type-checked before they are logged, so this normally removes nothing. Only
                 // WALs from earlier releases still contain rejected rows.
+                if !batch.are_types_checked() {
+                    inner.has_replayed_unchecked.set(true);
+                }
                 inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
                 // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
                 // cache rejects now was also rejected originally, and was never acknowledged.

@@ -133,6 +133,8 @@ pub(super) struct Inner<D: Disk> {
     pub next_search_ns: Cell<u64>,
     /// The highest hybrid logical clock timestamp in the WALs replayed at startup.
     pub max_replayed_hlc: Cell<u64>,
+    /// Whether a replayed batch came from an earlier release, so that its rows depend on the field types.
+    pub has_replayed_unchecked: Cell<bool>,
     /// When this core's WAL was last written.
     pub wal_written_at_ns: Cell<u64>,
     /// One result for each WAL replayed at startup.
