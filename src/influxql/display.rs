@@ -275,7 +275,8 @@ impl Display for SelectStatement {
             Fill::Null => {}
             Fill::None => f.write_str(" fill(none)")?,
             Fill::Integer(integer) => write!(f, " fill({integer})")?,
-            Fill::Number(number) => write!(f, " fill({number:?})")?,
+            Fill::Number(number) if number.fract() == 0.0 => write!(f, " fill({number:.1})")?,
+            Fill::Number(number) => write!(f, " fill({number})")?,
             Fill::Previous => f.write_str(" fill(previous)")?,
             Fill::Linear => f.write_str(" fill(linear)")?,
             Fill::Carry => f.write_str(" fill(carry)")?,

@@ -400,6 +400,8 @@ fn statement() -> impl Strategy<Value = String> {
     let tail = prop::sample::select(vec![
         "",
         " GROUP BY time(1m, -5s), host fill(1.5)",
+        " GROUP BY time(1m) fill(0.00001)",
+        " GROUP BY time(1m) fill(10000000000000000.0)",
         " GROUP BY * fill(previous) ORDER BY time DESC LIMIT 3 SOFFSET 2",
         " ORDER BY DESC TZ('Europe/Berlin')",
         " GROUP BY /x/ fill(0)",
