@@ -85,7 +85,10 @@ impl WriteRequest<'_> {
         match database.retention_policy(name) {
             None => WriteError::RetentionPolicyNotFound(name.to_owned()),
             // Clients discard a batch whose destination is not found, but this one can be sent again.
-            Some(_) => WriteError::Busy(format!("{}.{name} was replaced during the write", database.name)),
+            Some(_) => WriteError::Busy(format!(
+                "the destination was replaced by {}.{name} during the write; retry it",
+                database.name
+            )),
         }
     }
 }
