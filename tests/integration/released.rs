@@ -81,6 +81,21 @@ fn released_data_directories_return_the_same_results() {
     assert!(archives >= 2, "found only {archives} archives");
 }
 
+#[test]
+fn rows_in_a_released_wal_survive_a_new_type_of_a_dropped_field() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let configuration = "[engine]\ncores = 2\n[continuous_queries]\nenabled = false\n";
+    let mut node =
+        start_from_archive(&archives_dir().join("a2fd99d-killed.tar.gz"), dir.path(), configuration);
+    let counts = |node: &Node| node.client().query("one", "SELECT count(truth), count(more) FROM \"all\"");
+    let before = counts(&node);
+    assert!(!node.client().query("one", "DROP FIELD \"float\" FROM \"all\"").contains("error"));
+    assert_eq!(node.client().write("db=one", "all float=true 1577836800000000000").status, 204);
+    node.kill();
+    node.restart();
+    assert_eq!(counts(&node), before);
+}
+
 /// Grows a single server to three nodes: two nodes join, and then the replication factor is raised.
 #[test]
 fn released_server_grows_into_a_cluster_and_fails_over() {
