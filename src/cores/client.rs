@@ -61,15 +61,15 @@ impl Cores {
     }
 
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
-    /// first, because other cores would otherwise fetch them from it again. `None` selects all fields.
+    /// first, because other cores would otherwise fetch them from it again. `None` selects all names.
     pub(crate) async fn drop_field_types(
         &self,
         group: ShardGroupId,
-        measurement: &[u8],
+        measurement: Option<&Vec<u8>>,
         fields: Option<&FieldSet>,
     ) -> Result<()> {
         let forget = |core| {
-            let (measurement, fields) = (measurement.to_vec(), fields.cloned());
+            let (measurement, fields) = (measurement.cloned(), fields.cloned());
             self.execute(core, CoreRequest::ForgetMeasurement { group, measurement, fields })
         };
         let authority = placement::type_authority_core(group, self.count());

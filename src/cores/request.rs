@@ -50,7 +50,8 @@ pub enum CoreRequest {
     /// the shard group.
     ForgetMeasurement {
         group: ShardGroupId,
-        measurement: Vec<u8>,
+        /// `None` selects all measurements.
+        measurement: Option<Vec<u8>>,
         /// If set, only these fields were dropped.
         fields: Option<FieldSet>,
     },

@@ -240,6 +240,16 @@ impl DeleteTarget {
         self.measurements.is_some() && (self.drops_measurements || covers_group)
     }
 
+    /// Returns whether this is the reset that follows a rollback of `node`, and applies to `group`. The node
+    /// then forgets all field types of the group, and learns them again from the other owners.
+    pub fn resets_all_types_in(&self, group: &ShardGroupInfo, node: NodeId) -> bool {
+        self.measurements.is_none()
+            && self.drops_measurements
+            && self.series == Self::NO_SERIES
+            && group.last_delete != (0, 0)
+            && group.shards.iter().any(|shard| shard.has_copy_besides(node))
+    }
+
     /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
     pub fn groups<'a>(
         &self,

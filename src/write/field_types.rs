@@ -21,6 +21,9 @@ pub(crate) trait TypeAuthority {
         routed: &RoutedBatch,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError>;
+
+    /// Waits until this node has applied the acknowledged deletes that freed types in `group`.
+    async fn wait_for_freed_types(&self, group: ShardGroupId) -> Result<(), WriteError>;
 }
 
 /// Removes the rows with conflicting field types and reports them in the outcome. Fails if the types cannot
@@ -30,7 +33,25 @@ pub(crate) async fn remove_conflicting_rows(
     types: &RefCell<FieldTypes>,
     authority: &impl TypeAuthority,
 ) -> Result<WriteOutcome, WriteError> {
-    let group: ShardGroupId = routed.write.group;
+    let group = routed.write.group;
+    fetch_unknown_types(routed, types, authority).await?;
+    let check = types.borrow().check(group, &routed.write.batch);
+    if check.rejected_rows == 0 {
+        routed.write.batch.mark_types_checked();
+        return Ok(check.into());
+    }
+    // Clients discard rejected rows, so an outdated type must not reject any.
+    Box::pin(authority.wait_for_freed_types(group)).await?;
+    fetch_unknown_types(routed, types, authority).await?;
+    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
+}
+
+async fn fetch_unknown_types(
+    routed: &RoutedBatch,
+    types: &RefCell<FieldTypes>,
+    authority: &impl TypeAuthority,
+) -> Result<(), WriteError> {
+    let group = routed.write.group;
     let unresolved_fields = types.borrow().unknown_fields(group, &routed.write.batch);
     for requested in unresolved_fields {
         // New fields are rare, so their large future is kept out of the future of every write.
@@ -38,5 +59,5 @@ pub(crate) async fn remove_conflicting_rows(
             Box::pin(fetch_types(types, || authority.resolve_types(routed, requested.clone()))).await?;
         types.borrow_mut().insert(group, &resolved);
     }
-    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
+    Ok(())
 }

@@ -70,6 +70,12 @@ impl LocalReplica for LocalCores {
         Ok(())
     }
 
+    async fn refresh_metadata(&self) {
+        if self.cores.confirm_lease().await {
+            self.cores.catch_up().await;
+        }
+    }
+
     async fn move_type_authority(
         &self,
         group: ShardGroupId,

@@ -292,3 +292,41 @@ fn node_that_restarts_alone_checks_writes_against_the_fields_that_it_stores() {
         });
     }
 }
+
+#[test]
+fn restarted_node_accepts_the_new_type_at_once() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        assert!(accepts(&node(&world, 2), 0, "m f0=1,f1=1,f2=1,f3=1 1").await);
+        world.kill(2, false);
+        world.simulation.runtime().sleep(Duration::from_secs(5)).await;
+        for field in 0..4 {
+            node(&world, 0).query(0, &format!("DROP FIELD f{field} FROM m")).await.expect("DROP failed");
+        }
+        world.start(2, 1).await.expect("failed to restart the node");
+        let written = node(&world, 2).write_with_consistency(Consistency::One, 0, "m f3=true 2").await;
+        written.expect("write failed");
+    });
+}
+
+#[test]
+fn isolated_node_without_shards_forgets_a_dropped_type() {
+    simulate_cluster(async |world| {
+        world.start(0, 1).await.expect("failed to start the node");
+        let (owner, runtime) = (node(&world, 0), world.simulation.runtime());
+        owner.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("failed to create the database");
+        assert!(accepts(&owner, 0, "m v=1i 1").await);
+        for index in 1..NODES {
+            world.start(index, 1).await.expect("failed to join the cluster");
+        }
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert!(accepts(&node(&world, 2), 0, "m v=2i 2").await);
+        let drop_field = async {
+            runtime.sleep(Duration::from_secs(8)).await;
+            owner.query(0, "DROP FIELD v FROM m").await.expect("DROP failed");
+        };
+        zip(world.isolate(2, Duration::from_secs(20)), drop_field).await;
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert!(accepts(&node(&world, 2), 0, "m v=true 3").await);
+    });
+}

@@ -7,6 +7,7 @@ use tidemark_meta::LossCause;
 
 use crate::anti_entropy::{owners, sleep};
 use crate::cluster::World;
+use crate::field_types::accepts;
 use crate::outages::{node, start_stable_cluster};
 use crate::repair::simulate_cluster;
 use crate::stale_reads::warnings;
@@ -166,5 +167,24 @@ fn restarted_owner_does_not_trust_a_replica_that_was_restored_while_it_was_down(
         world.start(other, 1).await.expect("failed to start the node");
         let result = node(&world, other).query(0, "SELECT w FROM m").await.expect("query failed");
         assert_eq!((result.series.len(), warnings(&result).len()), (1, 0));
+    });
+}
+
+#[test]
+fn rollback_does_not_bring_back_the_type_of_a_dropped_field() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        assert!(accepts(&node(&world, 2), 0, "m dropped=1,kept=1 1").await);
+        let snapshot = world.disk(2).durable_copy();
+        node(&world, 0).query(0, "DROP FIELD dropped FROM m").await.expect("failed to drop the field");
+        sleep(&world, 5).await;
+        roll_back(&world, 2, &snapshot);
+        for _ in 0..2 {
+            world.start(2, 1).await.expect("failed to start the node");
+            sleep(&world, 20).await;
+            assert!(accepts(&node(&world, 2), 0, "m dropped=true 2").await);
+            assert!(!accepts(&node(&world, 2), 0, "m kept=true 2").await);
+            world.kill(2, false);
+        }
     });
 }

@@ -190,7 +190,7 @@ impl FieldTypes {
 
     /// Finds the rows of a batch that have a type conflict, and describes the first conflict. Rejects nothing
     /// if the batch is already marked as checked.
-    pub(crate) fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
+    pub fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
         let mut check = TypeCheck::default();
         if batch.are_types_checked() {
             return check;
@@ -251,6 +251,13 @@ impl FieldTypes {
             if types.remove(name).is_some() {
                 self.bytes = self.bytes.saturating_sub(48 + name.len() as u64);
             }
+        }
+    }
+
+    pub(crate) fn remove_all(&mut self, group: ShardGroupId) {
+        self.removal_count += 1;
+        for (measurement, fields) in self.groups.get_mut(&group).into_iter().flat_map(HashMap::drain) {
+            self.bytes = self.bytes.saturating_sub(measurement_bytes(&measurement, &fields));
         }
     }
 

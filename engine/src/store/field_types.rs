@@ -83,6 +83,15 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
+    /// Like [`forget_measurement`](Self::forget_measurement), for all measurements.
+    pub async fn forget_all_types(&self, group: ShardGroupId) -> Result<()> {
+        if (self.0.options.is_type_authority)(group) {
+            return self.stop_on_write_error(self.0.type_authority.remove_all(group).await);
+        }
+        self.0.fields.borrow_mut().remove_all(group);
+        Ok(())
+    }
+
     /// Returns the corruption found in field type journals since the last call. The caller must report it to
     /// the operator.
     pub fn take_field_corruptions(&self) -> Vec<Corruption> {

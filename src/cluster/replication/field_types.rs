@@ -63,6 +63,9 @@ pub(crate) async fn assign_types(
     // A node that has missed such a delete still has the old types.
     let outdated: Vec<_> =
         pending_type_resets(&meta, group, &fields).flat_map(|delete| &delete.remaining).collect();
+    if outdated.contains(&&local_node) {
+        return Err("the node is still applying a delete that it missed".to_owned());
+    }
     let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
     let others: Vec<NodeId> = others
         .filter(|node| nodes.state(*node) != NodeState::Unreachable && !outdated.contains(&node))
@@ -121,11 +124,24 @@ fn pending_type_resets<'a>(
     group: ShardGroupId,
     fields: &'a [FieldDefinition],
 ) -> impl Iterator<Item = &'a PendingDelete> {
-    meta.pending_deletes.iter().filter(move |PendingDelete { target, .. }| {
-        let mut measurements = target.measurements.iter().flatten();
-        target.groups(meta).any(|(_, info)| info.id == group && target.clears_field_types_in(info))
-            && measurements.any(|name| fields.iter().any(|field| field.measurement == *name))
+    meta.pending_deletes.iter().filter(move |delete| {
+        let is_requested = |name: &Vec<u8>| fields.iter().any(|field| field.measurement == *name);
+        resets_types(delete, meta, group)
+            && delete.target.measurements.as_ref().is_none_or(|names| names.iter().any(is_requested))
     })
+}
+
+fn resets_types(delete: &PendingDelete, meta: &ClusterMeta, group: ShardGroupId) -> bool {
+    let PendingDelete { target, coordinator, .. } = delete;
+    let mut infos = target.groups(meta).filter(|(_, info)| info.id == group);
+    infos
+        .any(|(_, info)| target.clears_field_types_in(info) || target.resets_all_types_in(info, *coordinator))
+}
+
+/// Returns whether `node` has missed a delete that freed field types in `group`.
+pub(crate) fn has_outdated_types(meta: &ClusterMeta, node: NodeId, group: ShardGroupId) -> bool {
+    let mut deletes = meta.pending_deletes.iter();
+    deletes.any(|it| it.is_acknowledged && it.remaining.contains(&node) && resets_types(it, meta, group))
 }
 
 /// Returns a peer's types for `fields`, or `None` if it did not respond or failed. If `should_register` is

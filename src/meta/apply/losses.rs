@@ -20,6 +20,9 @@ pub(super) fn report(
     shards: &[ShardId],
     now: i64,
 ) -> Outcome {
+    if cause == LossCause::RolledBack {
+        super::type_resets::after_rollback(meta, node);
+    }
     let mut ids: HashSet<ShardId> = shards.iter().copied().collect();
     let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
     // Placement needs one such report for each node, even if the list is full.

@@ -15,6 +15,7 @@ pub mod rebalance;
 pub(crate) mod recover;
 mod removals;
 mod rename;
+mod type_resets;
 mod write_limits;
 
 use std::collections::BTreeSet;
@@ -262,7 +263,9 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::StartNamedDelete { version, coordinator, target, name } => {
             rename::check_target(meta, name, target)?;
             raise_last_delete(meta, *version, target);
-            Ok(start_delete(meta, *version, *coordinator, target))
+            let outcome = start_delete(meta, *version, *coordinator, target);
+            type_resets::include_non_owners(meta);
+            Ok(outcome)
         }
         Command::LegacyStartDelete { version, coordinator, target } => {
             Ok(start_delete(meta, *version, *coordinator, target))

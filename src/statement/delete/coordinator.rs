@@ -166,7 +166,8 @@ impl Deletes {
     }
 
     /// Sends a delete to the reachable nodes that hold none of its shards, if the delete frees field types.
-    /// Those nodes cache field types for the writes that they coordinate.
+    /// Those nodes cache field types for the writes that they coordinate. From feature level 4, `holders`
+    /// then includes all data nodes.
     async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let meta = self.cores.view().current();
         if !target.groups(&meta).any(|(_, group)| target.clears_field_types_in(group)) {
@@ -346,8 +347,12 @@ async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -
     }
     for (_, group) in target.groups(&meta).filter(|(_, group)| target.clears_field_types_in(group)) {
         for measurement in target.measurements.iter().flatten() {
-            cores.drop_field_types(group.id, measurement, target.fields.as_ref()).await?;
+            cores.drop_field_types(group.id, Some(measurement), target.fields.as_ref()).await?;
         }
+    }
+    let node = NodeId(cores.node());
+    for (_, group) in target.groups(&meta).filter(|(_, group)| target.resets_all_types_in(group, node)) {
+        cores.drop_field_types(group.id, None, None).await?;
     }
     Ok(())
 }

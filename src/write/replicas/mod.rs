@@ -109,6 +109,9 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// applied it.
     async fn wait_until_known(&self, index: u64) -> Result<(), MetaError>;
 
+    /// Catches up with the leader's metadata, unless this node is cut off from it.
+    async fn refresh_metadata(&self);
+
     /// Moves a shard group's field type authority to a node that is not in `unreachable`.
     async fn move_type_authority(
         &self,
@@ -237,7 +240,8 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         // `result_indexes[i]` is the position in `results` of `to_send[i]`.
         let (mut to_send, mut result_indexes) = (Vec::new(), Vec::new());
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
-        let authority = AuthorityClient { coordinator: self, peers, deadline_ns };
+        let authority =
+            AuthorityClient { coordinator: self, peers, deadline_ns, has_refreshed: false.into() };
         for (index, mut routed) in batches.into_iter().enumerate() {
             let check_result = field_types::remove_conflicting_rows(&mut routed, &types, &authority).await;
             let check_result = check_result.and_then(|outcome| {

@@ -285,6 +285,8 @@ impl LocalReplica for Node {
         Ok(request)
     }
 
+    async fn refresh_metadata(&self) {}
+
     async fn local_types(&self, _: ShardGroupId, _: &[FieldDefinition]) -> Option<Vec<FieldDefinition>> {
         None
     }

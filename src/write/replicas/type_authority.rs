@@ -3,13 +3,15 @@
 //! A shard group's type authority is the node that decides the types of its new fields. While it is slow or
 //! unavailable, the types that this node already has are used instead.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{NodeId, ShardGroupId};
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
+use crate::cluster::replication::field_types::has_outdated_types;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
@@ -33,6 +35,8 @@ pub(crate) struct AuthorityClient<'a, L> {
     pub peers: &'a PeerContext,
     /// The monotonic time after which failed requests are no longer retried.
     pub deadline_ns: u64,
+    /// Whether this write has already refreshed the metadata.
+    pub has_refreshed: Cell<bool>,
 }
 
 impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
@@ -57,6 +61,21 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             }
             result => result,
         }
+    }
+
+    async fn wait_for_freed_types(&self, group: ShardGroupId) -> Result<(), WriteError> {
+        if !self.has_refreshed.replace(true) {
+            self.coordinator.local.refresh_metadata().await;
+        }
+        while has_outdated_types(&self.coordinator.metadata(), self.peers.nodes.local_id(), group) {
+            if self.peers.runtime.monotonic_ns() >= self.deadline_ns {
+                return Err(WriteError::Busy(
+                    "this node is still applying deletes that it missed".to_owned(),
+                ));
+            }
+            self.peers.runtime.sleep(RETRY_DELAY).await;
+        }
+        Ok(())
     }
 }
 
