@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::{FieldSet, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
@@ -60,16 +60,25 @@ impl Cores {
         }
     }
 
+    /// Returns all types that are registered on this node for a shard group.
+    pub(crate) async fn journaled_types(&self, group: ShardGroupId) -> Result<FieldTypes> {
+        let core = placement::type_authority_core(group, self.count());
+        match self.call(core, CoreRequest::JournaledTypes(group)).await? {
+            CoreReply::Types(types) => types,
+            _ => Err(unexpected_reply()),
+        }
+    }
+
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
-    /// first, because other cores would otherwise fetch them from it again. `None` selects all names.
+    /// first, because other cores would otherwise fetch them from it again. `None` selects all fields.
     pub(crate) async fn drop_field_types(
         &self,
         group: ShardGroupId,
-        measurement: Option<&Vec<u8>>,
+        measurement: &[u8],
         fields: Option<&FieldSet>,
     ) -> Result<()> {
         let forget = |core| {
-            let (measurement, fields) = (measurement.cloned(), fields.cloned());
+            let (measurement, fields) = (measurement.to_vec(), fields.cloned());
             self.execute(core, CoreRequest::ForgetMeasurement { group, measurement, fields })
         };
         let authority = placement::type_authority_core(group, self.count());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::Error;
-use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{
     FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
@@ -43,6 +43,8 @@ pub enum CoreRequest {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     },
+    /// Like `KnownFields`, for all fields of the group.
+    JournaledTypes(ShardGroupId),
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
@@ -50,8 +52,7 @@ pub enum CoreRequest {
     /// the shard group.
     ForgetMeasurement {
         group: ShardGroupId,
-        /// `None` selects all measurements.
-        measurement: Option<Vec<u8>>,
+        measurement: Vec<u8>,
         /// If set, only these fields were dropped.
         fields: Option<FieldSet>,
     },
@@ -270,6 +271,7 @@ pub enum KillOutcome {
 pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
     Fields(Result<Vec<FieldDefinition>, Error>),
+    Types(Result<FieldTypes, Error>),
     Done(Result<(), Error>),
     Schema(Result<SchemaQueryReply, Error>),
     SchemaLease(Option<u64>),
@@ -304,6 +306,7 @@ impl CoreRequest {
             Self::Delete(_) => Priority::Ingest,
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
+            | Self::JournaledTypes(_)
             | Self::ForgetMeasurement { .. }
             | Self::GrantSchemaLease { .. }
             | Self::RevokeSchemaLeases

@@ -240,9 +240,9 @@ impl DeleteTarget {
         self.measurements.is_some() && (self.drops_measurements || covers_group)
     }
 
-    /// Returns whether this is the reset that follows a rollback of `node`, and applies to `group`. The node
-    /// then forgets all field types of the group, and learns them again from the other owners.
-    pub fn resets_all_types_in(&self, group: &ShardGroupInfo, node: NodeId) -> bool {
+    /// Returns whether this delete follows a rollback of `node`, and applies to `group`. The node then frees
+    /// those field types of the group that the other owners no longer have.
+    pub fn rechecks_types_in(&self, group: &ShardGroupInfo, node: NodeId) -> bool {
         self.measurements.is_none()
             && self.drops_measurements
             && self.series == Self::NO_SERIES

@@ -188,3 +188,21 @@ fn rollback_does_not_bring_back_the_type_of_a_dropped_field() {
         }
     });
 }
+
+#[test]
+fn rolled_back_node_keeps_the_types_that_no_delete_freed() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        assert!(accepts(&node(&world, 0), 0, "m kept=1 1").await);
+        for index in 0..3 {
+            let snapshot = world.disk(index).durable_copy();
+            assert!(accepts(&node(&world, 0), 0, "m dropped=1 1").await);
+            node(&world, 0).query(0, "DROP FIELD dropped FROM m").await.expect("failed to drop the field");
+            sleep(&world, 5).await;
+            roll_back(&world, index, &snapshot);
+            world.start(index, 1).await.expect("failed to start the node");
+            sleep(&world, 20).await;
+        }
+        assert!(!accepts(&node(&world, 2), 0, "m kept=true 2").await);
+    });
+}

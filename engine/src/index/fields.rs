@@ -139,6 +139,24 @@ impl FieldTypes {
         UnknownFields(unknown.into_iter())
     }
 
+    /// Returns a copy that has only the types of `group`.
+    pub(crate) fn of_group(&self, group: ShardGroupId) -> Self {
+        Self {
+            groups: self.groups.get(&group).map(|it| (group, it.clone())).into_iter().collect(),
+            ..Self::new()
+        }
+    }
+
+    /// Returns all fields of a group, sorted and split into bounded requests.
+    pub fn as_requests(&self, group: ShardGroupId) -> impl Iterator<Item = Vec<FieldDefinition>> {
+        let mut all = Vec::new();
+        for (measurement, fields) in self.groups.get(&group).into_iter().flatten() {
+            all.extend(fields.iter().map(|(name, field_type)| (&measurement[..], &name[..], *field_type)));
+        }
+        all.sort_unstable();
+        UnknownFields(all.into_iter())
+    }
+
     /// Caches definitions confirmed by the field type authority.
     pub fn insert(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         let measurements = self.groups.entry(group).or_default();
@@ -251,13 +269,6 @@ impl FieldTypes {
             if types.remove(name).is_some() {
                 self.bytes = self.bytes.saturating_sub(48 + name.len() as u64);
             }
-        }
-    }
-
-    pub(crate) fn remove_all(&mut self, group: ShardGroupId) {
-        self.removal_count += 1;
-        for (measurement, fields) in self.groups.get_mut(&group).into_iter().flat_map(HashMap::drain) {
-            self.bytes = self.bytes.saturating_sub(measurement_bytes(&measurement, &fields));
         }
     }
 

@@ -2,12 +2,11 @@
 //! `data/<group>/fields`.
 //!
 //! The first type to arrive for a field wins. Once assigned, the type never changes while the field exists.
-//! Each journal record adds definitions, or removes some or all of them:
+//! Each journal record adds definitions, or removes a measurement or some of its fields:
 //!
 //!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
 //!     u8 1 removal:     measurement (the rest of the record)
 //!     u8 2 field drop:  varint field count; per field: varint length, field; then the measurement
-//!     u8 3 reset
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -118,14 +117,6 @@ impl<D: Disk> FieldTypeAuthority<D> {
         record.extend_from_slice(measurement);
         journal.append(&record).await?;
         self.types.borrow_mut().remove_measurement(group, measurement);
-        Ok(())
-    }
-
-    /// Durably removes all types of a group.
-    pub(crate) async fn remove_all(&self, group: ShardGroupId) -> Result<()> {
-        let _guard = self.lock.lock().await;
-        self.journal(group).await?.append(&[3]).await?;
-        self.types.borrow_mut().remove_all(group);
         Ok(())
     }
 
@@ -255,7 +246,6 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
             let fields = FieldSet::take(&mut record).ok()?;
             types.remove_fields(group, record, &fields);
         }
-        3 => types.remove_all(group),
         _ => return None,
     }
     Some(())

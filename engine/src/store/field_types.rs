@@ -45,6 +45,13 @@ impl<D: Disk> Store<D> {
         self.0.type_authority.existing_types(group, requested).await
     }
 
+    /// Like [`registered_fields`](Self::registered_fields), for all fields of the group.
+    pub async fn journaled_types(&self, group: ShardGroupId) -> Result<FieldTypes> {
+        // Loads the journal.
+        self.0.type_authority.existing_types(group, Vec::new()).await?;
+        Ok(self.0.fields.borrow().of_group(group))
+    }
+
     /// Returns this core's copy of the field types, so that callers can validate batches before writing them.
     pub fn field_types(&self) -> Rc<RefCell<FieldTypes>> {
         self.0.fields.clone()
@@ -80,15 +87,6 @@ impl<D: Disk> Store<D> {
             return self.stop_on_write_error(removed);
         }
         self.0.fields.borrow_mut().remove_fields(group, measurement, fields);
-        Ok(())
-    }
-
-    /// Like [`forget_measurement`](Self::forget_measurement), for all measurements.
-    pub async fn forget_all_types(&self, group: ShardGroupId) -> Result<()> {
-        if (self.0.options.is_type_authority)(group) {
-            return self.stop_on_write_error(self.0.type_authority.remove_all(group).await);
-        }
-        self.0.fields.borrow_mut().remove_all(group);
         Ok(())
     }
 

@@ -134,8 +134,7 @@ fn pending_type_resets<'a>(
 fn resets_types(delete: &PendingDelete, meta: &ClusterMeta, group: ShardGroupId) -> bool {
     let PendingDelete { target, coordinator, .. } = delete;
     let mut infos = target.groups(meta).filter(|(_, info)| info.id == group);
-    infos
-        .any(|(_, info)| target.clears_field_types_in(info) || target.resets_all_types_in(info, *coordinator))
+    infos.any(|(_, info)| target.clears_field_types_in(info) || target.rechecks_types_in(info, *coordinator))
 }
 
 /// Returns whether `node` has missed a delete that freed field types in `group`.
@@ -146,14 +145,14 @@ pub(crate) fn has_outdated_types(meta: &ClusterMeta, node: NodeId, group: ShardG
 
 /// Returns a peer's types for `fields`, or `None` if it did not respond or failed. If `should_register` is
 /// set, the peer first registers the fields that are new to it.
-fn call_peer(
+pub(super) fn call_peer(
     nodes: &dyn Nodes,
     node: NodeId,
     group: ShardGroupId,
-    fields: &Fields,
+    fields: &[FieldDefinition],
     should_register: bool,
 ) -> impl Future<Output = Option<Fields>> + use<> {
-    let body = encode(&(group, fields.clone(), should_register));
+    let body = encode(&(group, fields.to_vec(), should_register));
     let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT);
     async move { decode_prefix(&response.await.ok()?).ok()? }
 }

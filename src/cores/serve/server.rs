@@ -137,14 +137,14 @@ impl<D: Disk> Server<D> {
             CoreRequest::KnownFields { group, requested } => {
                 CoreReply::Fields(self.store.registered_fields(group, requested).await)
             }
+            CoreRequest::JournaledTypes(group) => CoreReply::Types(self.store.journaled_types(group).await),
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
-            CoreRequest::ForgetMeasurement { group, measurement, fields } => {
-                CoreReply::Done(match (measurement, fields) {
-                    (Some(name), Some(fields)) => self.store.forget_fields(group, &name, &fields).await,
-                    (Some(name), None) => self.store.forget_measurement(group, &name).await,
-                    (None, _) => self.store.forget_all_types(group).await,
-                })
+            CoreRequest::ForgetMeasurement { group, measurement, fields: Some(fields) } => {
+                CoreReply::Done(self.store.forget_fields(group, &measurement, &fields).await)
+            }
+            CoreRequest::ForgetMeasurement { group, measurement, fields: None } => {
+                CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
             }
             CoreRequest::SchemaQuery(request) => CoreReply::Schema(self.query_schema(request).await),
             CoreRequest::GrantSchemaLease { holder, meta_index } => {

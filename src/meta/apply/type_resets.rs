@@ -32,7 +32,7 @@ pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
             fields: None,
         };
         let is_pending = meta.pending_deletes.iter().any(|it| it.target == target && it.remaining == [node]);
-        if is_pending || !target.groups(meta).any(|(_, group)| target.resets_all_types_in(group, node)) {
+        if is_pending || !target.groups(meta).any(|(_, group)| target.rechecks_types_in(group, node)) {
             continue;
         }
         let id = next_id(meta);
