@@ -351,14 +351,22 @@ impl Builder<'_> {
 }
 
 fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunction> {
-    let (kind, end) = (select.type_of(&call.args[0])?, select.input_end());
+    let kind = select.type_of(&call.args[0])?;
     Ok(match (call.name.as_str(), call.args.get(1)) {
         _ if kind != Type::Unknown && !kind.is_number() => return Err(wrong_type(call, kind)),
         ("increase", _) => CounterFunction::Increase,
         ("rate", Some(Expr::Duration(unit))) => CounterFunction::Rate { unit: *unit },
         ("rate", _) => CounterFunction::Rate { unit: SECOND },
         _ => CounterFunction::TimeWeightedMean {
-            until: if end < MAX_TIME { end + 1 } else { select.compiled.now },
+            until: match select.input_end() {
+                Some(MAX_TIME..) => select.compiled.now,
+                Some(end) => end + 1,
+                None => {
+                    return Err(QueryError::statement(
+                        "time_weighted_mean() needs sources that end at the same time",
+                    ));
+                }
+            },
         },
     })
 }

@@ -60,13 +60,15 @@ impl ResolvedSelect {
         self
     }
 
-    /// Returns the inclusive end of the time range that is read, which subqueries may shorten.
-    pub(super) fn input_end(&self) -> i64 {
-        let end_of = |source: &ResolvedSource| match source {
-            ResolvedSource::Measurement(_) => self.compiled.end,
+    /// Returns the inclusive end of the time range that is read, which subqueries may shorten. Returns
+    /// `None` if it differs between the sources.
+    pub(super) fn input_end(&self) -> Option<i64> {
+        let mut ends = self.sources.iter().map(|source| match source {
+            ResolvedSource::Measurement(_) => Some(self.compiled.end),
             ResolvedSource::Subquery(inner) => inner.input_end(),
-        };
-        self.sources.iter().map(end_of).max().unwrap_or(self.compiled.end)
+        });
+        let first = ends.next().unwrap_or(Some(self.compiled.end));
+        first.filter(|_| ends.all(|end| end == first))
     }
 
     /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this

@@ -59,9 +59,9 @@ impl ResolvedSelect {
     /// field with a dot is not enough, because it may exist in another time range.
     fn reject_incomplete_join(&self) -> Result<()> {
         let is_stored = |name: &str| type_in_sources(&self.sources, &VarRef::new(name)) != Type::Unknown;
-        let (mut qualifiers, mut qualified) = (HashSet::new(), None);
+        let (mut found, mut has_math, mut qualified) = (HashSet::new(), false, None);
         for field in &self.fields {
-            let mut has_missing_field = false;
+            let (mut qualifiers, mut has_missing_field) = (HashSet::new(), false);
             field.expr.walk(&mut |expr| {
                 let Expr::VarRef(var) = expr else { return };
                 if is_stored(&var.name) {
@@ -72,14 +72,16 @@ impl ResolvedSelect {
                 let measurement = qualifier.rsplit('.').next().unwrap_or(qualifier);
                 if is_stored(name) && self.joined.iter().any(|listed| listed == measurement) {
                     qualified = Some(var.name.clone());
+                    found.insert(qualifier.to_owned());
                 }
                 qualifiers.insert(qualifier.to_owned());
             });
+            has_math |= qualifiers.len() > 1;
             if !has_missing_field || self.has_values_unjoined(&field.expr) {
                 return Ok(());
             }
         }
-        match qualified.filter(|_| qualifiers.len() > 1) {
+        match qualified.filter(|_| has_math || found.len() > 1) {
             None => Ok(()),
             Some(name) => Err(QueryError::statement(format!(
                 "{name} needs a join: list all measurements by name in FROM, and write every field as \

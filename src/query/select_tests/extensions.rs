@@ -28,6 +28,7 @@ fn extensions_return_the_documented_rows() {
         ("v FROM (SELECT v FROM m ORDER BY v DESC LIMIT 2)", "[[10,9],[2678400,10"),
         ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
         ("sum(m.v) FROM m", EMPTY),
+        ("m.v, n.w FROM m", EMPTY),
         ("mean(m.v) + mean(w) FROM m, n WHERE time < 1m GROUP BY time(1m) fill(1)", "[[0,5"),
         ("sum(m.v) FROM m, dots", "[[0,8"),
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
@@ -77,6 +78,7 @@ fn unsupported_combinations_are_errors() {
         ("sum(m.v), sum(n.w) FROM /^[mn]$/", "needs a join"),
         ("sum(rp.m.v) / sum(rp.n.w) FROM m, n", "needs a join"),
         ("sum(m.v) / sum(n.w), sum(typo) FROM m, n", "needs a join"),
+        ("time_weighted_mean(v) FROM (SELECT v FROM m WHERE time < 50s), n", "end at the same time"),
         ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
         ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
     ] {
@@ -87,12 +89,14 @@ fn unsupported_combinations_are_errors() {
 
 #[test]
 fn into_rejects_rows_that_only_date_parts_tell_apart() {
-    let query = "SELECT * INTO o FROM (SELECT sum(v) FROM m GROUP BY date_part('dow', time))";
-    let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(query) else {
-        panic!("not a SELECT")
-    };
-    let compiled = crate::plan::compile::compile(&select, 0);
-    assert!(compiled.is_err_and(|error| error.to_string().contains("in the same query")));
+    for (column, is_valid) in [("*", false), ("top(sum, 3)", false), ("max(sum)", true)] {
+        let query =
+            format!("SELECT {column} INTO o FROM (SELECT sum(v) FROM m GROUP BY date_part('dow', time))");
+        let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(&query) else {
+            panic!("not a SELECT")
+        };
+        assert_eq!(crate::plan::compile::compile(&select, 0).is_ok(), is_valid, "{query}");
+    }
 }
 
 #[test]

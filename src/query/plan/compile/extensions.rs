@@ -6,7 +6,7 @@ use super::{CompiledSource, Compiler, fail};
 use crate::error::Result;
 use crate::plan::columns::field_name;
 use crate::plan::date_part::{DATE_PART, rewritten_call};
-use crate::plan::types::case_values;
+use crate::plan::types::{case_values, is_counter_function};
 use crate::plan::walk::collect_calls;
 
 /// All values of an expression are computed for a whole chunk at once. These limits bound that memory.
@@ -38,10 +38,19 @@ pub(super) fn uses_calendar(statement: &SelectStatement) -> bool {
     statement.has_calendar_windows() || exprs.any(|expr| expr.contains_call(&|name| name == DATE_PART))
 }
 
-/// Returns whether a source has rows that only their date parts tell apart.
-pub(super) fn has_rows_by_date_parts(source: &CompiledSource) -> bool {
-    let CompiledSource::Subquery(inner) = source else { return false };
-    !inner.date_parts.is_empty() || (inner.is_raw && inner.sources.iter().any(has_rows_by_date_parts))
+/// Returns whether a query passes on rows of a subquery that only their date parts tell apart.
+pub(super) fn returns_rows_by_date_parts(fields: &[Field], sources: &[CompiledSource]) -> bool {
+    let has_one_row_per_window = |name: &str| {
+        matches!(name, "count" | "sum" | "mean" | "median" | "mode" | "spread" | "stddev" | "integral")
+            || matches!(name, "min" | "max" | "first" | "last" | "percentile" | "sum_hll" | "merge_hll")
+            || is_counter_function(name)
+    };
+    let has_such_rows = |source: &CompiledSource| {
+        let CompiledSource::Subquery(inner) = source else { return false };
+        !inner.date_parts.is_empty() || returns_rows_by_date_parts(&inner.statement.fields, &inner.sources)
+    };
+    sources.iter().any(has_such_rows)
+        && !fields.iter().any(|it| it.expr.contains_call(&has_one_row_per_window))
 }
 
 impl Compiler {

@@ -212,7 +212,7 @@ impl Compiler {
             });
         }
         let is_raw = self.calls.is_empty();
-        if self.has_target && is_raw && sources.iter().any(extensions::has_rows_by_date_parts) {
+        if self.has_target && extensions::returns_rows_by_date_parts(&fields, &sources) {
             return fail(
                 "the rows of GROUP BY date_part() share timestamps, so INTO must be in the same query",
             );
