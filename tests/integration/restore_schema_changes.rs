@@ -4,19 +4,16 @@ use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::Repository;
 
 #[test]
-fn restore_continues_in_the_renamed_objects() {
+fn restore_spares_a_database_that_was_renamed_aside() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
-    let select = "SELECT count(v) INTO x FROM other GROUP BY time(1h)";
-    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
     repository.snapshot(&node, "");
-    execute(&node, "DROP MEASUREMENT m");
-    execute(&node, "ALTER DATABASE d RENAME TO e; ALTER RETENTION POLICY autogen ON e RENAME TO r");
-    let queries = execute(&node, "SHOW CONTINUOUS QUERIES");
-    execute(&node, "DROP CONTINUOUS QUERY q ON e");
+    write(&node, "d", &["m v=2 1"]);
+    execute(&node, "ALTER DATABASE d RENAME TO e");
     for _ in 0..2 {
-        repository.restore(&node, "").succeeds().prints("database d was renamed to e");
-        assert_points(&node, "e", &["m v=1 1"]);
-        assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+        repository.restore(&node, "-replace").fails_with("either -newdb d or -newdb e");
+        repository.restore(&node, "-replace -db d -newdb d").succeeds();
+        assert_points(&node, "d", &["m v=1 1"]);
+        assert_points(&node, "e", &["m v=2 1"]);
     }
 }
 

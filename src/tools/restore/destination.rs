@@ -1,7 +1,8 @@
-//! Decides which database and retention policy of the target receive each restored one.
+//! Refuses a restore into the source cluster if a rename has made its destination ambiguous.
 //!
-//! `-newdb` and `-newrp` take precedence. Otherwise, in the source cluster, an object is restored into itself
-//! under its current name. A dropped one goes by name, unless another object was renamed to that name.
+//! A restore writes only to the names in the backup, or to `-newdb` and `-newrp`. Ids are only a hint: an
+//! object may have been renamed to keep it safe, and a disk rollback reuses ids. The check for a rename
+//! ignores whether the old name is in use, so that a rerun gets the same answer.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,19 @@ use tidemark_meta::ClusterMeta;
 
 use super::plan::NewNames;
 use crate::Result;
-use crate::common::metadata::{Renames, Schema};
+use crate::common::metadata::Schema;
 use crate::repository::snapshot::Snapshot;
 
-/// Returns the renames that `target` has made since the `snapshots`, which are given newest first, and a note
-/// for each that redirects a `selected` object. Fails if a renamed object has replaced a selected one.
-pub(super) fn resolve(
+/// Fails if `target` has renamed a `selected` object, or replaced it with a renamed one, unless `names`
+/// chooses the destination. `snapshots` are those to restore, newest first, and `later` is the metadata of
+/// newer ones.
+pub(super) fn check(
     snapshots: &[Snapshot],
+    later: &[ClusterMeta],
     selected: &Schema,
     names: NewNames<'_>,
     target: &ClusterMeta,
-) -> Result<(Renames, Vec<String>)> {
+) -> Result<()> {
     let mut databases = BTreeMap::new();
     for snapshot in snapshots.iter().filter(|it| it.meta.cluster_id == target.cluster_id) {
         for database in &snapshot.meta.databases {
@@ -30,42 +33,53 @@ pub(super) fn resolve(
             }
         }
     }
-    let (mut renames, mut notes) = (Renames::default(), Vec::new());
+    let was_promoted = |name: &str, dropped: u64, successor: u64| {
+        let mut history = snapshots.iter().map(|it| &it.meta).chain(later);
+        history.any(|it| it.cluster_id == target.cluster_id && had_other_name(it, name, dropped, successor))
+    };
     for (name, (id, policies)) in databases {
-        let selected = selected.databases.iter().find(|it| it.name == name);
-        let is_followed = selected.is_some() && names.database.is_none();
+        let Some(selected) = selected.databases.iter().find(|it| it.name == name) else { continue };
         let Some(current) = target.database_by_id(id) else {
-            if is_followed && target.database(name).is_some_and(|it| was_promoted(snapshots, id.0, it.id.0)) {
+            if names.database.is_none()
+                && target.database(name).is_some_and(|it| was_promoted(name, id.0, it.id.0))
+            {
                 return Err(format!(
-                    "database {name} was dropped after the backup, and another one was renamed to {name}; \
-                     restore one -database at a time, and the dropped one with -database {name} -newdb NAME"
+                    "another database seems to have been renamed to {name} after the backup; restore one \
+                     -database at a time, and this one with -database {name} -newdb NAME"
                 ));
             }
             continue;
         };
-        if current.name != name {
-            renames.databases.insert(name.to_owned(), current.name.clone());
-            notes.extend(is_followed.then(|| note(&format!("database {name}"), &current.name)));
+        if names.database.is_none() && current.name != name {
+            return Err(format!(
+                "database {name} seems to have been renamed to {0} after the backup; choose the target with \
+                 -database {name} and either -newdb {name} or -newdb {0}",
+                current.name
+            ));
         }
-        // A copy has the policies of the backup.
-        if selected.is_some() && names.database.is_some_and(|it| it != current.name) {
+        if names.policy.is_some() || names.database.is_some_and(|it| it != current.name) {
             continue;
         }
         for (policy, id) in policies {
-            let is_followed = names.policy.is_none()
-                && selected.is_some_and(|database| database.policies.iter().any(|it| it.name == policy));
-            let is_replaced =
-                current.retention_policy(policy).is_some_and(|it| was_promoted(snapshots, id.0, it.id.0));
-            let subject = format!("retention policy {name}.{policy}");
+            if !selected.policies.iter().any(|it| it.name == policy) {
+                continue;
+            }
             match current.retention_policies.iter().find(|it| it.id == id) {
                 Some(renamed) if renamed.name != policy => {
-                    renames.policies.insert((name.to_owned(), policy.to_owned()), renamed.name.clone());
-                    notes.extend(is_followed.then(|| note(&subject, &renamed.name)));
-                }
-                None if is_followed && is_replaced => {
                     return Err(format!(
-                        "{subject} was dropped after the backup, and another one was renamed to {policy}; \
-                         restore one -retention at a time, and the dropped one with -database {name} \
+                        "retention policy {name}.{policy} seems to have been renamed to {0} after the \
+                         backup; choose the target with -database {name} -retention {policy} and either \
+                         -newrp {policy} or -newrp {0}",
+                        renamed.name
+                    ));
+                }
+                None if current
+                    .retention_policy(policy)
+                    .is_some_and(|it| was_promoted(policy, id.0, it.id.0)) =>
+                {
+                    return Err(format!(
+                        "another retention policy seems to have been renamed to {name}.{policy} after the \
+                         backup; restore one -retention at a time, and this one with -database {name} \
                          -retention {policy} -newrp NAME"
                     ));
                 }
@@ -73,53 +87,48 @@ pub(super) fn resolve(
             }
         }
     }
-    Ok((renames, notes))
+    Ok(())
 }
 
-fn note(subject: &str, new: &str) -> String {
-    format!("{subject} was renamed to {new} after the backup; restoring into {new}")
-}
-
-/// Returns whether the snapshots show that `successor`, which has the name of `dropped` now, once had
-/// another. Ids ascend, so this may be known even if it is outside their scopes.
-fn was_promoted(snapshots: &[Snapshot], dropped: u64, successor: u64) -> bool {
-    let has = |meta: &ClusterMeta, id: u64| {
-        meta.databases.iter().any(|it| it.id.0 == id || it.retention_policies.iter().any(|it| it.id.0 == id))
-    };
-    snapshots
-        .iter()
-        .any(|it| has(&it.meta, successor) || has(&it.meta, dropped) && successor <= it.meta.last_id)
+/// Returns whether `meta` shows that `successor`, which has taken `name` from `dropped`, once had another
+/// name. Ids ascend, so this may be known even if it is outside the snapshot's scope.
+fn had_other_name(meta: &ClusterMeta, name: &str, dropped: u64, successor: u64) -> bool {
+    let mut objects = meta.databases.iter().flat_map(|database| {
+        let policies = database.retention_policies.iter().map(|it| (it.id.0, it.name.as_str()));
+        policies.chain([(database.id.0, database.name.as_str())])
+    });
+    objects.any(|(id, own)| match own == name {
+        true => id == dropped && successor <= meta.last_id,
+        false => id == successor,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::schema::collect;
-    use super::{NewNames, resolve};
+    use super::{NewNames, check};
     use crate::repository::fixtures::{meta, snapshot};
 
     #[test]
-    fn restore_follows_ids_and_spares_a_promoted_object() {
+    fn restore_after_a_rename_needs_an_explicit_target() {
         let mut snapshots = [snapshot("a.r a1.r2")];
         snapshots[0].meta.last_id = 4;
-        for (target, database, policy, expected) in [
-            ("b1.s2.r5 a6.r7", None, None, Some("b.s")),
-            ("b1.s2", Some("b"), None, Some("b.s")),
-            ("b1.s2", Some("a"), None, Some("a.r")),
-            ("b1.s2", None, Some("t"), Some("b.t")),
-            ("a5.r6", None, None, Some("a.r")),
-            ("a1.r5", None, None, Some("a.r")),
-            ("a3.r4", None, None, None),
-            ("a1.r3", None, None, None),
-            ("a3.r4", Some("z"), None, Some("z.r")),
+        let (schema, later) = (collect(&snapshots), [meta("a5.r6 t7.r8")]);
+        for (target, database, policy, is_ok) in [
+            ("b1.r2", None, None, false),
+            ("b1.r2 a5.r6", None, None, false),
+            ("b1.s2", Some("b"), None, false),
+            ("b1.s2", Some("a"), None, true),
+            ("a1.s2", None, Some("r"), true),
+            ("a5.r6", None, None, true),
+            ("a7.r8", None, None, false),
+            ("a1.r9", None, None, true),
+            ("a3.r4", None, None, false),
+            ("a1.r3", None, None, false),
+            ("a3.r4", Some("z"), None, true),
         ] {
-            let mut schema = collect(&snapshots);
-            let resolved = resolve(&snapshots, &schema, NewNames { database, policy }, &meta(target));
-            let found = resolved.ok().map(|(renames, _)| {
-                renames.apply(&mut schema);
-                schema.rename(database, policy);
-                format!("{}.{}", schema.databases[0].name, schema.databases[0].policies[0].name)
-            });
-            assert_eq!(found.as_deref(), expected, "{target}");
+            let checked = check(&snapshots, &later, &schema, NewNames { database, policy }, &meta(target));
+            assert_eq!(checked.is_ok(), is_ok, "{target}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! select.rs       chooses the snapshots
 //! leftovers.rs    points out requested data that only other snapshots have
 //! schema.rs       collects the metadata
-//! destination.rs  follows the renames that the target has made
+//! destination.rs  checks that no rename has made the destination ambiguous
 //! plan.rs         maps the data to the target's shard groups
 //! field_types.rs  checks that the data would not hide the target's values
 //! data.rs         converts and uploads one shard group
@@ -151,12 +151,15 @@ impl<'a> Restore<'a> {
     /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous.
     fn plan(&self, target: &ClusterMeta) -> Result<(Schema, Vec<Task<'a>>)> {
         let mut schema = self.schema.clone();
-        let (renames, mut notes) = destination::resolve(self.snapshots, &schema, self.names, target)?;
-        renames.apply(&mut schema);
-        notes.extend(schema.rename(self.names.database, self.names.policy));
+        let later = self.repository.entries().unwrap_or_default().into_iter().rev();
+        let later = later.take_while(|entry| entry.id != self.snapshots[0].id);
+        let later =
+            Vec::from_iter(later.filter_map(|entry| self.repository.load(&entry).ok().map(|it| it.meta)));
+        destination::check(self.snapshots, &later, &schema, self.names, target)?;
+        let notes = schema.rename(self.names.database, self.names.policy);
         notes.iter().for_each(|note| outln!("note: {note}"));
         let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
-        let tasks = plan::tasks(&parts, self.names, &renames, target).into_iter();
+        let tasks = plan::tasks(&parts, self.names, target).into_iter();
         let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
         let may_skip = |database| {
             self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()

@@ -6,7 +6,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
 use super::select::Part;
-use crate::common::metadata::{Renames, Schema};
+use crate::common::metadata::Schema;
 use crate::common::shard_groups::{RequiredRange, subtract};
 use crate::common::units::format_time;
 
@@ -51,17 +51,11 @@ impl Task<'_> {
 
 /// Returns the tasks in order of database, policy and time. Where the target has no shard group, it gets one
 /// with the range of the source's.
-pub(super) fn tasks<'s>(
-    parts: &[Part<'s>],
-    names: NewNames<'_>,
-    renames: &Renames,
-    target: &ClusterMeta,
-) -> Vec<Task<'s>> {
+pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &ClusterMeta) -> Vec<Task<'s>> {
     let mut policies: BTreeMap<(&str, &str), BTreeMap<i64, Task<'s>>> = BTreeMap::new();
     for part in parts {
-        let database = names.database.unwrap_or(renames.database(&part.group.database.name));
-        let policy =
-            names.policy.unwrap_or(renames.policy(&part.group.database.name, &part.group.policy.name));
+        let database = names.database.unwrap_or(&part.group.database.name);
+        let policy = names.policy.unwrap_or(&part.group.policy.name);
         let (tasks, source_range) =
             (policies.entry((database, policy)).or_default(), part.group.info.range());
         let existing = target.retention_policy(database, policy).into_iter();

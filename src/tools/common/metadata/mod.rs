@@ -13,7 +13,6 @@
 //! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
 //! needed.rs    lists the points that the missed windows depend on
-//! renames.rs   applies the renames that the target has made
 //! scope.rs     selects and renames a database or retention policy
 //! ```
 
@@ -23,7 +22,6 @@ mod catch_up;
 mod existing;
 pub(crate) mod expiry;
 mod needed;
-mod renames;
 mod scope;
 
 use tidemark_cli::outln;
@@ -33,7 +31,6 @@ use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, WriteLimits
 
 pub(crate) use self::backlog::Backlog;
 pub(crate) use self::needed::NeededPoints;
-pub(crate) use self::renames::Renames;
 use crate::Result;
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.
