@@ -37,10 +37,10 @@ fn portable_restore_after_a_rename_needs_an_explicit_target() {
     let node = node_with(&["m v=1 1"]);
     let backup = portable_backup(&node);
     execute(&node, "ALTER DATABASE d RENAME TO e");
-    backup.restore(&node, "-dry-run").fails_with("d was renamed to e");
+    backup.restore(&node, "-dry-run").fails_with("d seems to have been renamed to e");
     execute(&node, "CREATE DATABASE d; ALTER RETENTION POLICY autogen ON e RENAME TO r");
-    backup.restore(&node, "").fails_with("d was renamed to e");
-    backup.restore(&node, "-db d -newdb e").fails_with("d.autogen was renamed to r");
+    backup.restore(&node, "").fails_with("d seems to have been renamed to e");
+    backup.restore(&node, "-db d -newdb e").fails_with("d.autogen seems to have been renamed to r");
     assert_points(&node, "d", &[]);
     for flags in ["-db d -newdb d", "-db d -newdb d", "-db d -rp autogen -newdb e -newrp r"] {
         backup.restore(&node, flags).succeeds();
@@ -76,4 +76,16 @@ fn finish_reports_a_renamed_policy_that_stays_paused() {
     execute(&node, statement);
     import(&backup, &node, "-finish").succeeds();
     assert!(!work.exists());
+}
+
+#[test]
+fn portable_restore_spares_a_database_that_took_the_name() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE DATABASE e");
+    write(&node, "e", &["m v=2 2"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d; ALTER DATABASE e RENAME TO d");
+    backup.restore(&node, "-db d").fails_with("-db d -newdb NAME");
+    backup.restore(&node, "-db d -newdb z").succeeds();
+    assert_points(&node, "d", &["m v=2 2"]);
 }

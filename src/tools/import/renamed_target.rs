@@ -3,6 +3,8 @@
 //! The backup has no ids of databases or policies, but its shard groups keep theirs. The check ignores
 //! whether the old name is in use: a restore creates it, and a rerun must get the same answer.
 
+use std::collections::BTreeSet;
+
 use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::ClusterMeta;
@@ -10,31 +12,57 @@ use tidemark_meta::ClusterMeta;
 use super::source::SourceGroup;
 use crate::Result;
 
-/// Fails if `target` is the cluster `cluster_id` and has one of `groups` under another name, unless `args`
-/// chooses the destination. The groups must have the names that they have in the backup.
+/// Fails if `target` is the cluster `cluster_id` and has renamed the database or policy of a `selected`
+/// group, or another one to its name, unless `args` chooses the destination. `all` has every group of the
+/// backup. The groups must have the names that they have in the backup.
 pub(super) fn check(
     cluster_id: u64,
-    groups: &[SourceGroup],
+    all: &[SourceGroup],
+    selected: &[SourceGroup],
     args: &RestoreArgs,
     target: &ClusterMeta,
 ) -> Result<()> {
     if cluster_id != target.cluster_id {
         return Ok(());
     }
-    for group in groups {
+    for group in selected {
         let Some((database, policy)) = current_names(group, target) else { continue };
         if args.newdb.is_empty() && database != group.database {
             return Err(format!(
-                "database {0} was renamed to {database} after the backup; choose the target with -db {0} \
-                 and either -newdb {database} or -newdb {0}",
+                "database {0} seems to have been renamed to {database} after the backup; choose the target \
+                 with -db {0} and either -newdb {0} or -newdb {database}",
                 group.database
             ));
         }
         let is_same_database = args.newdb.is_empty() || args.newdb == database;
         if is_same_database && args.newrp.is_empty() && policy != group.policy {
             return Err(format!(
-                "retention policy {0}.{1} was renamed to {policy} after the backup; choose the target with \
-                 -db {0} -rp {1} and either -newrp {policy} or -newrp {1}",
+                "retention policy {0}.{1} seems to have been renamed to {policy} after the backup; choose \
+                 the target with -db {0} -rp {1} and either -newrp {1} or -newrp {policy}",
+                group.database, group.policy
+            ));
+        }
+    }
+    let selected = BTreeSet::from_iter(selected.iter().map(|it| (it.database.as_str(), it.policy.as_str())));
+    for group in all {
+        let Some((database, policy)) = current_names(group, target) else { continue };
+        if args.newdb.is_empty() && database != group.database && selected.iter().any(|it| it.0 == database) {
+            return Err(format!(
+                "database {} seems to have been renamed to {database} after the backup; restore the former \
+                 {database} with -db {database} -newdb NAME",
+                group.database
+            ));
+        }
+        let is_destination =
+            database == if args.newdb.is_empty() { group.database.as_str() } else { args.newdb.as_str() };
+        if is_destination
+            && args.newrp.is_empty()
+            && policy != group.policy
+            && selected.contains(&(group.database.as_str(), policy))
+        {
+            return Err(format!(
+                "retention policy {0}.{1} seems to have been renamed to {policy} after the backup; restore \
+                 the former {policy} with -db {0} -rp {policy} -newrp NAME",
                 group.database, group.policy
             ));
         }

@@ -45,21 +45,22 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     let inventory = backups::list(&args.dir, non_empty(args.selection.database()), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();
+    let all_groups = source.groups.clone();
     select(&mut source, args)?;
     if args.ignore_missing {
         source.ignore_missing();
     }
-    let original_groups = source.groups.clone();
+    let selected_groups = source.groups.clone();
     rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
     if args.dry_run {
         let meta = peek_metadata(args)?;
-        renamed_target::check(cluster_id, &original_groups, args, &meta)?;
+        renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &meta)?;
         check_retention(&mut source, &meta, args)?;
         return Ok(progress::print_dry_run(&source));
     }
     with_target(args, |target, temp| {
         let before = target.metadata()?;
-        renamed_target::check(cluster_id, &original_groups, args, &before)?;
+        renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &before)?;
         check_retention(&mut source, &before, args)?;
         source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
