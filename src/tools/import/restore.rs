@@ -25,7 +25,7 @@ use crate::common::work_dir::WorkDir;
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
 
-/// How long to wait for all nodes to apply the earlier deletes.
+/// How long to wait for the owners to apply the earlier deletes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -112,7 +112,15 @@ fn wait_for_deletes(source: &Source, target: &AdminClient) -> Result<()> {
             .pending_deletes
             .iter()
             .filter(|delete| restored.clone().any(|database| database.id == delete.target.database));
-        match deletes.find_map(|delete| delete.remaining.first()) {
+        let lagging_owner = deletes.find_map(|delete| {
+            delete.remaining.iter().copied().find(|node| {
+                delete
+                    .target
+                    .groups(&meta)
+                    .any(|(_, group)| group.shards.iter().any(|it| it.has_replica_on(*node)))
+            })
+        });
+        match lagging_owner {
             None => return Ok(()),
             Some(node) if started.elapsed() > DELETE_TIMEOUT => {
                 return Err(format!(
