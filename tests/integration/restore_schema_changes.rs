@@ -65,3 +65,18 @@ fn restore_does_not_hide_the_new_type_of_a_dropped_field() {
         assert_points(&node, "d", &["m k=1,v=1 1"]);
     }
 }
+
+#[test]
+fn type_conflicts_hold_back_only_their_policy() {
+    let (node, repository) = (node_with(&["m k=1,v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE e");
+    write(&node, "e", &["m v=2 1"]);
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m; DROP DATABASE e");
+    write(&node, "d", &["m k=true,v=true 1000"]);
+    for text in ["MISSING: d.autogen: field k", "MISSING: d.autogen: field v", "in every retention policy"] {
+        repository.restore(&node, "").fails_with(text);
+    }
+    assert!(execute(&node, "SELECT v FROM m").contains("true"));
+    assert_points(&node, "e", &["m v=2 1"]);
+}

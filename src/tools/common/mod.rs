@@ -2,6 +2,7 @@
 
 pub(crate) mod admin_client;
 pub(crate) mod delivery;
+pub(crate) mod field_types;
 pub(crate) mod file_owner;
 pub(crate) mod influxdb_dir;
 pub(crate) mod login;

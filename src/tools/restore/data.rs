@@ -16,11 +16,12 @@ use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
-use super::field_types::{conflict_error, hides, print_several_types};
+use super::field_types::{conflict_error, print_several_types};
 use super::select::{Part, Request};
 use crate::Result;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
+use crate::common::field_types::hides;
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::Repository;

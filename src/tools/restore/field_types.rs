@@ -4,7 +4,7 @@
 //! a field that was dropped and now has strings would therefore hide the strings. A type that the restored
 //! data has too is no conflict, because an interrupted run may have written it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures_lite::future::block_on;
@@ -21,31 +21,20 @@ use tidemark_meta::ClusterMeta;
 use super::plan::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::field_types::{PREFERENCE, Types, live_types, preferred, print_fields};
 use crate::common::shard_groups::RequiredRange;
 use crate::common::temp_dir::TempDir;
 use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::snapshot::StoredShard;
 
-/// The types in the order in which a query prefers them.
-const PREFERENCE: [FieldType; 5] =
-    [FieldType::Float, FieldType::Integer, FieldType::Unsigned, FieldType::String, FieldType::Boolean];
-
-/// The types of each measurement and field.
-type Types = BTreeMap<(Vec<u8>, Vec<u8>), BTreeSet<FieldType>>;
-
-/// Returns whether a query of a field with both types reads it as `restored`.
-pub(super) fn hides(restored: FieldType, live: FieldType) -> bool {
-    PREFERENCE.iter().take_while(|it| **it != live).any(|it| *it == restored)
-}
-
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
     let [measurement, field] =
         [&restored.measurement, &restored.field].map(|it| quote_ident(&String::from_utf8_lossy(it)));
     format!(
         "field {field} of {measurement} is {} on the server, but queries would read it as {} after the \
-         restore; restore a copy with -database and -newdb, or first delete the server's values with \
-         DROP FIELD {field} FROM {measurement}",
+         restore; restore a copy with -newdb or -newrp, or first run DROP FIELD {field} FROM {measurement}, \
+         which deletes the field in every retention policy of the database",
         live.name(),
         restored.field_type.name()
     )
@@ -58,8 +47,15 @@ pub(super) struct TypeCheck<'a> {
 }
 
 impl TypeCheck<'_> {
-    /// Fails if `tasks` would change the type that queries read a field of the target as. Changes nothing.
-    pub(super) fn run(&self, tasks: &[Task<'_>], target: &AdminClient, meta: &ClusterMeta) -> Result<()> {
+    /// Reports each policy in which `tasks` would change the type that queries read a field as, and returns
+    /// the database and name of each. Changes nothing.
+    pub(super) fn run(
+        &self,
+        tasks: &[Task<'_>],
+        target: &AdminClient,
+        meta: &ClusterMeta,
+    ) -> Result<Vec<(String, String)>> {
+        let mut refused = Vec::new();
         for tasks in tasks
             .chunk_by(|a, b| a.target.database == b.target.database && a.target.policy == b.target.policy)
         {
@@ -69,7 +65,13 @@ impl TypeCheck<'_> {
             }
             match live_types(target, database, policy) {
                 Ok(live) => {
-                    self.check_policy(tasks, live).map_err(|error| format!("{database}.{policy}: {error}"))?
+                    let conflicts = self
+                        .conflicts(tasks, live)
+                        .map_err(|error| format!("{database}.{policy}: {error}"))?;
+                    print_fields(&format!("MISSING: {database}.{policy}"), &conflicts);
+                    if !conflicts.is_empty() {
+                        refused.push((database.clone(), policy.clone()));
+                    }
                 }
                 // The restore may be what repairs the target.
                 Err(error) => outln!(
@@ -78,36 +80,38 @@ impl TypeCheck<'_> {
                 ),
             }
         }
-        Ok(())
+        Ok(refused)
     }
 
-    fn check_policy(&self, tasks: &[Task<'_>], mut live: Types) -> Result<()> {
+    /// Returns a message for each field whose `live` values the tasks of one policy would hide.
+    fn conflicts(&self, tasks: &[Task<'_>], mut live: Types) -> Result<Vec<String>> {
         live.retain(|(name, _), types| {
             !types.contains(&PREFERENCE[0])
                 && self.measurement.is_none_or(|it| it.as_bytes() == name.as_slice())
         });
         if live.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         // A file also lists fields that were dropped or are outside the time range, so only rows are proof.
         let mut listed = Types::new();
         self.read_shards(tasks, |disk, dir, stored, _| block_on(add_listed(disk, dir, stored, &mut listed)))?;
         let suspects = BTreeSet::from_iter(preferred(&listed, &live).into_iter().map(|it| it.measurement));
         if suspects.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let mut restored = Types::new();
         self.read_shards(tasks, |disk, dir, _, time| {
             suspects.iter().try_for_each(|name| block_on(add_stored(disk, dir, name, time, &mut restored)))
         })?;
+        let mut conflicts = Vec::new();
         for field in preferred(&restored, &live) {
             let key = (field.measurement.clone(), field.field.clone());
-            if let Some(hidden) = live[&key].difference(&restored[&key]).next() {
-                return Err(conflict_error(&field, *hidden));
+            match live[&key].difference(&restored[&key]).next() {
+                Some(hidden) => conflicts.push(conflict_error(&field, *hidden)),
+                None => print_several_types(&field),
             }
-            print_several_types(&field);
         }
-        Ok(())
+        Ok(conflicts)
     }
 
     /// Calls `read` with each source shard, its directory and the time range to restore.
@@ -144,33 +148,6 @@ pub(super) fn print_several_types(preferred: &FieldDefinition) {
          {field}::TYPE",
         preferred.field_type.name()
     );
-}
-
-/// Returns the `restored` fields with a type that queries prefer to all of their `live` types.
-fn preferred(restored: &Types, live: &Types) -> Vec<FieldDefinition> {
-    let fields = restored.iter().filter_map(|(key, types)| {
-        let field_type = PREFERENCE.into_iter().find(|it| types.contains(it))?;
-        let is_preferred = live.get(key)?.iter().all(|it| hides(field_type, *it));
-        is_preferred.then(|| FieldDefinition { measurement: key.0.clone(), field: key.1.clone(), field_type })
-    });
-    fields.collect()
-}
-
-fn live_types(target: &AdminClient, database: &str, policy: &str) -> Result<Types> {
-    let (database, policy, mut types) = (quote_ident(database), quote_ident(policy), Types::new());
-    let response = target.select(&format!("SHOW FIELD KEYS ON {database} FROM {database}.{policy}./.*/"))?;
-    for series in response.results.iter().flat_map(|result| &result.series) {
-        for row in &series.values {
-            let text = |at: usize| row.get(at).and_then(|it| it.as_str());
-            let field_type = PREFERENCE.into_iter().find(|it| text(1) == Some(it.name()));
-            let (field, field_type) = text(0).zip(field_type).ok_or("invalid response from the server")?;
-            types
-                .entry((series.name.as_bytes().to_vec(), field.as_bytes().to_vec()))
-                .or_default()
-                .insert(field_type);
-        }
-    }
-    Ok(types)
 }
 
 /// Adds the types that the files of a shard list.

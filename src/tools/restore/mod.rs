@@ -216,7 +216,11 @@ impl<'a> Restore<'a> {
         let (started, before) = (Instant::now(), target.metadata()?);
         let (mut schema, tasks) = self.plan(&before)?;
         let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
-        TypeCheck { repository, measurement, temp_parent: temp.path() }.run(&tasks, target, &before)?;
+        let check = TypeCheck { repository, measurement, temp_parent: temp.path() };
+        let (conflicts, total) = (check.run(&tasks, target, &before)?, tasks.len());
+        let (refused, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| {
+            conflicts.iter().any(|it| it.0 == task.target.database && it.1 == task.target.policy)
+        });
         let notes = schema.spare_existing(&before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
         let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;
@@ -224,20 +228,21 @@ impl<'a> Restore<'a> {
         metadata.merge(schema.create_containers(target)?);
         let mut pinned = PinnedNames::new(&schema, &target.metadata()?);
         pinned.merge(PinnedNames::new(&schema, &before));
-        let (missing, values) = self.restore_data(&tasks, target, &pinned, temp.path())?;
-        let restored = tasks.len() - missing.len();
+        let (mut missing, values) = self.restore_data(&tasks, target, &pinned, temp.path())?;
+        missing.extend(refused.into_iter().map(|task| task.target));
+        let restored = total - missing.len();
         if !self.request.selects_points() {
             metadata.failures.extend(schema.postpone_queries(&before, &missing));
             metadata.merge(schema.create_services(target, &mut backlog)?);
             pinned.check(&target.metadata()?)?;
         }
-        let is_complete = metadata.print() && restored == tasks.len();
-        if restored < tasks.len() {
+        let is_complete = metadata.print() && restored == total;
+        if restored < total {
             self.print_next_step();
         }
         outln!("{}", metadata.totals());
         let elapsed = format_duration(started.elapsed());
-        outln!("restored {restored} of {} shard groups, {values} values in {elapsed}", tasks.len());
+        outln!("restored {restored} of {total} shard groups, {values} values in {elapsed}");
         Ok(is_complete)
     }
 

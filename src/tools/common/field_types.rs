@@ -1,0 +1,61 @@
+//! Compares the types of fields. A query reads only the preferred one, even across shard groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidemark_cli::outln;
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::FieldType;
+use tidemark_influxql::quote_ident;
+
+use super::admin_client::AdminClient;
+use crate::Result;
+
+/// How many fields of a retention policy are reported: about one screen.
+const FIELDS_SHOWN: usize = 20;
+
+/// The types in the order in which a query prefers them.
+pub(crate) const PREFERENCE: [FieldType; 5] =
+    [FieldType::Float, FieldType::Integer, FieldType::Unsigned, FieldType::String, FieldType::Boolean];
+
+/// The types of each measurement and field.
+pub(crate) type Types = BTreeMap<(Vec<u8>, Vec<u8>), BTreeSet<FieldType>>;
+
+/// Returns whether a query of a field with both types reads it as `restored`.
+pub(crate) fn hides(restored: FieldType, live: FieldType) -> bool {
+    PREFERENCE.iter().take_while(|it| **it != live).any(|it| *it == restored)
+}
+
+/// Returns the `restored` fields with a type that queries prefer to all of their `live` types.
+pub(crate) fn preferred(restored: &Types, live: &Types) -> Vec<FieldDefinition> {
+    let fields = restored.iter().filter_map(|(key, types)| {
+        let field_type = PREFERENCE.into_iter().find(|it| types.contains(it))?;
+        let is_preferred = live.get(key)?.iter().all(|it| hides(field_type, *it));
+        is_preferred.then(|| FieldDefinition { measurement: key.0.clone(), field: key.1.clone(), field_type })
+    });
+    fields.collect()
+}
+
+pub(crate) fn live_types(target: &AdminClient, database: &str, policy: &str) -> Result<Types> {
+    let (database, policy, mut types) = (quote_ident(database), quote_ident(policy), Types::new());
+    let response = target.select(&format!("SHOW FIELD KEYS ON {database} FROM {database}.{policy}./.*/"))?;
+    for series in response.results.iter().flat_map(|result| &result.series) {
+        for row in &series.values {
+            let text = |at: usize| row.get(at).and_then(|it| it.as_str());
+            let field_type = PREFERENCE.into_iter().find(|it| text(1) == Some(it.name()));
+            let (field, field_type) = text(0).zip(field_type).ok_or("invalid response from the server")?;
+            types
+                .entry((series.name.as_bytes().to_vec(), field.as_bytes().to_vec()))
+                .or_default()
+                .insert(field_type);
+        }
+    }
+    Ok(types)
+}
+
+/// Prints one message per field, up to a limit.
+pub(crate) fn print_fields(prefix: &str, messages: &[String]) {
+    messages.iter().take(FIELDS_SHOWN).for_each(|message| outln!("{prefix}: {message}"));
+    if messages.len() > FIELDS_SHOWN {
+        outln!("{prefix}: and {} more fields", messages.len() - FIELDS_SHOWN);
+    }
+}
