@@ -89,3 +89,13 @@ fn portable_restore_spares_a_database_that_took_the_name() {
     backup.restore(&node, "-db d -newdb z").succeeds();
     assert_points(&node, "d", &["m v=2 2"]);
 }
+
+#[test]
+fn hiding_the_values_of_another_shard_group_is_noted() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP FIELD v FROM m");
+    write(&node, "d", &["m v=true 1000"]);
+    backup.restore(&node, "").succeeds().prints("read field v of m as float");
+    assert!(execute(&node, "SELECT v::boolean FROM m").contains("true"));
+}

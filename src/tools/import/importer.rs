@@ -10,6 +10,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
+use super::hidden_values::InitialTypes;
 use super::progress::{self, Totals};
 use super::resume::reuse_or_reset;
 use super::source::{Source, SourceGroup};
@@ -48,6 +49,7 @@ impl Importer<'_> {
     pub(super) fn import_values(&self) -> Result<Totals> {
         let (initial_fingerprint, before) = (self.source.fingerprint(), self.target.metadata()?);
         let pinned = PinnedNames::new(&self.source.schema, &before);
+        let types = InitialTypes::read(&self.source.schema, self.target, &before);
         let (tasks, meta) = self.in_range_tasks()?;
         pinned.check(&meta)?;
         let (mut failures, mut missing) = (Failures::default(), self.source.missing());
@@ -86,6 +88,7 @@ impl Importer<'_> {
         let skipped_values = progress::print_summary(&completed);
         missing.iter().for_each(|message| outln!("MISSING: {message}"));
         progress::print_corruptions(&failures.corruptions);
+        types.note_changes(self.target);
         self.save_skipped_values(&completed)?;
         let imported = completed.iter().map(|(task, _)| task.group.id);
         let imported = imported.filter(|id| !failures.groups.contains(id)).collect();

@@ -31,6 +31,7 @@ mod directory;
 mod estimate;
 mod fields;
 mod finish_check;
+mod hidden_values;
 mod importer;
 mod inventory;
 mod lookup;
