@@ -80,3 +80,18 @@ fn type_conflicts_hold_back_only_their_policy() {
     assert!(execute(&node, "SELECT v FROM m").contains("true"));
     assert_points(&node, "e", &["m v=2 1"]);
 }
+
+#[test]
+fn measurement_of_a_replaced_database_needs_a_snapshot_and_a_target() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let old = repository.snapshot(&node, "");
+    for statement in ["CREATE DATABASE e", "DROP DATABASE d; ALTER DATABASE e RENAME TO d"] {
+        execute(&node, statement);
+        repository.snapshot(&node, "");
+    }
+    repository.restore(&node, "-measurement m").fails_with("-database d -newdb NAME");
+    let flags = "-db d -measurement m -newdb z";
+    repository.restore(&node, flags).fails_with("with -snapshot");
+    repository.restore(&node, &format!("{flags} -snapshot {old}")).succeeds();
+    assert_points(&node, "z", &["m v=1 1"]);
+}

@@ -165,6 +165,11 @@ impl Selector<'_> {
                 format!("the backup has no database {name:?}")
             }
             (_, Some(name), _) if !has(scope) => format!("the backup has no retention policy {name:?}"),
+            _ if self.entries.len() > 1 => format!(
+                "the backup has no points of {}; if their database or retention policy was renamed or \
+                 replaced, choose an earlier snapshot with -snapshot",
+                request.describe()
+            ),
             _ => format!("the backup has no points of {}", request.describe()),
         }
     }
