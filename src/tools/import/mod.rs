@@ -162,7 +162,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     outln!("{}", metadata.totals());
     // `-meta-only` must keep the progress of an incomplete import.
     if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
-        match is_last_step {
+        match is_last_step || !is_online {
             true => work.remove()?,
             false => work.clean()?,
         }
