@@ -73,6 +73,8 @@ fn finish_reports_a_renamed_policy_that_stays_paused() {
     import(&backup, &node, "").succeeds();
     let statement = "ALTER RETENTION POLICY r ON e DURATION 720h0m0s";
     import(&backup, &node, "-finish").succeeds().prints(statement);
+    std::fs::write(work.join("paused-durations"), "").expect("failed to empty the file");
+    import(&backup, &node, "-finish").succeeds().prints("<the source's duration>");
     execute(&node, statement);
     import(&backup, &node, "-finish").succeeds();
     assert!(!work.exists());

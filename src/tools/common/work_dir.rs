@@ -239,13 +239,14 @@ impl WorkDir {
     }
 
     /// Returns the source's duration of each paused policy in nanoseconds. Earlier releases recorded none.
-    pub(crate) fn paused_durations(&self) -> Result<Vec<(PausedPolicy, i64)>> {
-        self.load_or_default(DURATIONS)
+    /// They serve only as advice, so an unreadable file counts as empty.
+    pub(crate) fn paused_durations(&self) -> Vec<(PausedPolicy, i64)> {
+        self.load_or_default(DURATIONS).unwrap_or_default()
     }
 
     /// Durably adds paused policies, each with its duration in the source.
     pub(crate) fn add_paused_policies(&self, added: &[(PausedPolicy, i64)]) -> Result<()> {
-        let mut durations = self.paused_durations()?;
+        let mut durations = self.paused_durations();
         durations.extend_from_slice(added);
         self.save(DURATIONS, &durations)?;
         self.update_paused_policies(|policies| policies.extend(added.iter().map(|(policy, _)| *policy)))

@@ -122,7 +122,7 @@ impl Retention<'_> {
     /// Returns a note for each policy that remains paused, for example because it was renamed or belongs to
     /// another source. Forgets those that have been given a duration.
     fn note_still_paused(&self, meta: &ClusterMeta) -> Result<Vec<String>> {
-        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations()?);
+        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
         let mut notes = Vec::new();
         for database in &meta.databases {
             for policy in
