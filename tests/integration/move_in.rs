@@ -416,3 +416,12 @@ fn import_distinguishes_wal_corruption_from_a_torn_tail() {
         assert!(text.contains(if is_corrupt { &location } else { "is truncated" }), "{name}: {text}");
     }
 }
+
+#[test]
+fn offline_metadata_import_leaves_no_work_directory() {
+    let mut node = Node::start("");
+    node.stop();
+    create_source(&node.data_root().join("source"));
+    stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-meta-only", "source"]));
+    assert!(!node.data_root().join("data/move-in").exists());
+}
