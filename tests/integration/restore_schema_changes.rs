@@ -4,19 +4,16 @@ use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::Repository;
 
 #[test]
-fn restore_continues_in_the_renamed_objects() {
+fn restore_spares_a_database_that_was_renamed_aside() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
-    let select = "SELECT count(v) INTO x FROM other GROUP BY time(1h)";
-    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
     repository.snapshot(&node, "");
-    execute(&node, "DROP MEASUREMENT m");
-    execute(&node, "ALTER DATABASE d RENAME TO e; ALTER RETENTION POLICY autogen ON e RENAME TO r");
-    let queries = execute(&node, "SHOW CONTINUOUS QUERIES");
-    execute(&node, "DROP CONTINUOUS QUERY q ON e");
+    write(&node, "d", &["m v=2 1"]);
+    execute(&node, "ALTER DATABASE d RENAME TO e");
     for _ in 0..2 {
-        repository.restore(&node, "").succeeds().prints("database d was renamed to e");
-        assert_points(&node, "e", &["m v=1 1"]);
-        assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+        repository.restore(&node, "-replace").fails_with("either -newdb d or -newdb e");
+        repository.restore(&node, "-replace -db d -newdb d").succeeds();
+        assert_points(&node, "d", &["m v=1 1"]);
+        assert_points(&node, "e", &["m v=2 1"]);
     }
 }
 
@@ -67,4 +64,34 @@ fn restore_does_not_hide_the_new_type_of_a_dropped_field() {
         repository.restore(&node, &old).succeeds();
         assert_points(&node, "d", &["m k=1,v=1 1"]);
     }
+}
+
+#[test]
+fn type_conflicts_hold_back_only_their_policy() {
+    let (node, repository) = (node_with(&["m k=1,v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE e");
+    write(&node, "e", &["m v=2 1"]);
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m; DROP DATABASE e");
+    write(&node, "d", &["m k=true,v=true 1000"]);
+    for text in ["MISSING: d.autogen: field k", "MISSING: d.autogen: field v", "in every retention policy"] {
+        repository.restore(&node, "").fails_with(text);
+    }
+    assert!(execute(&node, "SELECT v FROM m").contains("true"));
+    assert_points(&node, "e", &["m v=2 1"]);
+}
+
+#[test]
+fn measurement_of_a_replaced_database_needs_a_snapshot_and_a_target() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let old = repository.snapshot(&node, "");
+    for statement in ["CREATE DATABASE e", "DROP DATABASE d; ALTER DATABASE e RENAME TO d"] {
+        execute(&node, statement);
+        repository.snapshot(&node, "");
+    }
+    repository.restore(&node, "-measurement m").fails_with("-database d -newdb NAME");
+    let flags = "-db d -measurement m -newdb z";
+    repository.restore(&node, flags).fails_with("with -snapshot");
+    repository.restore(&node, &format!("{flags} -snapshot {old}")).succeeds();
+    assert_points(&node, "z", &["m v=1 1"]);
 }

@@ -4,7 +4,7 @@
 //! select.rs       chooses the snapshots
 //! leftovers.rs    points out requested data that only other snapshots have
 //! schema.rs       collects the metadata
-//! destination.rs  follows the renames that the target has made
+//! destination.rs  checks that no rename has made the destination ambiguous
 //! plan.rs         maps the data to the target's shard groups
 //! field_types.rs  checks that the data would not hide the target's values
 //! data.rs         converts and uploads one shard group
@@ -151,12 +151,15 @@ impl<'a> Restore<'a> {
     /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous.
     fn plan(&self, target: &ClusterMeta) -> Result<(Schema, Vec<Task<'a>>)> {
         let mut schema = self.schema.clone();
-        let (renames, mut notes) = destination::resolve(self.snapshots, &schema, self.names, target)?;
-        renames.apply(&mut schema);
-        notes.extend(schema.rename(self.names.database, self.names.policy));
+        let later = self.repository.entries().unwrap_or_default().into_iter().rev();
+        let later = later.take_while(|entry| entry.id != self.snapshots[0].id);
+        let later =
+            Vec::from_iter(later.filter_map(|entry| self.repository.load(&entry).ok().map(|it| it.meta)));
+        destination::check(self.snapshots, &later, &schema, self.names, target)?;
+        let notes = schema.rename(self.names.database, self.names.policy);
         notes.iter().for_each(|note| outln!("note: {note}"));
         let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
-        let tasks = plan::tasks(&parts, self.names, &renames, target).into_iter();
+        let tasks = plan::tasks(&parts, self.names, target).into_iter();
         let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
         let may_skip = |database| {
             self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
@@ -213,7 +216,11 @@ impl<'a> Restore<'a> {
         let (started, before) = (Instant::now(), target.metadata()?);
         let (mut schema, tasks) = self.plan(&before)?;
         let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
-        TypeCheck { repository, measurement, temp_parent: temp.path() }.run(&tasks, target, &before)?;
+        let check = TypeCheck { repository, measurement, temp_parent: temp.path() };
+        let (conflicts, total) = (check.run(&tasks, target, &before)?, tasks.len());
+        let (refused, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| {
+            conflicts.iter().any(|it| it.0 == task.target.database && it.1 == task.target.policy)
+        });
         let notes = schema.spare_existing(&before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
         let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;
@@ -221,20 +228,21 @@ impl<'a> Restore<'a> {
         metadata.merge(schema.create_containers(target)?);
         let mut pinned = PinnedNames::new(&schema, &target.metadata()?);
         pinned.merge(PinnedNames::new(&schema, &before));
-        let (missing, values) = self.restore_data(&tasks, target, &pinned, temp.path())?;
-        let restored = tasks.len() - missing.len();
+        let (mut missing, values) = self.restore_data(&tasks, target, &pinned, temp.path())?;
+        missing.extend(refused.into_iter().map(|task| task.target));
+        let restored = total - missing.len();
         if !self.request.selects_points() {
             metadata.failures.extend(schema.postpone_queries(&before, &missing));
             metadata.merge(schema.create_services(target, &mut backlog)?);
             pinned.check(&target.metadata()?)?;
         }
-        let is_complete = metadata.print() && restored == tasks.len();
-        if restored < tasks.len() {
+        let is_complete = metadata.print() && restored == total;
+        if restored < total {
             self.print_next_step();
         }
         outln!("{}", metadata.totals());
         let elapsed = format_duration(started.elapsed());
-        outln!("restored {restored} of {} shard groups, {values} values in {elapsed}", tasks.len());
+        outln!("restored {restored} of {total} shard groups, {values} values in {elapsed}");
         Ok(is_complete)
     }
 
