@@ -7,7 +7,7 @@ use tidemark_engine::model::{NodeId, TimeRange};
 use super::next_id;
 use crate::{ClusterMeta, DeleteTarget, PendingDelete, SCHEMA_CHANGES_LEVEL};
 
-/// Extends the newest delete to all data nodes if it frees types, because nodes without its shards cache them.
+/// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
     let Some(mut delete) = meta.pending_deletes.pop() else { return };
     if delete.target.groups(meta).any(|(_, group)| delete.target.clears_field_types_in(group)) {

@@ -92,7 +92,7 @@ impl ResolvedSelect {
                 let stored = inner.tag_keys(&grouped)?;
                 if inner.has_limits() && !stored.is_subset(&grouped.into_iter().collect()) {
                     return Err(QueryError::statement(
-                        "increase(), rate() and time_weighted_mean() need GROUP BY * in a subquery with limits",
+                        "increase, rate and time_weighted_mean need GROUP BY * in a subquery with limits",
                     ));
                 }
                 keys.extend(stored);
