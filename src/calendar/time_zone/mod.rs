@@ -27,10 +27,22 @@ const DEPTH_MAX: usize = 3;
 static SYSTEM_ZONES: OnceLock<HashMap<String, ZoneRules>> = OnceLock::new();
 
 /// A time zone from the built-in or the system database.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy)]
 pub enum Zone {
     BuiltIn(Tz),
     System(&'static ZoneRules),
+}
+
+impl PartialEq for Zone {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::BuiltIn(a), Self::BuiltIn(b)) => a == b,
+            // Each zone is loaded once, and its rules are too long to compare.
+            (Self::System(a), Self::System(b)) => std::ptr::eq(*a, *b),
+            _ => false,
+        }
+    }
 }
 
 impl Zone {
