@@ -326,6 +326,11 @@ pub enum Command {
     FinishDelete {
         id: u64,
     },
+    /// Records that a rolled-back node has checked its field types in `groups`.
+    ConfirmTypes {
+        node: NodeId,
+        groups: Vec<ShardGroupId>,
+    },
     /// Reports that `node`'s replicas of `shards` may have lost writes. Ignores dropped shards, and those
     /// that an unacknowledged report lists for the same node and cause.
     ReportLoss {
@@ -394,6 +399,7 @@ impl Command {
             | Self::CreatePolicyWithLimits { .. }
             | Self::AlterPolicyWithLimits { .. }
             | Self::Rename { .. }
+            | Self::ConfirmTypes { .. }
             | Self::StartNamedDelete { .. } => SCHEMA_CHANGES_LEVEL,
             _ => 0,
         }

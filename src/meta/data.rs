@@ -1,5 +1,6 @@
 //! The cluster metadata. Lists are in creation order, which is the order that `SHOW` statements use.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidemark_engine::model::{
@@ -50,6 +51,8 @@ pub struct ClusterMeta {
     pub topology: Topology,
     /// The recoveries from a lost majority, oldest first.
     pub recoveries: Arc<Vec<Recovery>>,
+    /// The shard groups in which a rolled-back node may still have field types that a delete has freed.
+    pub unconfirmed_types: Arc<BTreeSet<(NodeId, ShardGroupId)>>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
@@ -240,16 +243,6 @@ impl DeleteTarget {
         self.measurements.is_some() && (self.drops_measurements || covers_group)
     }
 
-    /// Returns whether this delete follows a rollback of `node`, and applies to `group`. The node then frees
-    /// those field types of the group that the other owners no longer have.
-    pub fn rechecks_types_in(&self, group: &ShardGroupInfo, node: NodeId) -> bool {
-        self.measurements.is_none()
-            && self.drops_measurements
-            && self.series == Self::NO_SERIES
-            && group.last_delete != (0, 0)
-            && group.shards.iter().any(|shard| shard.has_copy_besides(node))
-    }
-
     /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
     pub fn groups<'a>(
         &self,
@@ -328,6 +321,10 @@ impl ClusterMeta {
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         policies.filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
+    }
+
+    pub fn has_unconfirmed_types(&self, node: NodeId, group: ShardGroupId) -> bool {
+        self.unconfirmed_types.contains(&(node, group))
     }
 
     /// Returns a delete that was acknowledged to the client but that `node` has not applied yet.

@@ -28,6 +28,7 @@ use super::node_status::ReportCollector;
 use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};
 use crate::auth::privilege;
+use crate::cluster::replication::type_recheck::recheck_types;
 use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
@@ -239,9 +240,10 @@ impl Executor {
 
     /// Enables queries to other nodes. Must be called at most once.
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
-        self.0.peers.attach(nodes);
+        self.0.peers.attach(Rc::clone(&nodes));
         if self.0.cores.this() == 0 {
             self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().close_abandoned());
+            self.0.cores.runtime().spawn(Priority::Ingest, recheck_types(self.0.cores.clone(), nodes));
         }
     }
 

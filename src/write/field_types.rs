@@ -22,7 +22,7 @@ pub(crate) trait TypeAuthority {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError>;
 
-    /// Waits until this node has applied the acknowledged deletes that freed types in `group`.
+    /// Waits until this node has dropped the types that acknowledged deletes freed in `group`.
     async fn wait_for_freed_types(&self, group: ShardGroupId) -> Result<(), WriteError>;
 }
 

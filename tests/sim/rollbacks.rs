@@ -4,9 +4,10 @@ use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::LossCause;
+use tidemark_meta::codec::{decode_meta, encode_meta};
 
 use crate::anti_entropy::{owners, sleep};
-use crate::cluster::World;
+use crate::cluster::{World, with_large_stack};
 use crate::field_types::accepts;
 use crate::outages::{node, start_stable_cluster};
 use crate::repair::simulate_cluster;
@@ -205,4 +206,55 @@ fn rolled_back_node_keeps_the_types_that_no_delete_freed() {
         }
         assert!(!accepts(&node(&world, 2), 0, "m kept=true 2").await);
     });
+}
+
+#[test]
+fn types_are_checked_when_another_owner_returns_after_a_rollback() {
+    for statement in ["DROP FIELD v FROM dropped", "DROP MEASUREMENT dropped", "DELETE FROM dropped"] {
+        with_large_stack(move || {
+            let world = World::with_meta_nodes(1, 1);
+            world
+                .simulation
+                .clone()
+                .block_on(async move { roll_back_during_outage(&world, statement).await });
+        });
+    }
+}
+
+/// Frees a type with `statement`, and rolls one of two data nodes back while the other is down.
+async fn roll_back_during_outage(world: &World, statement: &str) {
+    let start = async |index| {
+        world.start(index, 1).await.expect("failed to start the node");
+        sleep(world, 20).await;
+    };
+    for index in 0..3 {
+        start(index).await;
+    }
+    node(world, 1).query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("failed to create it");
+    assert!(accepts(&node(world, 2), 0, "dropped v=1 1\nkept v=1 1").await);
+    let snapshot = world.disk(2).durable_copy();
+    world.kill(2, false);
+    start(2).await;
+    node(world, 1).query(0, statement).await.expect("failed to delete");
+    sleep(world, 5).await;
+    world.kill(1, false);
+    roll_back(world, 2, &snapshot);
+    for _ in 0..2 {
+        world.kill(2, false);
+        start(2).await;
+        let write = async |lines| node(world, 2).write_with_consistency(Consistency::One, 0, lines).await;
+        write("kept v=2 2\nadded v=2 2").await.expect("a write without a conflict failed");
+        let error = write("dropped v=true 2").await.expect_err("the type was freed without evidence");
+        assert!(error.to_string().contains("after a rollback"), "{error}");
+        node(world, 2).query(0, "SELECT v FROM kept").await.expect("query failed");
+    }
+    let meta = node(world, 0).cores().view().current();
+    let decoded = decode_meta(&encode_meta(&meta)).expect("failed to decode the metadata");
+    assert_eq!(decoded.unconfirmed_types, meta.unconfirmed_types);
+    start(1).await;
+    for index in [2, 1] {
+        assert!(accepts(&node(world, index), 0, "dropped v=true 3").await);
+        assert!(!accepts(&node(world, index), 0, "kept v=true 3").await);
+        assert!(!accepts(&node(world, index), 0, "added v=true 3").await);
+    }
 }

@@ -69,6 +69,7 @@ pub(crate) async fn assign_types(
     let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
     let others: Vec<NodeId> = others
         .filter(|node| nodes.state(*node) != NodeState::Unreachable && !outdated.contains(&node))
+        .filter(|node| !meta.has_unconfirmed_types(*node, group))
         .collect();
     let responses =
         join_all(others.iter().map(|node| call_peer(nodes, *node, group, &fields, false)).collect()).await;
@@ -80,7 +81,10 @@ pub(crate) async fn assign_types(
             field.field_type = known.field_type;
         }
     }
-    let assigned = register(fields).await?;
+    let assigned = register(fields.clone()).await?;
+    if may_be_outdated(&meta, local_node, group, &fields, &assigned) {
+        return Err("the node has yet to confirm its field types after a rollback".to_owned());
+    }
     let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));
     register_on_majority(cores, nodes, info, &assigned, responded.collect()).await;
     Ok(assigned)
@@ -132,13 +136,24 @@ fn pending_type_resets<'a>(
 }
 
 fn resets_types(delete: &PendingDelete, meta: &ClusterMeta, group: ShardGroupId) -> bool {
-    let PendingDelete { target, coordinator, .. } = delete;
-    let mut infos = target.groups(meta).filter(|(_, info)| info.id == group);
-    infos.any(|(_, info)| target.clears_field_types_in(info) || target.rechecks_types_in(info, *coordinator))
+    delete.target.groups(meta).any(|(_, info)| info.id == group && delete.target.clears_field_types_in(info))
+}
+
+/// Returns whether types that `node` has not confirmed since its rollback differ from the `requested` ones.
+/// Such types must not spread, because they would make other nodes reject valid rows.
+fn may_be_outdated(
+    meta: &ClusterMeta,
+    node: NodeId,
+    group: ShardGroupId,
+    requested: &[FieldDefinition],
+    found: &[FieldDefinition],
+) -> bool {
+    meta.has_unconfirmed_types(node, group)
+        && !BTreeSet::from_iter(found).is_subset(&BTreeSet::from_iter(requested))
 }
 
 /// Returns whether `node` has missed a delete that freed field types in `group`.
-pub(crate) fn has_outdated_types(meta: &ClusterMeta, node: NodeId, group: ShardGroupId) -> bool {
+pub(crate) fn has_missed_type_reset(meta: &ClusterMeta, node: NodeId, group: ShardGroupId) -> bool {
     let mut deletes = meta.pending_deletes.iter();
     deletes.any(|it| it.is_acknowledged && it.remaining.contains(&node) && resets_types(it, meta, group))
 }
@@ -185,14 +200,23 @@ pub(crate) async fn local_types(
     if !is_holder(&meta, group, cores) || pending_type_resets(&meta, group, fields).any(is_unapplied) {
         return None;
     }
-    let mut known = cores.known_fields(group, fields.to_vec()).await.ok()?;
+    let found = journaled_or_stored_types(cores, meta.live_group(group)?, fields).await?;
+    (!may_be_outdated(&meta, local_node, group, fields, &found)).then_some(found)
+}
+
+async fn journaled_or_stored_types(
+    cores: &Cores,
+    group: &ShardGroupInfo,
+    fields: &[FieldDefinition],
+) -> Option<Fields> {
+    let mut known = cores.known_fields(group.id, fields.to_vec()).await.ok()?;
     let journaled: BTreeSet<_> = known.iter().map(|field| (&field.measurement, &field.field)).collect();
     let missing: Vec<_> =
         fields.iter().filter(|field| !journaled.contains(&(&field.measurement, &field.field))).collect();
     if missing.is_empty() {
         return Some(known);
     }
-    let stored = stored_fields(cores, meta.live_group(group)?, &missing).await?;
+    let stored = stored_fields(cores, group, &missing).await?;
     for field in missing {
         // If the field has values of several types, prefer the requested one.
         let types = stored.get(&(field.measurement.clone(), field.field.clone()))?;
@@ -204,7 +228,7 @@ pub(crate) async fn local_types(
 
 /// Returns the types in this node's shards of a group, by measurement and field, for the measurements of
 /// `fields`.
-async fn stored_fields(
+pub(super) async fn stored_fields(
     cores: &Cores,
     group: &ShardGroupInfo,
     fields: &[&FieldDefinition],

@@ -1,81 +1,127 @@
 //! After a rollback, removes the field types that deletes have freed since the node's copy was taken.
 //!
-//! The other holders of a shard group are the evidence: a type is removed only if at least one of them
-//! responds, and none has it.
+//! The metadata lists the shard groups that the node has yet to check, so the check survives restarts and can
+//! wait for other nodes. A type stays if another holder of the group has it. It also stays if no holder has a
+//! type for the field but the repaired local replicas have such values, as after writes during an outage.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::task::join::join_all;
-use tidemark_engine::{Error, Result};
-use tidemark_meta::DeleteTarget;
+use tidemark_meta::{ClusterMeta, Command, ShardGroupInfo};
 
-use super::field_types::{call_peer, has_outdated_types};
+use super::field_types::{call_peer, has_missed_type_reset, stored_fields};
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::Cores;
 
-/// How long to wait in total for peers to connect. Queries wait four seconds for a missed delete.
-const PEER_WAIT_MAX: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The number of shard groups that are checked before the results are committed.
+const GROUPS_PER_COMMAND: usize = 256;
 
-/// Does nothing unless `target` [asks for a recheck](DeleteTarget::rechecks_types_in).
-pub(crate) async fn recheck_types(
-    cores: &Cores,
-    nodes: Option<&dyn Nodes>,
-    target: &DeleteTarget,
-) -> Result<()> {
-    let (meta, node) = (cores.view().current(), NodeId(cores.node()));
-    let deadline_ns = cores.runtime().monotonic_ns() + PEER_WAIT_MAX.as_nanos() as u64;
-    for (_, group) in target.groups(&meta).filter(|(_, it)| target.rechecks_types_in(it, node)) {
-        let nodes = nodes.ok_or_else(|| Error::Invalid("the node is still starting".to_owned()))?;
-        let types = cores.journaled_types(group.id).await?;
-        for mut fields in types.as_requests(group.id) {
-            let Some(known) = known_to_holders(cores, nodes, group.id, &fields, deadline_ns).await else {
-                tracing::warn!(
-                    shard_group = %group.id,
-                    "no other owner could confirm the field types after a rollback; \
-                     a dropped field may have its old type on this node"
-                );
-                break;
-            };
-            fields.retain(|field| !known.contains(field));
-            for freed in fields.chunk_by(|a, b| a.measurement == b.measurement) {
-                let names = freed.iter().map(|field| field.field.clone()).collect();
-                cores.drop_field_types(group.id, &freed[0].measurement, Some(&names)).await?;
+/// The number of incomplete passes, about a second apart, after which a warning is logged.
+const PASSES_BEFORE_WARNING: u64 = 30;
+
+/// Checks the groups whose types are unconfirmed on this node. Runs on core 0 until shutdown.
+pub(crate) async fn recheck_types(cores: Cores, nodes: Rc<dyn Nodes>) {
+    let (node, mut passes) = (NodeId(cores.node()), 0);
+    loop {
+        cores.runtime().housekeeping_tick().await;
+        let unconfirmed = Arc::clone(&cores.view().current().unconfirmed_types);
+        // The newest groups come first, because they receive the writes.
+        let pending = Vec::from_iter(unconfirmed.iter().rev().filter(|it| it.0 == node).map(|it| it.1));
+        passes = if pending.is_empty() { 0 } else { passes + 1 };
+        if passes == PASSES_BEFORE_WARNING {
+            tracing::warn!(
+                shard_groups = pending.len(),
+                "field types are unconfirmed after a rollback, so writes with conflicting types get 503; \
+                 start or remove any node that is down"
+            );
+        }
+        for chunk in pending.chunks(GROUPS_PER_COMMAND) {
+            let mut groups = Vec::new();
+            for group in chunk {
+                if check_group(&cores, &*nodes, *group).await {
+                    groups.push(*group);
+                }
             }
+            if !groups.is_empty() {
+                // If this fails, the next pass checks them again.
+                let _ = cores.propose(Command::ConfirmTypes { node, groups }).await;
+            }
+            futures_lite::future::yield_now().await;
         }
     }
-    Ok(())
 }
 
-/// Returns the types that the other holders have for `fields`, or `None` if none responds by the deadline.
-async fn known_to_holders(
-    cores: &Cores,
-    nodes: &dyn Nodes,
-    group: ShardGroupId,
-    fields: &[FieldDefinition],
-    deadline_ns: u64,
-) -> Option<BTreeSet<FieldDefinition>> {
-    loop {
-        let meta = cores.view().current();
-        let shards = &meta.live_group(group)?.shards;
-        let mut holders: BTreeSet<NodeId> =
-            shards.iter().flat_map(|shard| shard.serving_replicas()).collect();
-        holders.retain(|node| {
-            *node != nodes.local_id()
-                && nodes.state(*node) != NodeState::Unreachable
-                && !has_outdated_types(&meta, *node, group)
-        });
-        let requests = holders.iter().map(|node| call_peer(nodes, *node, group, fields, false));
-        let responses = join_all(requests.collect()).await;
-        if responses.iter().any(Option::is_some) {
-            return Some(responses.into_iter().flatten().flatten().collect());
-        }
-        if cores.runtime().monotonic_ns() >= deadline_ns {
-            return None;
-        }
-        cores.runtime().sleep(RETRY_DELAY).await;
+/// Frees the outdated types of a group. Returns whether all remaining ones are confirmed.
+async fn check_group(cores: &Cores, nodes: &dyn Nodes, id: ShardGroupId) -> bool {
+    let meta = cores.view().current();
+    let Some(group) = meta.live_group(id) else { return true };
+    let mut peers = holders_to_ask(&meta, group, nodes.local_id());
+    if peers.is_empty() {
+        return true;
     }
+    peers.retain(|it| nodes.state(*it) != NodeState::Unreachable && !has_missed_type_reset(&meta, *it, id));
+    if peers.is_empty() {
+        return false;
+    }
+    let Ok(types) = cores.journaled_types(id).await else { return false };
+    let mut is_confirmed = true;
+    for fields in types.as_requests(id) {
+        let requests = peers.iter().map(|node| call_peer(nodes, *node, id, &fields, false));
+        let responses = join_all(requests.collect()).await;
+        if responses.iter().all(Option::is_none) {
+            return false;
+        }
+        let known = responses.into_iter().flatten().flatten().collect();
+        is_confirmed &= free_outdated(cores, group, &fields, &known).await;
+    }
+    is_confirmed
+}
+
+/// Returns the other holders of a group. Those that were rolled back count only if there are no others.
+fn holders_to_ask(meta: &ClusterMeta, group: &ShardGroupInfo, local: NodeId) -> BTreeSet<NodeId> {
+    let others = group.shards.iter().flat_map(|shard| shard.serving_replicas()).filter(|it| *it != local);
+    let (rolled_back, intact): (BTreeSet<_>, _) =
+        others.partition(|node| meta.has_unconfirmed_types(*node, group.id));
+    if intact.is_empty() { rolled_back } else { intact }
+}
+
+/// Compares `fields` with the types that are `known` to other holders. Returns whether all were decided.
+async fn free_outdated(
+    cores: &Cores,
+    group: &ShardGroupInfo,
+    fields: &[FieldDefinition],
+    known: &BTreeSet<FieldDefinition>,
+) -> bool {
+    let doubtful = Vec::from_iter(fields.iter().filter(|field| !known.contains(field)));
+    if doubtful.is_empty() {
+        return true;
+    }
+    // Read this first, so that the stored values are from after the repair.
+    let is_repaired = has_current_replicas(cores, group);
+    let Some(stored) = stored_fields(cores, group, &doubtful).await else { return false };
+    let known_names = BTreeSet::from_iter(known.iter().map(|it| (&it.measurement, &it.field)));
+    let (in_use, outdated): (Vec<_>, Vec<_>) = doubtful.into_iter().partition(|it| {
+        let stored_types = stored.get(&(it.measurement.clone(), it.field.clone()));
+        !known_names.contains(&(&it.measurement, &it.field))
+            && stored_types.is_some_and(|types| types.contains(&it.field_type))
+    });
+    for freed in outdated.chunk_by(|a, b| a.measurement == b.measurement) {
+        let names = freed.iter().map(|field| field.field.clone()).collect();
+        if cores.drop_field_types(group.id, &freed[0].measurement, Some(&names)).await.is_err() {
+            return false;
+        }
+    }
+    in_use.is_empty() || is_repaired
+}
+
+/// Returns whether the local replicas of a group are current, which includes that they have its deletes.
+fn has_current_replicas(cores: &Cores, group: &ShardGroupInfo) -> bool {
+    let (progress, node) = (cores.cluster_progress(), NodeId(cores.node()));
+    let mut replicated =
+        group.shards.iter().filter(|it| it.has_replica_on(node) && it.has_copy_besides(node));
+    replicated.all(|shard| progress.replica_staleness(node, shard) == 0)
 }

@@ -278,6 +278,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             meta.pending_deletes.retain(|delete| !delete.remaining.is_empty());
             Ok(Outcome::default())
         }
+        Command::ConfirmTypes { node, groups } => Ok(type_resets::confirm(meta, *node, groups)),
         Command::FinishDelete { id } => {
             // No replica needs to have a delete that is discarded.
             let version =

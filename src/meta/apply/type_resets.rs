@@ -2,10 +2,11 @@
 //!
 //! A pending delete is durable, and tells the field type authority to ignore a node until it has applied it.
 
-use tidemark_engine::model::{NodeId, TimeRange};
+use std::sync::Arc;
 
-use super::next_id;
-use crate::{ClusterMeta, DeleteTarget, PendingDelete, SCHEMA_CHANGES_LEVEL};
+use tidemark_engine::model::{NodeId, ShardGroupId};
+
+use crate::{ClusterMeta, Outcome, SCHEMA_CHANGES_LEVEL};
 
 /// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
@@ -16,34 +17,20 @@ pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
     meta.pending_deletes.push(delete);
 }
 
-/// Makes a rolled-back node forget the types that deletes may have freed since its copy was taken.
+/// Makes a rolled-back node check its types in the groups where deletes may have freed some.
 pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
     if meta.feature_level < SCHEMA_CHANGES_LEVEL || !meta.node(node).is_some_and(|info| info.is_data) {
         return;
     }
-    for database in Vec::from_iter(meta.databases.iter().map(|database| database.id)) {
-        let target = DeleteTarget {
-            database,
-            retention_policy: None,
-            measurements: None,
-            series: DeleteTarget::NO_SERIES,
-            time: TimeRange::ALL,
-            drops_measurements: true,
-            fields: None,
-        };
-        let is_pending = meta.pending_deletes.iter().any(|it| it.target == target && it.remaining == [node]);
-        if is_pending || !target.groups(meta).any(|(_, group)| target.rechecks_types_in(group, node)) {
-            continue;
-        }
-        let id = next_id(meta);
-        meta.pending_deletes.push(PendingDelete {
-            id,
-            // It removes no rows, so it must not hold back any watermark.
-            version: (u64::MAX, 0),
-            coordinator: node,
-            target,
-            remaining: vec![node],
-            is_acknowledged: true,
-        });
+    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
+    let groups = policies.flat_map(|policy| policy.live_groups()).filter(|it| it.last_delete != (0, 0));
+    Arc::make_mut(&mut meta.unconfirmed_types).extend(groups.map(|group| (node, group.id)));
+}
+
+pub(super) fn confirm(meta: &mut ClusterMeta, node: NodeId, groups: &[ShardGroupId]) -> Outcome {
+    let unconfirmed = Arc::make_mut(&mut meta.unconfirmed_types);
+    for group in groups {
+        unconfirmed.remove(&(node, *group));
     }
+    Outcome::default()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
-use tidemark_engine::model::{RetentionPolicyId, ShardGroupId, TimeRange, Version};
+use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::command::{DropTarget, RunProgress};
@@ -37,11 +37,13 @@ struct Tail {
     recoveries: Vec<Recovery>,
     /// The retention policies that have limits.
     write_limits: Vec<(RetentionPolicyId, WriteLimits)>,
+    unconfirmed_types: Vec<(NodeId, ShardGroupId)>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_recoveries = !self.recoveries.is_empty() || !self.write_limits.is_empty();
+        let has_limits = !self.write_limits.is_empty() || !self.unconfirmed_types.is_empty();
+        let has_recoveries = !self.recoveries.is_empty() || has_limits;
         let has_topology = self.topology != Topology::default() || has_recoveries;
         if has_topology || self.creation_times.iter().any(Option::is_some) {
             self.creation_times.put(out);
@@ -52,8 +54,11 @@ impl BinaryCodec for Tail {
         if has_recoveries {
             self.recoveries.put(out);
         }
-        if !self.write_limits.is_empty() {
+        if has_limits {
             self.write_limits.put(out);
+        }
+        if !self.unconfirmed_types.is_empty() {
+            self.unconfirmed_types.put(out);
         }
     }
 
@@ -63,6 +68,7 @@ impl BinaryCodec for Tail {
             topology: take_if_present(bytes)?,
             recoveries: take_if_present(bytes)?,
             write_limits: take_if_present(bytes)?,
+            unconfirmed_types: take_if_present(bytes)?,
         })
     }
 }
@@ -175,6 +181,7 @@ impl Additions {
                 topology: meta.topology.clone(),
                 recoveries: meta.recoveries.to_vec(),
                 write_limits: write_limits(meta),
+                unconfirmed_types: meta.unconfirmed_types.iter().copied().collect(),
             },
         }
     }
@@ -183,6 +190,7 @@ impl Additions {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
         meta.recoveries = Arc::new(self.tail.recoveries);
+        meta.unconfirmed_types = Arc::new(self.tail.unconfirmed_types.into_iter().collect());
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }

@@ -150,7 +150,8 @@ format_3_struct!(ClusterMeta {
     removals,
     last_backup,
     topology,
-    recoveries
+    recoveries,
+    unconfirmed_types
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
@@ -291,6 +292,7 @@ binary_command! {
     76 => AlterPolicyWithLimits { database, name, change, limits },
     77 => Rename { plan },
     78 => StartNamedDelete { version, coordinator, target, name },
+    79 => ConfirmTypes { node, groups },
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ pub async fn start<D: Disk>(
     // Clean up interrupted deletes. In a cluster this needs a quorum, so a background task does it after
     // startup.
     if meta.as_ref().is_some_and(MetaStore::is_single_node)
-        && let Err(error) = coordinator::catch_up(&core.cores, None).await
+        && let Err(error) = coordinator::catch_up(&core.cores).await
     {
         tracing::warn!(%error, "failed to clean up interrupted deletes; will retry at the next startup");
     }

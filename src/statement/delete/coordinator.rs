@@ -40,8 +40,7 @@ use tidemark_runtime::Priority;
 
 use super::emptied;
 use crate::cluster::replication::status::{StatusRequest, local_status};
-use crate::cluster::replication::type_recheck::recheck_types;
-use crate::cluster::{Nodes, Responder, RpcError, RpcMethod};
+use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
 use crate::read::FanOut;
 use crate::read::messages::{ReadMessage, send, with_keepalive};
@@ -236,7 +235,7 @@ impl Deletes {
         let deletes = self.clone();
         self.cores.runtime().spawn(Priority::Ingest, async move {
             let mut is_logged = false;
-            while let Err(error) = catch_up(&deletes.cores, deletes.peers.nodes()).await {
+            while let Err(error) = catch_up(&deletes.cores).await {
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(%error, "failed to apply a delete that this node missed; retrying");
                 }
@@ -313,7 +312,7 @@ fn is_caught_up(cores: &Cores) -> bool {
 
 /// Closes the deletes left unfinished before this node's last restart, and applies the deletes that this node
 /// missed.
-pub(crate) async fn catch_up(cores: &Cores, nodes: Option<&Rc<dyn Nodes>>) -> Result<(), MetaError> {
+pub(crate) async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
     while let Some(command) = interrupted_delete_command(cores) {
         tracing::warn!(
             ?command,
@@ -323,10 +322,7 @@ pub(crate) async fn catch_up(cores: &Cores, nodes: Option<&Rc<dyn Nodes>>) -> Re
     }
     let local_node = NodeId(cores.node());
     while let Some(delete) = cores.view().current().missed_delete(local_node).cloned() {
-        let mut deleted = apply_locally(cores, delete.version, &delete.target).await;
-        if deleted.is_ok() {
-            deleted = recheck_types(cores, nodes.map(Rc::as_ref), &delete.target).await;
-        }
+        let deleted = apply_locally(cores, delete.version, &delete.target).await;
         deleted.map_err(|error| MetaError::Unavailable(error.to_string()))?;
         tracing::info!(id = delete.id, "applied a delete that this node missed");
         cores.propose(Command::AcknowledgeDelete { id: delete.id, applied_by: vec![local_node] }).await?;

@@ -11,7 +11,7 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardGroupId};
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
-use crate::cluster::replication::field_types::has_outdated_types;
+use crate::cluster::replication::field_types::has_missed_type_reset;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
@@ -67,15 +67,20 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         if !self.has_refreshed.replace(true) {
             self.coordinator.local.refresh_metadata().await;
         }
-        while has_outdated_types(&self.coordinator.metadata(), self.peers.nodes.local_id(), group) {
+        loop {
+            let (meta, node) = (self.coordinator.metadata(), self.peers.nodes.local_id());
+            let reason = if has_missed_type_reset(&meta, node, group) {
+                "this node is still applying deletes that it missed"
+            } else if meta.has_unconfirmed_types(node, group) {
+                "a field type conflicts with one that this node has yet to confirm after a rollback"
+            } else {
+                return Ok(());
+            };
             if self.peers.runtime.monotonic_ns() >= self.deadline_ns {
-                return Err(WriteError::Busy(
-                    "this node is still applying deletes that it missed".to_owned(),
-                ));
+                return Err(WriteError::Busy(reason.to_owned()));
             }
             self.peers.runtime.sleep(RETRY_DELAY).await;
         }
-        Ok(())
     }
 }
 
