@@ -248,9 +248,13 @@ pub struct ImportArgs {
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
     /// Import what is there, and report absent and unlisted shards or archives only as notes. Corrupt files
-    /// are still errors. With `-finish`, do not check that the import is complete.
+    /// are still errors. When resuming, also accept that imported values were deleted. With `-finish`, do not
+    /// check that the import is complete.
     #[arg(long)]
     pub ignore_missing: bool,
+    /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.
+    #[arg(long, conflicts_with_all = ["finish", "meta_only"])]
+    pub reimport: bool,
     /// Print a summary of the source, and import nothing.
     #[arg(long, alias = "plan")]
     pub dry_run: bool,

@@ -15,7 +15,7 @@ fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
 }
 
 #[test]
-fn resumed_import_repeats_the_tasks_that_a_drop_affects() {
+fn reimport_restores_the_values_that_a_drop_removed() {
     let lines = ["m k=1,v=1 1", "m k=2,v=2 100", "n v=3 300"];
     let node = node_with(&lines);
     let backup = portable_backup(&node);
@@ -26,10 +26,43 @@ fn resumed_import_repeats_the_tasks_that_a_drop_affects() {
         execute(&node, statement);
         // A forwarded write creates the fields again.
         write(&node, "d", &["m k=4,v=4 2"]);
-        let text = import(&backup, &node, "").succeeds().prints("resuming: 1 of 3").text;
+        import(&backup, &node, "").fails_with("the server no longer has all of it");
+        let text = import(&backup, &node, "-reimport").succeeds().text;
         assert!(!text.contains("skipped values") && !text.contains("source changed"), "{text}");
         assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
     }
+}
+
+#[test]
+fn resumed_import_brings_no_deleted_point_back() {
+    let node = node_with(&["m k=1 1", "m k=2 2", "m v=3 3"]);
+    let mut backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    write(&node, "d", &["m v=true 4"]);
+    import(&backup, &node, "").fails_with("skipped values");
+    execute(&node, "DELETE FROM m WHERE time = 2h");
+    for name in ["repository", "moved"] {
+        std::fs::rename(&backup.path, backup.sibling(name)).expect("failed to move the backup");
+        backup.path = backup.sibling(name);
+        import(&backup, &node, "").fails_with("skipped values");
+        assert_points(&node, "d", &["m k=1 1", "m v=true 4"]);
+    }
+}
+
+#[test]
+fn resumed_import_reports_deleted_values_until_they_are_accepted() {
+    let node = node_with(&["m v=1 1", "m v=2 1000"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d");
+    let (archive, aside) = (backup.files("gz").remove(0), backup.sibling("aside"));
+    std::fs::rename(&archive, &aside).expect("failed to move the archive");
+    import(&backup, &node, "").fails_with("MISSING");
+    execute(&node, "DROP MEASUREMENT m");
+    std::fs::rename(&aside, &archive).expect("failed to move the archive");
+    import(&backup, &node, "").fails_with("add -ignore-missing to accept that");
+    execute(&node, "DROP MEASUREMENT m");
+    import(&backup, &node, "-ignore-missing").succeeds().prints("complete, except for");
+    assert_points(&node, "d", &[]);
 }
 
 #[test]

@@ -116,7 +116,7 @@ _tidemark_words() {
         'tidemarkd import-influxdb -username') ;;
         'tidemarkd import-influxdb -password') ;;
         'tidemarkd import-influxdb -work') ;;
-        'tidemarkd import-influxdb flags') echo '-config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -dry-run -help' ;;
+        'tidemarkd import-influxdb flags') echo '-config -host -username -password -unsafeSsl -meta-only -finish -work -ignore-missing -reimport -dry-run -help' ;;
         'tidemarkd export-influxdb') ;;
         'tidemarkd export-influxdb -config') ;;
         'tidemarkd export-influxdb -backup') ;;

@@ -44,6 +44,7 @@ binary_struct!(MeasurementTotals { measurement, values, checksum, skipped });
 binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range });
 
 /// A point that a task imported. Together, a task's samples have one value of each of its fields.
+#[derive(PartialEq, Eq)]
 pub(crate) struct SamplePoint {
     pub key: Vec<u8>,
     pub time: i64,
@@ -205,10 +206,12 @@ impl WorkDir {
     }
 
     /// Loads the record and the samples of the named task. Returns `None` if the file is missing or
-    /// unreadable. A record has no samples if its task was reset, or if an earlier release wrote it.
+    /// unreadable. The samples are `None` if the task was reset, and empty if an earlier release ran it.
     pub(crate) fn load_record(&self, name: &str) -> Option<(TaskRecord, Option<Vec<SamplePoint>>)> {
         let bytes = fs::read(self.path().join(format!("{name}.record"))).ok()?;
-        binary::decode_exact(&bytes).ok().or_else(|| Some((binary::decode_exact(&bytes).ok()?, None)))
+        binary::decode_exact(&bytes)
+            .ok()
+            .or_else(|| Some((binary::decode_exact(&bytes).ok()?, Some(Vec::new()))))
     }
 
     /// Saves a task's record durably.
@@ -221,12 +224,22 @@ impl WorkDir {
         self.save(&format!("{name}.record"), &(record.clone(), Some(samples)))
     }
 
-    /// Durably marks a task as not completed, and deletes its list of skipped values. The totals stay, so
-    /// that the task can report a changed source.
-    pub(crate) fn reset_task(&self, name: &str) -> Result<()> {
-        if let Some((record, Some(_))) = self.load_record(name) {
-            self.save(&format!("{name}.record"), &record)?;
+    /// Durably marks the tasks of these source shard groups as not completed.
+    pub(crate) fn reset_groups(&self, groups: &BTreeSet<u64>) -> Result<()> {
+        for name in self.directory.list("")?.files.iter().filter_map(|it| it.strip_suffix(".record")) {
+            let group = name.split('-').next().and_then(|id| id.parse().ok());
+            if group.is_some_and(|id| groups.contains(&id))
+                && let Some((record, Some(_))) = self.load_record(name)
+            {
+                // The totals stay, so that the task can report a changed source.
+                self.save(&format!("{name}.record"), &(record, None::<Vec<SamplePoint>>))?;
+            }
         }
+        Ok(())
+    }
+
+    /// Deletes a task's list of skipped values.
+    pub(crate) fn remove_skipped(&self, name: &str) -> Result<()> {
         let path = self.path().join(format!("{name}.txt"));
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed_to("delete", &path)(error)),
@@ -363,8 +376,17 @@ mod tests {
         let record = TaskRecord { fingerprint: 7, ..TaskRecord::default() };
         let load = || work.load_record("1-1-0").map(|(record, samples)| (record, samples.is_some()));
         work.save_record("1-1-0", &record, Vec::new()).unwrap();
+        work.reset_groups(&[2].into()).unwrap();
         assert_eq!(load(), Some((record.clone(), true)));
-        work.reset_task("1-1-0").unwrap();
+        work.reset_groups(&[1].into()).unwrap();
         assert_eq!(load(), Some((record, false)));
+    }
+
+    #[test]
+    fn record_of_an_earlier_release_counts_as_completed() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        work.save("1-1-0.record", &TaskRecord::default()).unwrap();
+        assert!(matches!(work.load_record("1-1-0"), Some((_, Some(_)))));
     }
 }

@@ -40,6 +40,10 @@ const MAX_REPORTED: usize = 100;
 const SOURCE_CHANGED: &str = "the source changed since an earlier import; new values were imported, but any \
      that were overwritten or deleted in the source since then are not updated";
 
+/// The note for a completed task that ran again without `-reimport`.
+const IMPORTED_AGAIN: &str =
+    "imported again because its files changed; repeat any delete that you ran on it since the last import";
+
 pub(crate) enum TaskOutcome {
     Imported(TaskRecord),
     /// Nothing was imported or recorded. Holds a message for each unreadable part of the source.
@@ -82,6 +86,7 @@ pub(crate) fn convert(
     let disk = BlockingDisk::new(work.path());
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
     let skipped_path = work.path().join(format!("{name}.txt"));
+    work.remove_skipped(&name)?;
     let mut skipped = SkippedWriter::new(&skipped_path);
     let samples = block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
@@ -116,15 +121,20 @@ pub(crate) fn convert(
         }
         Ok(next.map_or(Installed::Unrecorded, Installed::At))
     };
-    let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
-    deliver(target, &task.target, &positions, &mut install).into_iter().collect::<Result<()>>()?;
     let (measurements, data_loss_messages) =
         (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
+    let earlier = work.load_record(&name);
+    let completed =
+        earlier.as_ref().and_then(|(record, samples)| Some((&record.measurements, samples.as_ref()?)));
     let mut notes = truncate_messages(diagnostics.notes.into_iter());
-    if work
-        .load_record(&name)
-        .is_some_and(|(earlier, _)| has_stale_values(&earlier, fingerprint, &measurements))
-    {
+    // Source files that were only copied or touched must not bring deleted points back. The checksums do not
+    // cover field names, but the samples do.
+    if completed != Some((&measurements, &samples)) {
+        let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
+        deliver(target, &task.target, &positions, &mut install).into_iter().collect::<Result<()>>()?;
+        notes.extend(completed.map(|_| format!("{}: {IMPORTED_AGAIN}", task.group.name())));
+    }
+    if earlier.is_some_and(|(earlier, _)| has_stale_values(&earlier, fingerprint, &measurements)) {
         notes.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
     }
     let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };

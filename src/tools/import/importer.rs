@@ -12,7 +12,7 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use super::hidden_values::InitialTypes;
 use super::progress::{self, Totals};
-use super::resume::reuse_or_reset;
+use super::resume::{ResumeOptions, Resumed, resume};
 use super::source::{Source, SourceGroup};
 use super::target_check::unreadable_shards;
 use crate::Result;
@@ -27,6 +27,7 @@ pub(super) struct Importer<'a> {
     pub work: &'a WorkDir,
     /// Where to list the skipped values, if there are any.
     pub skipped_path: PathBuf,
+    pub resume: ResumeOptions,
 }
 
 /// The tasks that did not import their values.
@@ -36,6 +37,8 @@ struct Failures {
     groups: BTreeSet<u64>,
     /// A message for each unreadable part of the source.
     corruptions: BTreeSet<String>,
+    /// Whether the target may lack values that an earlier run imported.
+    has_deleted_values: bool,
 }
 
 /// Returns the number of tasks that run at once.
@@ -52,6 +55,9 @@ impl Importer<'_> {
         let types = InitialTypes::read(&self.source.schema, self.target, &before);
         let (tasks, meta) = self.in_range_tasks()?;
         pinned.check(&meta)?;
+        if self.resume.reimport {
+            self.work.reset_groups(&self.source.groups.iter().map(|group| group.id).collect())?;
+        }
         let (mut failures, mut missing) = (Failures::default(), self.source.missing());
         let mut completed = self.run_tasks(tasks, &meta, &mut failures)?;
         if failures.groups.is_empty()
@@ -92,7 +98,9 @@ impl Importer<'_> {
         self.save_skipped_values(&completed)?;
         let imported = completed.iter().map(|(task, _)| task.group.id);
         let imported = imported.filter(|id| !failures.groups.contains(id)).collect();
-        Ok(Totals::new(self.source, &imported, skipped_values, !missing.is_empty()))
+        let mut totals = Totals::new(self.source, &imported, skipped_values, !missing.is_empty());
+        totals.has_deleted_values = failures.has_deleted_values;
+        Ok(totals)
     }
 
     /// Returns tasks for the values within their shard group's time range, creating target groups as needed.
@@ -176,8 +184,11 @@ impl Importer<'_> {
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
-            match reuse_or_reset(&task, self.target, self.work)? {
-                Some(record) => completed.push((task, record)),
+            match resume(&task, self.target, self.work, self.resume)? {
+                Some(Resumed { record, is_intact }) => {
+                    failures.has_deleted_values |= !is_intact;
+                    completed.push((task, record));
+                }
                 None => _ = jobs.send(task),
             }
         }

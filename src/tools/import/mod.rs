@@ -66,6 +66,7 @@ use finish_check::{check_imported, note_absent_groups, note_no_queries, note_run
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
+use resume::ResumeOptions;
 use retention::Retention;
 use source::{Source, SourceGroup};
 
@@ -125,7 +126,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete &= metadata.print();
     } else if !args.finish {
         note_running_queries(&source, &before).iter().for_each(|note| outln!("note: {note}"));
-        let (outcome, values) = import_data(&retention, is_online)?;
+        let resume = ResumeOptions { reimport: args.reimport, ignore_missing: args.ignore_missing };
+        let (outcome, values) = import_data(&retention, is_online, resume)?;
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
     }
@@ -169,7 +171,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     match (totals, is_complete) {
         (None, _) => {}
-        (Some(_), true) if source.is_partial() => outln!(
+        (Some(totals), true) if source.is_partial() || totals.has_deleted_values => outln!(
             "import complete, except for the shards and files that the notes name; existing values were kept"
         ),
         (Some(_), true) => outln!("import complete: everything was imported, and existing values were kept"),
@@ -211,7 +213,11 @@ fn create_services(
 
 /// Imports the databases, retention policies and users, and then the values. With `pause_retention`, new
 /// policies get an infinite duration.
-fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outcome, Totals)> {
+fn import_data(
+    retention: &Retention<'_>,
+    pause_retention: bool,
+    resume: ResumeOptions,
+) -> Result<(Outcome, Totals)> {
     let Retention { source, target, work } = *retention;
     progress::print_plan(source, Some(target.free_space()?));
     let cluster_id = target.metadata()?.cluster_id;
@@ -223,7 +229,10 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
     let has_containers = outcome.print();
     let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
     let skipped_path = work.path().with_file_name(name);
-    let totals = Importer { source, target, work, skipped_path }.import_values()?;
+    let totals = Importer { source, target, work, skipped_path, resume }.import_values()?;
+    if totals.skipped_values > 0 {
+        outln!("to import skipped values, remove the conflicting field with DROP FIELD and add -reimport");
+    }
     // Skipped values are saved in a file, so they need no other run.
     if has_containers && !totals.has_missing_data() {
         work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;

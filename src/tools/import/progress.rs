@@ -28,7 +28,9 @@ pub(super) struct Totals {
     missing_shards: usize,
     imported_archives: usize,
     archives: usize,
-    skipped_values: u64,
+    pub skipped_values: u64,
+    /// Whether the target may lack values that an earlier run imported.
+    pub has_deleted_values: bool,
     /// Whether anything other than a whole shard is missing.
     has_other_losses: bool,
     /// The group of each missing shard that the metadata lists.
