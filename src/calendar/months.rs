@@ -7,7 +7,7 @@ use chrono::{NaiveDate, NaiveTime, TimeDelta};
 use crate::SECOND;
 use crate::time_zone::Zone;
 
-/// The number of consecutive months that [`RECENT_STARTS`] holds.
+/// The number of consecutive months that [`RECENT_STARTS`] holds. It covers queries of ten years.
 const CACHED_MONTHS: usize = 128;
 
 thread_local! {

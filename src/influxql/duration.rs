@@ -17,7 +17,9 @@ const INVALID: &str = "invalid duration";
 /// Parses a duration into nanoseconds. Error messages match InfluxDB's.
 pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
     if text.ends_with("mo") {
-        return Err(format!("{INVALID}: months are supported only in GROUP BY time()"));
+        return Err(format!(
+            "{INVALID}: months are supported only in GROUP BY time(), as one unit like 18mo"
+        ));
     }
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),

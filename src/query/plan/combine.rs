@@ -363,7 +363,8 @@ fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunct
                 Some(end) => end + 1,
                 None => {
                     return Err(QueryError::statement(
-                        "time_weighted_mean() needs sources that end at the same time",
+                        "time_weighted_mean() needs sources that end at the same time; set the end in the \
+                         outer WHERE",
                     ));
                 }
             },

@@ -59,33 +59,44 @@ impl ResolvedSelect {
     /// field with a dot is not enough, because it may exist in another time range.
     fn reject_incomplete_join(&self) -> Result<()> {
         let is_stored = |name: &str| type_in_sources(&self.sources, &VarRef::new(name)) != Type::Unknown;
-        let (mut found, mut has_math, mut qualified) = (HashSet::new(), false, None);
+        let (mut qualifiers, mut valid_qualifiers, mut has_math) = (HashSet::new(), HashSet::new(), false);
+        let (mut valid_name, mut invalid_name) = (None, None);
         for field in &self.fields {
-            let (mut qualifiers, mut has_missing_field) = (HashSet::new(), false);
+            let (mut column_qualifiers, mut has_missing_field) = (HashSet::new(), false);
             field.expr.walk(&mut |expr| {
                 let Expr::VarRef(var) = expr else { return };
                 if is_stored(&var.name) {
                     return;
                 }
                 has_missing_field = true;
-                let Some((qualifier, name)) = var.name.rsplit_once('.') else { return };
+                let Some((qualifier, name)) = var.name.rsplit_once('.') else {
+                    invalid_name = Some(var.name.clone());
+                    return;
+                };
                 let measurement = qualifier.rsplit('.').next().unwrap_or(qualifier);
                 if is_stored(name) && self.joined.iter().any(|listed| listed == measurement) {
-                    qualified = Some(var.name.clone());
-                    found.insert(qualifier.to_owned());
+                    valid_name = Some(var.name.clone());
+                    valid_qualifiers.insert(qualifier.to_owned());
+                } else {
+                    invalid_name = Some(var.name.clone());
                 }
-                qualifiers.insert(qualifier.to_owned());
+                column_qualifiers.insert(qualifier.to_owned());
             });
-            has_math |= qualifiers.len() > 1;
+            has_math |= column_qualifiers.len() > 1;
+            qualifiers.extend(column_qualifiers);
             if !has_missing_field || self.has_values_unjoined(&field.expr) {
                 return Ok(());
             }
         }
-        match qualified.filter(|_| has_math || found.len() > 1) {
+        let is_meant_as_join = has_math
+            || valid_qualifiers.len() > 1
+            || (self.compiled.sources.len() > 1 && qualifiers.len() > 1);
+        match valid_name.filter(|_| is_meant_as_join) {
             None => Ok(()),
             Some(name) => Err(QueryError::statement(format!(
-                "{name} needs a join: list all measurements by name in FROM, and write every field as \
-                 measurement.field"
+                "cannot find {}: the query needs a join, so list all measurements by name in FROM, and write \
+                 every field as measurement.field",
+                invalid_name.unwrap_or(name)
             ))),
         }
     }

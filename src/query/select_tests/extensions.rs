@@ -79,6 +79,8 @@ fn unsupported_combinations_are_errors() {
         ("sum(rp.m.v) / sum(rp.n.w) FROM m, n", "needs a join"),
         ("sum(m.v) / sum(n.w), sum(typo) FROM m, n", "needs a join"),
         ("time_weighted_mean(v) FROM (SELECT v FROM m WHERE time < 50s), n", "end at the same time"),
+        ("sum(m.v), sum(nn.w) FROM m, n", "cannot find nn.w"),
+        ("sum(m.v), sum(n.w) FROM m, nn", "cannot find n.w"),
         ("difference(rate(v)) FROM m GROUP BY time(1m)", "is not supported"),
         ("sum(v) FROM m GROUP BY time(1m) fill(carry)", "not supported with fill(carry)"),
     ] {
