@@ -253,7 +253,7 @@ pub struct ImportArgs {
     #[arg(long)]
     pub ignore_missing: bool,
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.
-    #[arg(long, conflicts_with_all = ["finish", "meta_only"])]
+    #[arg(long)]
     pub reimport: bool,
     /// Print a summary of the source, and import nothing.
     #[arg(long, alias = "plan")]

@@ -41,18 +41,23 @@ fn resumed_import_brings_no_deleted_point_back() {
     write(&node, "d", &["m v=true 4"]);
     import(&backup, &node, "").fails_with("skipped values");
     execute(&node, "DELETE FROM m WHERE time = 2h");
+    import(&backup, &node, "-meta-only").succeeds();
     for name in ["repository", "moved"] {
         std::fs::rename(&backup.path, backup.sibling(name)).expect("failed to move the backup");
         backup.path = backup.sibling(name);
         import(&backup, &node, "").fails_with("skipped values");
         assert_points(&node, "d", &["m k=1 1", "m v=true 4"]);
     }
+    execute(&node, "DROP FIELD v FROM m");
+    backup.path = backup.sibling("./moved");
+    import(&backup, &node, "").fails_with("skipped values");
+    assert_points(&node, "d", &["m k=1 1"]);
 }
 
 #[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
-    let backup = portable_backup(&node);
+    let mut backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d");
     let (archive, aside) = (backup.files("gz").remove(0), backup.sibling("aside"));
     std::fs::rename(&archive, &aside).expect("failed to move the archive");
@@ -61,8 +66,10 @@ fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     std::fs::rename(&aside, &archive).expect("failed to move the archive");
     import(&backup, &node, "").fails_with("add -ignore-missing to accept that");
     execute(&node, "DROP MEASUREMENT m");
+    backup.path = backup.sibling("./repository");
     import(&backup, &node, "-ignore-missing").succeeds().prints("complete, except for");
     assert_points(&node, "d", &[]);
+    write(&node, "d", &["m v=true 1"]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::disk::file_system::sync_dir;
+use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{self, BinaryCodec};
 
 use super::file_owner::{Owner, create_owned_dir};
@@ -51,7 +52,16 @@ pub(crate) struct SamplePoint {
     pub fields: Vec<Vec<u8>>,
 }
 
+/// What a later run needs to check a completed task. It is empty if an earlier release ran the task.
+#[derive(Default)]
+pub(crate) struct Completion {
+    pub samples: Vec<SamplePoint>,
+    /// The field types that the server decided.
+    pub types: Vec<FieldDefinition>,
+}
+
 binary_struct!(SamplePoint { key, time, fields });
+binary_struct!(Completion { samples, types });
 
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
@@ -205,13 +215,20 @@ impl WorkDir {
         self.directory.remove_subdirectory(name)
     }
 
-    /// Loads the record and the samples of the named task. Returns `None` if the file is missing or
-    /// unreadable. The samples are `None` if the task was reset, and empty if an earlier release ran it.
-    pub(crate) fn load_record(&self, name: &str) -> Option<(TaskRecord, Option<Vec<SamplePoint>>)> {
-        let bytes = fs::read(self.path().join(format!("{name}.record"))).ok()?;
-        binary::decode_exact(&bytes)
-            .ok()
-            .or_else(|| Some((binary::decode_exact(&bytes).ok()?, Some(Vec::new()))))
+    /// Loads the record of the named task, if it has one. The completion is `None` if the task was reset.
+    pub(crate) fn load_record(&self, name: &str) -> Result<Option<(TaskRecord, Option<Completion>)>> {
+        let path = self.path().join(format!("{name}.record"));
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            result => result.map_err(failed_to("read", &path))?,
+        };
+        let legacy = |_| binary::decode_exact(&bytes).map(|record| (record, Some(Completion::default())));
+        binary::decode_exact(&bytes).or_else(legacy).map(Some).map_err(|_| {
+            format!(
+                "{} is corrupt; delete it to import its shard group again, which brings deleted points back",
+                path.display()
+            )
+        })
     }
 
     /// Saves a task's record durably.
@@ -219,23 +236,34 @@ impl WorkDir {
         &self,
         name: &str,
         record: &TaskRecord,
-        samples: Vec<SamplePoint>,
+        completion: Option<Completion>,
     ) -> Result<()> {
-        self.save(&format!("{name}.record"), &(record.clone(), Some(samples)))
+        self.save(&format!("{name}.record"), &(record.clone(), completion))
+    }
+
+    /// Returns the name, source group id and target group id of each task that has a record.
+    pub(crate) fn recorded_tasks(&self) -> Result<Vec<(String, u64, u64)>> {
+        let parse = |file: &String| {
+            let name = file.strip_suffix(".record")?;
+            let mut ids = name.split('-').map_while(|id| id.parse().ok());
+            Some((name.to_owned(), ids.next()?, ids.next()?))
+        };
+        Ok(self.directory.list("")?.files.iter().filter_map(parse).collect())
     }
 
     /// Durably marks the tasks of these source shard groups as not completed.
     pub(crate) fn reset_groups(&self, groups: &BTreeSet<u64>) -> Result<()> {
-        for name in self.directory.list("")?.files.iter().filter_map(|it| it.strip_suffix(".record")) {
-            let group = name.split('-').next().and_then(|id| id.parse().ok());
-            if group.is_some_and(|id| groups.contains(&id))
-                && let Some((record, Some(_))) = self.load_record(name)
-            {
-                // The totals stay, so that the task can report a changed source.
-                self.save(&format!("{name}.record"), &(record, None::<Vec<SamplePoint>>))?;
-            }
+        for (name, ..) in self.recorded_tasks()?.iter().filter(|(_, group, _)| groups.contains(group)) {
+            // The totals stay, so that the task can report a changed source.
+            let (record, _) = self.load_record(name).ok().flatten().unwrap_or_default();
+            self.save_record(name, &record, None)?;
         }
         Ok(())
+    }
+
+    /// Deletes the records and other files of the named tasks.
+    pub(crate) fn remove_tasks(&self, names: &BTreeSet<String>) -> Result<()> {
+        self.directory.delete("", |file| file.split_once('.').is_some_and(|(task, _)| names.contains(task)))
     }
 
     /// Deletes a task's list of skipped values.
@@ -374,8 +402,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         let record = TaskRecord { fingerprint: 7, ..TaskRecord::default() };
-        let load = || work.load_record("1-1-0").map(|(record, samples)| (record, samples.is_some()));
-        work.save_record("1-1-0", &record, Vec::new()).unwrap();
+        let load = || work.load_record("1-1-0").unwrap().map(|(record, samples)| (record, samples.is_some()));
+        work.save_record("1-1-0", &record, Some(Default::default())).unwrap();
         work.reset_groups(&[2].into()).unwrap();
         assert_eq!(load(), Some((record.clone(), true)));
         work.reset_groups(&[1].into()).unwrap();
@@ -387,6 +415,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         work.save("1-1-0.record", &TaskRecord::default()).unwrap();
-        assert!(matches!(work.load_record("1-1-0"), Some((_, Some(_)))));
+        assert!(matches!(work.load_record("1-1-0"), Ok(Some((_, Some(_))))));
+    }
+
+    #[test]
+    fn corrupt_record_is_an_error_until_it_is_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        std::fs::write(work.path().join("1-1-0.record"), "").unwrap();
+        assert!(work.load_record("1-1-0").is_err());
+        work.reset_groups(&[1].into()).unwrap();
+        assert!(matches!(work.load_record("1-1-0"), Ok(Some((_, None)))));
     }
 }

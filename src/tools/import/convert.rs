@@ -14,6 +14,7 @@ use std::sync::Arc;
 use futures_lite::future::block_on;
 use smallvec::SmallVec;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{Column, TimeRange, series_key};
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
@@ -28,7 +29,7 @@ use super::source::SourceGroup;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
-use crate::common::work_dir::{MeasurementTotals, SamplePoint, TaskRecord, WorkDir};
+use crate::common::work_dir::{Completion, MeasurementTotals, SamplePoint, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
 use crate::{Result, failed_to};
 
@@ -64,6 +65,22 @@ impl ImportTask {
     }
 }
 
+/// The verified files of a task, before they are uploaded.
+struct Converted {
+    files: Vec<ShardFile>,
+    record: TaskRecord,
+    completion: Completion,
+}
+
+impl Converted {
+    /// Returns whether an earlier run imported the same values.
+    fn matches(&self, record: &TaskRecord, completion: &Completion) -> bool {
+        // The checksums do not cover field names, but the samples do.
+        self.record.measurements == record.measurements
+            && (completion.samples.is_empty() || self.completion.samples == completion.samples)
+    }
+}
+
 /// Runs a task and records its result in the work directory.
 pub(crate) fn convert(
     task: &ImportTask,
@@ -71,17 +88,56 @@ pub(crate) fn convert(
     meta: &ClusterMeta,
     work: &WorkDir,
 ) -> Result<TaskOutcome> {
+    let (earlier, mut notes) = (work.load_record(&task.name())?, Vec::new());
+    if let Some((record, Some(completion))) = &earlier {
+        // Source files that were only copied or touched must bring back neither deleted points nor types.
+        let converted = match write_files(task, work, &|_| Ok(completion.types.clone()))? {
+            Ok(converted) => converted,
+            Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+        };
+        remove_files(&converted.files, work);
+        if converted.matches(record, completion) {
+            let record = TaskRecord { notes: record.notes.clone(), ..converted.record };
+            work.save_record(&task.name(), &record, Some(converted.completion))?;
+            return Ok(TaskOutcome::Imported(record));
+        }
+        notes.push(IMPORTED_AGAIN);
+    }
+    let register = |fields: &[FieldDefinition]| target.register_fields(&task.target, fields);
+    let Converted { files, mut record, completion } = match write_files(task, work, &register)? {
+        Ok(converted) => converted,
+        Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+    };
+    upload(task, &files, target, meta, work)?;
+    if earlier.is_some_and(|(it, _)| has_stale_values(&it, record.fingerprint, &record.measurements)) {
+        notes.push(SOURCE_CHANGED);
+    }
+    record.notes.extend(notes.iter().map(|note| format!("{}: {note}", task.group.name())));
+    work.save_record(&task.name(), &record, Some(completion))?;
+    remove_files(&files, work);
+    Ok(TaskOutcome::Imported(record))
+}
+
+/// Maps the field types of the source to those to import.
+type DecideTypes<'a> = dyn Fn(&[FieldDefinition]) -> Result<Vec<FieldDefinition>> + 'a;
+
+/// Converts the task's values. The inner error has a message for each unreadable part of the source.
+fn write_files(
+    task: &ImportTask,
+    work: &WorkDir,
+    decide_types: &DecideTypes<'_>,
+) -> Result<std::result::Result<Converted, Vec<String>>> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
     let mut diagnostics = Diagnostics::default();
     let scratch = work.path().join(&name);
     let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
     if !diagnostics.corruptions.is_empty() || !diagnostics.data_loss_messages.is_empty() {
-        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics, &unpacked)));
+        return Ok(Err(loss_messages(&diagnostics, &unpacked)));
     }
     let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time_range());
-    let accepted = target.register_fields(&task.target, &fields.definitions())?;
-    fields.apply_types(&accepted);
+    let types = decide_types(&fields.definitions())?;
+    fields.apply_types(&types);
 
     let disk = BlockingDisk::new(work.path());
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
@@ -91,11 +147,9 @@ pub(crate) fn convert(
     let samples = block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
-    let remove_files =
-        || files.iter().for_each(|file| _ = std::fs::remove_file(work.path().join(&file.name)));
     if !diagnostics.corruptions.is_empty() {
-        remove_files();
-        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics, &unpacked)));
+        remove_files(&files, work);
+        return Ok(Err(loss_messages(&diagnostics, &unpacked)));
     }
     block_on(verify(&disk, &files, &fields))?;
 
@@ -104,6 +158,25 @@ pub(crate) fn convert(
         let path = work.path().join(&file.name);
         bytes += std::fs::metadata(&path).map_err(failed_to("stat", &path))?.len();
     }
+    let (measurements, data_loss_messages) =
+        (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
+    let notes = truncate_messages(diagnostics.notes.into_iter());
+    let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
+    Ok(Ok(Converted { files, record, completion: Completion { samples, types } }))
+}
+
+fn remove_files(files: &[ShardFile], work: &WorkDir) {
+    files.iter().for_each(|file| _ = std::fs::remove_file(work.path().join(&file.name)));
+}
+
+/// Installs the files on every owner of their shards.
+fn upload(
+    task: &ImportTask,
+    files: &[ShardFile],
+    target: &AdminClient,
+    meta: &ClusterMeta,
+    work: &WorkDir,
+) -> Result<()> {
     let mut install = |position, shard: &ShardInfo, owner, import: &Import| {
         let (replica, mut next) = (ShardReplica::new(&task.target, shard, owner), import.position.clone());
         let files = Vec::from_iter(files.iter().filter(|file| file.shard == position));
@@ -121,26 +194,8 @@ pub(crate) fn convert(
         }
         Ok(next.map_or(Installed::Unrecorded, Installed::At))
     };
-    let (measurements, data_loss_messages) =
-        (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
-    let earlier = work.load_record(&name);
-    let completed =
-        earlier.as_ref().and_then(|(record, samples)| Some((&record.measurements, samples.as_ref()?)));
-    let mut notes = truncate_messages(diagnostics.notes.into_iter());
-    // Source files that were only copied or touched must not bring deleted points back. The checksums do not
-    // cover field names, but the samples do.
-    if completed != Some((&measurements, &samples)) {
-        let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
-        deliver(target, &task.target, &positions, &mut install).into_iter().collect::<Result<()>>()?;
-        notes.extend(completed.map(|_| format!("{}: {IMPORTED_AGAIN}", task.group.name())));
-    }
-    if earlier.is_some_and(|(earlier, _)| has_stale_values(&earlier, fingerprint, &measurements)) {
-        notes.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
-    }
-    let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
-    work.save_record(&name, &record, samples)?;
-    remove_files();
-    Ok(TaskOutcome::Imported(record))
+    let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
+    deliver(target, &task.target, &positions, &mut install).into_iter().collect()
 }
 
 /// Returns whether an earlier run of a task may have imported values that the source no longer has.

@@ -12,7 +12,7 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use super::hidden_values::InitialTypes;
 use super::progress::{self, Totals};
-use super::resume::{ResumeOptions, Resumed, resume};
+use super::resume::{Resumed, resume};
 use super::source::{Source, SourceGroup};
 use super::target_check::unreadable_shards;
 use crate::Result;
@@ -27,7 +27,8 @@ pub(super) struct Importer<'a> {
     pub work: &'a WorkDir,
     /// Where to list the skipped values, if there are any.
     pub skipped_path: PathBuf,
-    pub resume: ResumeOptions,
+    /// Whether to accept that values of an earlier run have been deleted.
+    pub ignore_missing: bool,
 }
 
 /// The tasks that did not import their values.
@@ -37,8 +38,8 @@ struct Failures {
     groups: BTreeSet<u64>,
     /// A message for each unreadable part of the source.
     corruptions: BTreeSet<String>,
-    /// Whether the target may lack values that an earlier run imported.
-    has_deleted_values: bool,
+    /// A note for each group of an earlier run whose values the target may lack.
+    resume_notes: BTreeSet<String>,
 }
 
 /// Returns the number of tasks that run at once.
@@ -55,9 +56,6 @@ impl Importer<'_> {
         let types = InitialTypes::read(&self.source.schema, self.target, &before);
         let (tasks, meta) = self.in_range_tasks()?;
         pinned.check(&meta)?;
-        if self.resume.reimport {
-            self.work.reset_groups(&self.source.groups.iter().map(|group| group.id).collect())?;
-        }
         let (mut failures, mut missing) = (Failures::default(), self.source.missing());
         let mut completed = self.run_tasks(tasks, &meta, &mut failures)?;
         if failures.groups.is_empty()
@@ -92,6 +90,7 @@ impl Importer<'_> {
         missing.extend(unreadable_shards(self.source, self.target, &before)?);
 
         let skipped_values = progress::print_summary(&completed);
+        failures.resume_notes.iter().for_each(|note| outln!("note: {note}"));
         missing.iter().for_each(|message| outln!("MISSING: {message}"));
         progress::print_corruptions(&failures.corruptions);
         types.note_changes(self.target);
@@ -99,7 +98,8 @@ impl Importer<'_> {
         let imported = completed.iter().map(|(task, _)| task.group.id);
         let imported = imported.filter(|id| !failures.groups.contains(id)).collect();
         let mut totals = Totals::new(self.source, &imported, skipped_values, !missing.is_empty());
-        totals.has_deleted_values = failures.has_deleted_values;
+        totals.has_deleted_values = !failures.resume_notes.is_empty();
+        totals.tasks = completed.iter().map(|(task, _)| task.name()).collect();
         Ok(totals)
     }
 
@@ -184,11 +184,10 @@ impl Importer<'_> {
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
-            match resume(&task, self.target, self.work, self.resume)? {
-                Some(Resumed { record, is_intact }) => {
-                    failures.has_deleted_values |= !is_intact;
-                    completed.push((task, record));
-                }
+            let Resumed { record, note } = resume(&task, self.target, self.work, self.ignore_missing)?;
+            failures.resume_notes.extend(note);
+            match record {
+                Some(record) => completed.push((task, record)),
                 None => _ = jobs.send(task),
             }
         }

@@ -66,7 +66,7 @@ use finish_check::{check_imported, note_absent_groups, note_no_queries, note_run
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
-use resume::ResumeOptions;
+use resume::prune_records;
 use retention::Retention;
 use source::{Source, SourceGroup};
 
@@ -86,6 +86,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         return Err(
             "-finish requires -host; an import into a stopped server finishes automatically".to_owned()
         );
+    }
+    if args.reimport && (args.finish || args.meta_only) {
+        return Err("-reimport cannot be used with -finish or -meta-only, which import no points".to_owned());
     }
     let mut source = open_source(&args.source)?;
     if args.ignore_missing || args.meta_only && args.dry_run {
@@ -126,8 +129,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete &= metadata.print();
     } else if !args.finish {
         note_running_queries(&source, &before).iter().for_each(|note| outln!("note: {note}"));
-        let resume = ResumeOptions { reimport: args.reimport, ignore_missing: args.ignore_missing };
-        let (outcome, values) = import_data(&retention, is_online, resume)?;
+        let (outcome, values) = import_data(&retention, is_online, args)?;
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
     }
@@ -162,8 +164,17 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     totals.iter().for_each(Totals::print);
     outln!("{}", metadata.totals());
-    // `-meta-only` must keep the progress of an incomplete import.
-    if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
+    // Another source, or the data import before a `-meta-only`, may still have to resume.
+    let keeps_progress = || -> Result<bool> {
+        let finished = totals.as_ref().map(|totals| totals.tasks.clone()).unwrap_or_default();
+        let has_records = prune_records(&work, &finished, &before)?;
+        Ok(if incomplete_groups.is_empty() {
+            has_records && !args.finish
+        } else {
+            has_records || args.meta_only
+        })
+    };
+    if is_complete && !keeps_progress()? {
         match is_last_step || !is_online {
             true => work.remove()?,
             false => work.clean()?,
@@ -216,7 +227,7 @@ fn create_services(
 fn import_data(
     retention: &Retention<'_>,
     pause_retention: bool,
-    resume: ResumeOptions,
+    args: &ImportArgs,
 ) -> Result<(Outcome, Totals)> {
     let Retention { source, target, work } = *retention;
     progress::print_plan(source, Some(target.free_space()?));
@@ -229,9 +240,21 @@ fn import_data(
     let has_containers = outcome.print();
     let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
     let skipped_path = work.path().with_file_name(name);
-    let totals = Importer { source, target, work, skipped_path, resume }.import_values()?;
+    if args.reimport {
+        work.reset_groups(&source.groups.iter().map(|group| group.id).collect())?;
+    }
+    let totals =
+        Importer { source, target, work, skipped_path, ignore_missing: args.ignore_missing }.import_values();
+    if args.reimport && totals.as_ref().map_or(true, Totals::has_missing_data) {
+        outln!("note: when you run the command again to resume, leave out -reimport");
+    }
+    let totals = totals?;
     if totals.skipped_values > 0 {
-        outln!("to import skipped values, remove the conflicting field with DROP FIELD and add -reimport");
+        outln!(
+            "if values were skipped because a field has the wrong type on the server, you can run DROP \
+             FIELD, which deletes the field in every retention policy of the database, and then add \
+             -reimport, which brings deleted points back"
+        );
     }
     // Skipped values are saved in a file, so they need no other run.
     if has_containers && !totals.has_missing_data() {

@@ -81,8 +81,7 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     let mut metadata = schema.plan_catch_up(target, &mut backlog, None)?;
     metadata.merge(schema.create_containers(target)?);
     metadata.print();
-    let totals =
-        Importer { source, target, work, skipped_path, resume: Default::default() }.import_values()?;
+    let totals = Importer { source, target, work, skipped_path, ignore_missing: false }.import_values()?;
     let services = create_services(schema, target, &mut backlog, &totals.missing_groups)?;
     services.print();
     metadata.merge(services);

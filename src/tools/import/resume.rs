@@ -1,10 +1,13 @@
 //! Decides which tasks of an earlier run must not run again.
 //!
 //! Repeating a task brings back the points that were deleted since it ran, so only `-reimport` or a changed
-//! source does that. The task's values must not count as imported if they were dropped, however. A name proves
-//! nothing, because any write creates it again, so the check looks up one imported value of each field.
+//! source does that. The task's values must not count as imported if they were dropped, however. A name
+//! proves nothing, because any write creates it again, so the check looks up one value of each field.
 
-use tidemark_engine::model::TimeRange;
+use std::collections::BTreeSet;
+
+use tidemark_engine::model::{ShardGroupId, TimeRange};
+use tidemark_meta::ClusterMeta;
 
 use super::convert::ImportTask;
 use super::lookup::{as_query_text, is_reserved, times_on_target};
@@ -16,57 +19,58 @@ use crate::common::work_dir::{SamplePoint, TaskRecord, WorkDir};
 /// Keeps a statement short, although a point may have thousands of fields.
 const FIELDS_PER_QUERY: usize = 100;
 
-/// The operator's choices for the tasks that an earlier run completed.
-#[derive(Clone, Copy, Default)]
-pub(super) struct ResumeOptions {
-    /// Run them again.
-    pub reimport: bool,
-    /// Report their deleted values only as a note.
-    pub ignore_missing: bool,
-}
-
-/// A task that is not repeated.
+#[derive(Default)]
 pub(super) struct Resumed {
-    /// The saved record, with the findings of the check added.
-    pub record: TaskRecord,
-    /// Whether the target has all values that were looked up.
-    pub is_intact: bool,
+    /// The earlier result, unless the task must run.
+    pub record: Option<TaskRecord>,
+    /// Says that the target may lack values of the task, if that is not an error.
+    pub note: Option<String>,
 }
 
-/// Returns the earlier result of `task`, or `None` if the task must run.
+/// Checks the result of an earlier run of `task`, if there is one.
 pub(super) fn resume(
     task: &ImportTask,
     target: &AdminClient,
     work: &WorkDir,
-    options: ResumeOptions,
-) -> Result<Option<Resumed>> {
-    let Some((mut record, Some(samples))) = work.load_record(&task.name()) else { return Ok(None) };
-    let (group, is_same_source) = (task.group.name(), record.fingerprint == task.group.fingerprint());
-    let problem = match find_absent(&samples, &task.group, target) {
-        Ok(None) => return Ok(is_same_source.then_some(Resumed { record, is_intact: true })),
-        Ok(Some(SamplePoint { key, time, .. })) => format!(
-            "{group} was imported earlier, but the server no longer has all of it, such as {:?} at {:?}",
-            String::from_utf8_lossy(key),
-            chrono::DateTime::from_timestamp_nanos(*time)
-        ),
-        Err(error) => {
-            target.ping()?;
-            format!("{group} was imported earlier, but could not be checked: {error}")
-        }
+    ignore_missing: bool,
+) -> Result<Resumed> {
+    let Some((mut record, Some(completion))) = work.load_record(&task.name())? else {
+        return Ok(Resumed::default());
     };
-    let reimport = "add -reimport to import all groups again, which brings deleted points back";
-    match (is_same_source, options.ignore_missing) {
-        (true, true) => record.notes.push(problem),
-        (true, false) => {
-            record
-                .data_loss_messages
-                .push(format!("{problem}; add -ignore-missing to accept that, or {reimport}"));
-        }
-        (false, _) => record.data_loss_messages.push(format!(
-            "{problem}; its source files have changed or moved, and were not read; {reimport}"
-        )),
+    let problem = match find_absent(&completion.samples, &task.group, target) {
+        Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
+            format!(
+                "the server no longer has all of it, such as fields of {:?} at {:?}",
+                String::from_utf8_lossy(key),
+                chrono::DateTime::from_timestamp_nanos(*time)
+            )
+        }),
+        Err(error) => target.ping().map(|()| Some(format!("could not be checked: {error}")))?,
+    };
+    let group = task.group.name();
+    let mut note = problem.map(|problem| format!("{group} was imported earlier, but {problem}"));
+    if let Some(problem) = note.take_if(|_| !ignore_missing) {
+        record.data_loss_messages.push(format!(
+            "{problem}; add -ignore-missing to accept that, or -reimport to import all groups again, which \
+             brings deleted points back"
+        ));
+        return Ok(Resumed { record: Some(record), note });
     }
-    Ok(Some(Resumed { record, is_intact: false }))
+    if completion.samples.is_empty() && record.measurements.iter().any(|totals| totals.values > 0) {
+        note = Some(format!("{group} was imported by an earlier release, and was not checked for deletes"));
+    }
+    Ok(Resumed { record: Some(record).filter(|it| it.fingerprint == task.group.fingerprint()), note })
+}
+
+/// Deletes the records of the `finished` tasks, and of those whose target group is gone. Returns whether any
+/// remain, which an unfinished import then needs to resume.
+pub(super) fn prune_records(work: &WorkDir, finished: &BTreeSet<String>, meta: &ClusterMeta) -> Result<bool> {
+    let (obsolete, needed): (Vec<_>, Vec<_>) =
+        work.recorded_tasks()?.into_iter().partition(|(name, _, target)| {
+            finished.contains(name) || meta.live_group(ShardGroupId(*target)).is_none()
+        });
+    work.remove_tasks(&obsolete.into_iter().map(|(name, ..)| name).collect())?;
+    Ok(!needed.is_empty())
 }
 
 /// Returns a sample that queries do not find. Names that InfluxQL cannot express are not looked up.
