@@ -258,6 +258,16 @@ impl Cores {
         self.0.gauges.needs_versions.set(0, u64::from(needs_versions));
     }
 
+    /// Returns the timestamp of the newest [type reset](super::type_resets) that this node has applied.
+    pub(crate) fn last_type_reset(&self) -> u64 {
+        self.0.gauges.last_type_reset.get(0)
+    }
+
+    /// Only core 0 may call this.
+    pub(super) fn raise_last_type_reset(&self, timestamp: u64) {
+        self.0.gauges.last_type_reset.set(0, timestamp.max(self.last_type_reset()));
+    }
+
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being
     /// replicated.
     pub(crate) fn in_flight(&self) -> &InFlightWrites {

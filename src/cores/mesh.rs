@@ -32,6 +32,8 @@ pub(super) struct SharedGauges {
     pub hlc_upper_bound: SharedAtomics,
     /// 1 while changes from a time with peers may be unapplied. A single value for the whole node.
     pub needs_versions: SharedAtomics,
+    /// The timestamp of the newest applied delete that freed field types. A single value for the whole node.
+    pub last_type_reset: SharedAtomics,
     /// A single value for the whole node.
     pub admission: Arc<Admission>,
 }
@@ -61,6 +63,7 @@ impl MeshEndpoint {
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),
             needs_versions: SharedAtomics::new(1),
+            last_type_reset: SharedAtomics::new(1),
             admission: Arc::default(),
         };
         let endpoint =

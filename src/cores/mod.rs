@@ -34,6 +34,7 @@ mod scans;
 pub(crate) mod schema_grants;
 pub mod serve;
 pub mod start;
+mod type_resets;
 
 pub use copies::CopyProgress;
 pub use counters::{CoreStats, CounterValues, Counters};

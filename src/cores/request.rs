@@ -45,6 +45,10 @@ pub enum CoreRequest {
     },
     /// Like `KnownFields`, for all fields of the group.
     JournaledTypes(ShardGroupId),
+    /// Empties the cache of a group's field types. Sent to every core.
+    EvictTypes(ShardGroupId),
+    /// Records the timestamp of an applied delete that freed field types. Core 0 only.
+    SaveTypeReset(u64),
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
@@ -307,6 +311,8 @@ impl CoreRequest {
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::JournaledTypes(_)
+            | Self::EvictTypes(_)
+            | Self::SaveTypeReset(_)
             | Self::ForgetMeasurement { .. }
             | Self::GrantSchemaLease { .. }
             | Self::RevokeSchemaLeases

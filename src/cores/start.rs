@@ -208,6 +208,9 @@ pub(crate) async fn open<D: Disk>(
         cores.admission().require_lease();
         cores.set_cluster_progress(ClusterProgress::at_startup(node));
     }
+    if endpoint.core == 0 {
+        super::type_resets::load(&cores, &disk).await?;
+    }
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
     let (store, foreign_entries) = Store::open(disk.clone(), options).await?;
     if store.replays().iter().any(|wal| !wal.report.corruptions.is_empty()) {
@@ -225,7 +228,8 @@ pub(crate) async fn open<D: Disk>(
         let _ = commit_end.send(());
     });
     let meta_store = bootstrap.map(|(meta_store, _)| meta_store);
-    let server = Rc::new(Server::new(store.clone(), cores.clone(), meta_store.clone(), services));
+    let server =
+        Rc::new(Server::new(store.clone(), disk.clone(), cores.clone(), meta_store.clone(), services));
     server.update_replicas(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {

@@ -1,6 +1,6 @@
 //! The cluster metadata. Lists are in creation order, which is the order that `SHOW` statements use.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidemark_engine::model::{
@@ -53,6 +53,8 @@ pub struct ClusterMeta {
     pub recoveries: Arc<Vec<Recovery>>,
     /// The shard groups in which a rolled-back node may still have field types that a delete has freed.
     pub unconfirmed_types: Arc<BTreeSet<(NodeId, ShardGroupId)>>,
+    /// The timestamp of the newest delete that freed field types on each node.
+    pub last_type_resets: BTreeMap<NodeId, u64>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
@@ -243,6 +245,11 @@ impl DeleteTarget {
         self.measurements.is_some() && (self.drops_measurements || covers_group)
     }
 
+    /// Returns whether the delete clears field types in any group.
+    pub fn frees_types(&self, meta: &ClusterMeta) -> bool {
+        self.groups(meta).any(|(_, group)| self.clears_field_types_in(group))
+    }
+
     /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
     pub fn groups<'a>(
         &self,
@@ -321,6 +328,15 @@ impl ClusterMeta {
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         policies.filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
+    }
+
+    pub fn last_type_reset(&self, node: NodeId) -> u64 {
+        self.last_type_resets.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `delete` counts for [`Self::last_type_reset`].
+    pub fn tracks_type_reset(&self, delete: &PendingDelete) -> bool {
+        self.feature_level >= SCHEMA_CHANGES_LEVEL && self.nodes.len() > 1 && delete.target.frees_types(self)
     }
 
     pub fn has_unconfirmed_types(&self, node: NodeId, group: ShardGroupId) -> bool {

@@ -76,6 +76,10 @@ impl LocalReplica for LocalCores {
         }
     }
 
+    fn has_unconfirmed_types(&self, group: ShardGroupId) -> bool {
+        self.cores.has_unconfirmed_types(group)
+    }
+
     async fn move_type_authority(
         &self,
         group: ShardGroupId,

@@ -258,3 +258,45 @@ async fn roll_back_during_outage(world: &World, statement: &str) {
         assert!(!accepts(&node(world, index), 0, "added v=true 3").await);
     }
 }
+
+#[test]
+fn dropped_type_stays_free_after_a_rollback_that_no_peer_notices() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        assert!(accepts(&node(&world, 2), 0, "m early=1,late=1,kept=1 1").await);
+        let snapshot = world.disk(2).durable_copy();
+        node(&world, 0).query(0, "DROP FIELD early, late FROM m").await.expect("failed to drop the fields");
+        (0..2).for_each(|index| world.kill(index, false));
+        roll_back(&world, 2, &snapshot);
+        for index in 0..3 {
+            world.start(index, 1).await.expect("failed to start the node");
+        }
+        let written = node(&world, 0).write_with_consistency(Consistency::One, 0, "m early=true 2").await;
+        assert!(!written.is_err_and(|error| error.to_string().contains("already exists")));
+        sleep(&world, 20).await;
+        for index in 0..3 {
+            assert!(accepts(&node(&world, index), 0, "m early=true,late=true 2").await);
+            assert!(!accepts(&node(&world, index), 0, "m kept=true 2").await);
+        }
+    });
+}
+
+#[test]
+fn restart_after_a_drop_leaves_the_types_confirmed() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        assert!(accepts(&node(&world, 2), 0, "m dropped=1 1").await);
+        world.kill(2, true);
+        node(&world, 0).query(0, "DROP FIELD dropped FROM m").await.expect("failed to drop the field");
+        for _ in 0..2 {
+            world.start(2, 1).await.expect("failed to start the node");
+            for _ in 0..5_000 {
+                world.simulation.runtime().sleep(std::time::Duration::from_millis(1)).await;
+                assert!(node(&world, 0).cores().view().current().unconfirmed_types.is_empty());
+            }
+            world.kill(2, true);
+        }
+        let meta = node(&world, 0).cores().view().current();
+        assert_eq!(decode_meta(&encode_meta(&meta)).map(|it| it.last_type_resets.len()).ok(), Some(3));
+    });
+}

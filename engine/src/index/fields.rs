@@ -272,6 +272,13 @@ impl FieldTypes {
         }
     }
 
+    pub(crate) fn remove_group(&mut self, group: ShardGroupId) {
+        self.removal_count += 1;
+        for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
+            self.bytes -= measurement_bytes(&measurement, &fields).min(self.bytes);
+        }
+    }
+
     pub(crate) fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
         self.removal_count += 1;
         if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {

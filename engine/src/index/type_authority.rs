@@ -171,6 +171,14 @@ impl<D: Disk> FieldTypeAuthority<D> {
         Ok(journal)
     }
 
+    /// Removes a group's types from the cache. Closes its journal, so that the next use replays it.
+    pub(crate) async fn evict(&self, group: ShardGroupId) -> Result<()> {
+        let _guard = self.lock.lock().await;
+        self.types.borrow_mut().remove_group(group);
+        let Some(journal) = self.journals.borrow_mut().remove(&group) else { return Ok(()) };
+        journal.close().await
+    }
+
     /// Closes all journals.
     pub(crate) async fn close(&self) -> Result<()> {
         let _guard = self.lock.lock().await;

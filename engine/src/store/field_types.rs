@@ -62,6 +62,11 @@ impl<D: Disk> Store<D> {
         self.0.fields.borrow_mut().insert(group, definitions);
     }
 
+    /// Empties the cache of a group's types, so that they are fetched again. Journaled types are kept.
+    pub async fn evict_field_types(&self, group: ShardGroupId) -> Result<()> {
+        self.0.type_authority.evict(group).await
+    }
+
     /// Removes a measurement's field types from a shard group. On the field type authority, the removal is
     /// durable.
     ///

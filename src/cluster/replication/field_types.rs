@@ -69,10 +69,10 @@ pub(crate) async fn assign_types(
     let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
     let others: Vec<NodeId> = others
         .filter(|node| nodes.state(*node) != NodeState::Unreachable && !outdated.contains(&node))
-        .filter(|node| !meta.has_unconfirmed_types(*node, group))
         .collect();
     let responses =
-        join_all(others.iter().map(|node| call_peer(nodes, *node, group, &fields, false)).collect()).await;
+        join_all(others.iter().map(|node| call_peer(cores, nodes, *node, group, &fields, false)).collect())
+            .await;
     for known in responses.iter().flatten().flatten() {
         let is_same_field = |field: &&mut FieldDefinition| {
             (&field.measurement, &field.field) == (&known.measurement, &known.field)
@@ -81,8 +81,9 @@ pub(crate) async fn assign_types(
             field.field_type = known.field_type;
         }
     }
+    let is_unconfirmed = cores.has_unconfirmed_types(group);
     let assigned = register(fields.clone()).await?;
-    if may_be_outdated(&meta, local_node, group, &fields, &assigned) {
+    if is_unconfirmed && has_other_types(&assigned, &fields) {
         return Err("the node has yet to confirm its field types after a rollback".to_owned());
     }
     let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));
@@ -108,7 +109,7 @@ async fn register_on_majority(
             count += 1;
             continue;
         }
-        let (response, sender) = (call_peer(nodes, *node, group.id, assigned, true), sender.clone());
+        let (response, sender) = (call_peer(cores, nodes, *node, group.id, assigned, true), sender.clone());
         // A task lets the request finish after a majority has responded.
         cores.runtime().spawn(Priority::Control, async move {
             if response.await.is_some() {
@@ -139,17 +140,9 @@ fn resets_types(delete: &PendingDelete, meta: &ClusterMeta, group: ShardGroupId)
     delete.target.groups(meta).any(|(_, info)| info.id == group && delete.target.clears_field_types_in(info))
 }
 
-/// Returns whether types that `node` has not confirmed since its rollback differ from the `requested` ones.
-/// Such types must not spread, because they would make other nodes reject valid rows.
-fn may_be_outdated(
-    meta: &ClusterMeta,
-    node: NodeId,
-    group: ShardGroupId,
-    requested: &[FieldDefinition],
-    found: &[FieldDefinition],
-) -> bool {
-    meta.has_unconfirmed_types(node, group)
-        && !BTreeSet::from_iter(found).is_subset(&BTreeSet::from_iter(requested))
+/// Returns whether the `found` types would reject a row. Unconfirmed types must never do that.
+fn has_other_types(found: &[FieldDefinition], requested: &[FieldDefinition]) -> bool {
+    !BTreeSet::from_iter(found).is_subset(&BTreeSet::from_iter(requested))
 }
 
 /// Returns whether `node` has missed a delete that freed field types in `group`.
@@ -158,16 +151,19 @@ pub(crate) fn has_missed_type_reset(meta: &ClusterMeta, node: NodeId, group: Sha
     deletes.any(|it| it.is_acknowledged && it.remaining.contains(&node) && resets_types(it, meta, group))
 }
 
-/// Returns a peer's types for `fields`, or `None` if it did not respond or failed. If `should_register` is
-/// set, the peer first registers the fields that are new to it.
+/// Returns a peer's types for `fields`, or `None` if it did not respond, failed or has unconfirmed types. If
+/// `should_register` is set, the peer first registers the fields that are new to it.
 pub(super) fn call_peer(
+    cores: &Cores,
     nodes: &dyn Nodes,
     node: NodeId,
     group: ShardGroupId,
     fields: &[FieldDefinition],
     should_register: bool,
 ) -> impl Future<Output = Option<Fields>> + use<> {
-    let body = encode(&(group, fields.to_vec(), should_register));
+    // A rolled-back peer may not have this metadata yet.
+    let last_reset = cores.view().current().last_type_reset(node);
+    let body = encode(&((group, fields.to_vec(), should_register), last_reset));
     let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT);
     async move { decode_prefix(&response.await.ok()?).ok()? }
 }
@@ -175,15 +171,17 @@ pub(super) fn call_peer(
 /// Handles [`RpcMethod::KnownFields`], as sent by [`call_peer`]. Returns `None` if the request cannot be
 /// decoded.
 pub(crate) async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (group, fields, should_register): (ShardGroupId, Fields, bool) = decode_prefix(body).ok()?;
+    let ((group, fields, should_register), last_reset): ((ShardGroupId, Fields, bool), u64) =
+        decode_prefix(body).or_else(|_| decode_prefix(body).map(|older| (older, 0))).ok()?;
     let known_fields = match should_register {
+        _ if cores.last_type_reset() < last_reset || cores.has_unconfirmed_types(group) => None,
         true => cores.register_fields(group, fields).await.ok(),
         false => cores.known_fields(group, fields).await.ok(),
     };
     Some(encode(&known_fields))
 }
 
-fn is_holder(meta: &ClusterMeta, group: ShardGroupId, cores: &Cores) -> bool {
+pub(super) fn is_holder(meta: &ClusterMeta, group: ShardGroupId, cores: &Cores) -> bool {
     meta.live_group(group).is_some_and(|info| info.shards.iter().any(|shard| cores.core_of(shard).is_some()))
 }
 
@@ -200,8 +198,9 @@ pub(crate) async fn local_types(
     if !is_holder(&meta, group, cores) || pending_type_resets(&meta, group, fields).any(is_unapplied) {
         return None;
     }
+    let is_unconfirmed = cores.has_unconfirmed_types(group);
     let found = journaled_or_stored_types(cores, meta.live_group(group)?, fields).await?;
-    (!may_be_outdated(&meta, local_node, group, fields, &found)).then_some(found)
+    (!is_unconfirmed || !has_other_types(&found, fields)).then_some(found)
 }
 
 async fn journaled_or_stored_types(

@@ -3,6 +3,7 @@
 //! The metadata lists the shard groups that the node has yet to check, so the check survives restarts and can
 //! wait for other nodes. A type stays if another holder of the group has it. It also stays if no holder has a
 //! type for the field but the repaired local replicas have such values, as after writes during an outage.
+//! Holders that were rolled back too are no evidence, so without any others, only the stored values count.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -11,11 +12,11 @@ use std::sync::Arc;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, Command, ShardGroupInfo};
+use tidemark_meta::{Command, ShardGroupInfo};
 
-use super::field_types::{call_peer, has_missed_type_reset, stored_fields};
+use super::field_types::{call_peer, has_missed_type_reset, is_holder, stored_fields};
 use crate::cluster::{NodeState, Nodes};
-use crate::cores::Cores;
+use crate::cores::{CoreRequest, Cores};
 
 /// The number of shard groups that are checked before the results are committed.
 const GROUPS_PER_COMMAND: usize = 256;
@@ -26,9 +27,15 @@ const PASSES_BEFORE_WARNING: u64 = 30;
 /// Checks the groups whose types are unconfirmed on this node. Runs on core 0 until shutdown.
 pub(crate) async fn recheck_types(cores: Cores, nodes: Rc<dyn Nodes>) {
     let (node, mut passes) = (NodeId(cores.node()), 0);
+    let mut unconfirmed = Arc::clone(&cores.view().current().unconfirmed_types);
     loop {
         cores.runtime().housekeeping_tick().await;
-        let unconfirmed = Arc::clone(&cores.view().current().unconfirmed_types);
+        cores.report_lost_type_reset().await;
+        let previous =
+            std::mem::replace(&mut unconfirmed, Arc::clone(&cores.view().current().unconfirmed_types));
+        for (_, group) in previous.difference(&unconfirmed) {
+            evict_unless_holder(&cores, *group).await;
+        }
         // The newest groups come first, because they receive the writes.
         let pending = Vec::from_iter(unconfirmed.iter().rev().filter(|it| it.0 == node).map(|it| it.1));
         passes = if pending.is_empty() { 0 } else { passes + 1 };
@@ -36,7 +43,7 @@ pub(crate) async fn recheck_types(cores: Cores, nodes: Rc<dyn Nodes>) {
             tracing::warn!(
                 shard_groups = pending.len(),
                 "field types are unconfirmed after a rollback, so writes with conflicting types get 503; \
-                 start or remove any node that is down"
+                 start any node that is down, or remove it and repeat recent deletes"
             );
         }
         for chunk in pending.chunks(GROUPS_PER_COMMAND) {
@@ -59,20 +66,20 @@ pub(crate) async fn recheck_types(cores: Cores, nodes: Rc<dyn Nodes>) {
 async fn check_group(cores: &Cores, nodes: &dyn Nodes, id: ShardGroupId) -> bool {
     let meta = cores.view().current();
     let Some(group) = meta.live_group(id) else { return true };
-    let mut peers = holders_to_ask(&meta, group, nodes.local_id());
-    if peers.is_empty() {
-        return true;
-    }
+    let mut peers = BTreeSet::from_iter(group.shards.iter().flat_map(|shard| shard.serving_replicas()));
+    peers.retain(|it| *it != nodes.local_id() && !meta.has_unconfirmed_types(*it, id));
+    let has_intact_holder = !peers.is_empty();
     peers.retain(|it| nodes.state(*it) != NodeState::Unreachable && !has_missed_type_reset(&meta, *it, id));
-    if peers.is_empty() {
+    let has_evidence = if has_intact_holder { !peers.is_empty() } else { has_current_replicas(cores, group) };
+    if !has_evidence {
         return false;
     }
     let Ok(types) = cores.journaled_types(id).await else { return false };
     let mut is_confirmed = true;
     for fields in types.as_requests(id) {
-        let requests = peers.iter().map(|node| call_peer(nodes, *node, id, &fields, false));
+        let requests = peers.iter().map(|node| call_peer(cores, nodes, *node, id, &fields, false));
         let responses = join_all(requests.collect()).await;
-        if responses.iter().all(Option::is_none) {
+        if has_intact_holder && responses.iter().all(Option::is_none) {
             return false;
         }
         let known = responses.into_iter().flatten().flatten().collect();
@@ -81,12 +88,11 @@ async fn check_group(cores: &Cores, nodes: &dyn Nodes, id: ShardGroupId) -> bool
     is_confirmed
 }
 
-/// Returns the other holders of a group. Those that were rolled back count only if there are no others.
-fn holders_to_ask(meta: &ClusterMeta, group: &ShardGroupInfo, local: NodeId) -> BTreeSet<NodeId> {
-    let others = group.shards.iter().flat_map(|shard| shard.serving_replicas()).filter(|it| *it != local);
-    let (rolled_back, intact): (BTreeSet<_>, _) =
-        others.partition(|node| meta.has_unconfirmed_types(*node, group.id));
-    if intact.is_empty() { rolled_back } else { intact }
+/// A node without replicas of a group may have cached a type that the authority had not confirmed.
+async fn evict_unless_holder(cores: &Cores, group: ShardGroupId) {
+    if !is_holder(&cores.view().current(), group, cores) {
+        cores.broadcast(|| CoreRequest::EvictTypes(group)).await;
+    }
 }
 
 /// Compares `fields` with the types that are `known` to other holders. Returns whether all were decided.
@@ -115,7 +121,10 @@ async fn free_outdated(
             return false;
         }
     }
-    in_use.is_empty() || is_repaired
+    let freed = BTreeSet::from_iter(outdated.iter().map(|it| (&it.measurement, &it.field)));
+    let newer = known.iter().filter(|it| freed.contains(&(&it.measurement, &it.field)));
+    cores.register_fields(group.id, newer.cloned().collect()).await.is_ok()
+        && (in_use.is_empty() || is_repaired)
 }
 
 /// Returns whether the local replicas of a group are current, which includes that they have its deletes.

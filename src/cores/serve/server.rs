@@ -27,7 +27,7 @@ use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
 use crate::cores::scans::next_batch;
-use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch};
+use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets};
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,6 +46,7 @@ pub(super) struct MovedShards {
 /// Serves the requests addressed to one core.
 pub(crate) struct Server<D: Disk> {
     pub(super) store: Store<D>,
+    disk: D,
     pub(super) cores: Cores,
     /// Set only on core 0.
     meta_store: Option<MetaStore>,
@@ -91,6 +92,7 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
 impl<D: Disk> Server<D> {
     pub(crate) fn new(
         store: Store<D>,
+        disk: D,
         cores: Cores,
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
@@ -99,6 +101,7 @@ impl<D: Disk> Server<D> {
         let schema_leases = SchemaLeases::new(cores.clone());
         Self {
             store,
+            disk,
             cores,
             meta_store: meta,
             services,
@@ -138,6 +141,10 @@ impl<D: Disk> Server<D> {
                 CoreReply::Fields(self.store.registered_fields(group, requested).await)
             }
             CoreRequest::JournaledTypes(group) => CoreReply::Types(self.store.journaled_types(group).await),
+            CoreRequest::EvictTypes(group) => CoreReply::Done(self.store.evict_field_types(group).await),
+            CoreRequest::SaveTypeReset(timestamp) => {
+                CoreReply::Done(type_resets::save(&self.cores, &self.disk, timestamp).await)
+            }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
             CoreRequest::ForgetMeasurement { group, measurement, fields: Some(fields) } => {

@@ -271,6 +271,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             Ok(start_delete(meta, *version, *coordinator, target))
         }
         Command::AcknowledgeDelete { id, applied_by } => {
+            type_resets::record_applied(meta, *id, applied_by);
             if let Some(delete) = meta.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
                 delete.remaining.retain(|node| !applied_by.contains(node));
                 delete.is_acknowledged = true;

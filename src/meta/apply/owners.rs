@@ -44,6 +44,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
     meta.nodes.retain(|node| node.id != id);
     meta.members.retain(|member| member.node != id);
     meta.topology.remove_node(id);
+    meta.last_type_resets.remove(&id);
     Arc::make_mut(&mut meta.unconfirmed_types).retain(|(node, _)| *node != id);
     for delete in &mut meta.pending_deletes {
         delete.remaining.retain(|node| *node != id);

@@ -11,10 +11,22 @@ use crate::{ClusterMeta, Outcome, SCHEMA_CHANGES_LEVEL};
 /// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
     let Some(mut delete) = meta.pending_deletes.pop() else { return };
-    if delete.target.groups(meta).any(|(_, group)| delete.target.clears_field_types_in(group)) {
+    if delete.target.frees_types(meta) {
         delete.remaining = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
     }
     meta.pending_deletes.push(delete);
+}
+
+/// Records that `nodes` have applied a delete, so that they can notice if a rollback undoes it.
+pub(super) fn record_applied(meta: &mut ClusterMeta, id: u64, nodes: &[NodeId]) {
+    let Some(delete) = meta.pending_deletes.iter().find(|it| it.id == id && meta.tracks_type_reset(it))
+    else {
+        return;
+    };
+    for node in nodes.iter().filter(|node| delete.remaining.contains(node)) {
+        let last = meta.last_type_resets.entry(*node).or_default();
+        *last = delete.version.0.max(*last);
+    }
 }
 
 /// Makes a rolled-back node check its types in the groups where deletes may have freed some.

@@ -38,11 +38,13 @@ struct Tail {
     /// The retention policies that have limits.
     write_limits: Vec<(RetentionPolicyId, WriteLimits)>,
     unconfirmed_types: Vec<(NodeId, ShardGroupId)>,
+    last_type_resets: Vec<(NodeId, u64)>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_limits = !self.write_limits.is_empty() || !self.unconfirmed_types.is_empty();
+        let has_types = !self.unconfirmed_types.is_empty() || !self.last_type_resets.is_empty();
+        let has_limits = !self.write_limits.is_empty() || has_types;
         let has_recoveries = !self.recoveries.is_empty() || has_limits;
         let has_topology = self.topology != Topology::default() || has_recoveries;
         if has_topology || self.creation_times.iter().any(Option::is_some) {
@@ -57,8 +59,9 @@ impl BinaryCodec for Tail {
         if has_limits {
             self.write_limits.put(out);
         }
-        if !self.unconfirmed_types.is_empty() {
+        if has_types {
             self.unconfirmed_types.put(out);
+            self.last_type_resets.put(out);
         }
     }
 
@@ -69,6 +72,7 @@ impl BinaryCodec for Tail {
             recoveries: take_if_present(bytes)?,
             write_limits: take_if_present(bytes)?,
             unconfirmed_types: take_if_present(bytes)?,
+            last_type_resets: take_if_present(bytes)?,
         })
     }
 }
@@ -182,6 +186,7 @@ impl Additions {
                 recoveries: meta.recoveries.to_vec(),
                 write_limits: write_limits(meta),
                 unconfirmed_types: meta.unconfirmed_types.iter().copied().collect(),
+                last_type_resets: meta.last_type_resets.clone().into_iter().collect(),
             },
         }
     }
@@ -191,6 +196,7 @@ impl Additions {
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
         meta.recoveries = Arc::new(self.tail.recoveries);
         meta.unconfirmed_types = Arc::new(self.tail.unconfirmed_types.into_iter().collect());
+        meta.last_type_resets = self.tail.last_type_resets.into_iter().collect();
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }

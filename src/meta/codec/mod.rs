@@ -151,7 +151,8 @@ format_3_struct!(ClusterMeta {
     last_backup,
     topology,
     recoveries,
-    unconfirmed_types
+    unconfirmed_types,
+    last_type_resets
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });

@@ -170,7 +170,7 @@ impl Deletes {
     /// then includes all data nodes.
     async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let meta = self.cores.view().current();
-        if !target.groups(&meta).any(|(_, group)| target.clears_field_types_in(group)) {
+        if !target.frees_types(&meta) {
             return;
         }
         let others = meta.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
@@ -350,6 +350,7 @@ async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -
             cores.drop_field_types(group.id, measurement, target.fields.as_ref()).await?;
         }
     }
+    cores.record_type_reset(version).await;
     Ok(())
 }
 

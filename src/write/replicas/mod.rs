@@ -112,6 +112,9 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// Catches up with the leader's metadata, unless this node is cut off from it.
     async fn refresh_metadata(&self);
 
+    /// Returns whether a rollback may have brought freed types of `group` back on this node.
+    fn has_unconfirmed_types(&self, group: ShardGroupId) -> bool;
+
     /// Moves a shard group's field type authority to a node that is not in `unreachable`.
     async fn move_type_authority(
         &self,

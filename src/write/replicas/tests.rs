@@ -287,6 +287,10 @@ impl LocalReplica for Node {
 
     async fn refresh_metadata(&self) {}
 
+    fn has_unconfirmed_types(&self, _: ShardGroupId) -> bool {
+        false
+    }
+
     async fn local_types(&self, _: ShardGroupId, _: &[FieldDefinition]) -> Option<Vec<FieldDefinition>> {
         None
     }

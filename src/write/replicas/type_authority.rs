@@ -71,7 +71,7 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             let (meta, node) = (self.coordinator.metadata(), self.peers.nodes.local_id());
             let reason = if has_missed_type_reset(&meta, node, group) {
                 "this node is still applying deletes that it missed"
-            } else if meta.has_unconfirmed_types(node, group) {
+            } else if self.coordinator.local.has_unconfirmed_types(group) {
                 "a field type conflicts with one that this node has yet to confirm after a rollback"
             } else {
                 return Ok(());
