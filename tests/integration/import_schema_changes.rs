@@ -26,7 +26,7 @@ fn reimport_restores_the_values_that_a_drop_removed() {
         execute(&node, statement);
         // A forwarded write creates the fields again.
         write(&node, "d", &["m k=4,v=4 2"]);
-        import(&backup, &node, "").fails_with("the server no longer has all of it");
+        import(&backup, &node, "").fails_with("values were gone");
         let text = import(&backup, &node, "-reimport").succeeds().text;
         assert!(!text.contains("skipped values") && !text.contains("source changed"), "{text}");
         assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
@@ -42,6 +42,11 @@ fn resumed_import_brings_no_deleted_point_back() {
     import(&backup, &node, "").fails_with("skipped values");
     execute(&node, "DELETE FROM m WHERE time = 2h");
     import(&backup, &node, "-meta-only").succeeds();
+    // Another server's backup has the same shard group id.
+    let other = node_with(&["m v=1 1"]);
+    execute(&other, "ALTER DATABASE d RENAME TO e");
+    let flags = format!("-reimport -work {}", backup.sibling("tidemark-move-in").display());
+    import(&portable_backup(&other), &node, &flags).succeeds().prints("was kept");
     for name in ["repository", "moved"] {
         std::fs::rename(&backup.path, backup.sibling(name)).expect("failed to move the backup");
         backup.path = backup.sibling(name);

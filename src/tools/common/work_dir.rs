@@ -45,7 +45,7 @@ binary_struct!(MeasurementTotals { measurement, values, checksum, skipped });
 binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range });
 
 /// A point that a task imported. Together, a task's samples have one value of each of its fields.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SamplePoint {
     pub key: Vec<u8>,
     pub time: i64,
@@ -53,7 +53,7 @@ pub(crate) struct SamplePoint {
 }
 
 /// What a later run needs to check a completed task. It is empty if an earlier release ran the task.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Completion {
     pub samples: Vec<SamplePoint>,
     /// The field types that the server decided.
@@ -251,14 +251,10 @@ impl WorkDir {
         Ok(self.directory.list("")?.files.iter().filter_map(parse).collect())
     }
 
-    /// Durably marks the tasks of these source shard groups as not completed.
-    pub(crate) fn reset_groups(&self, groups: &BTreeSet<u64>) -> Result<()> {
-        for (name, ..) in self.recorded_tasks()?.iter().filter(|(_, group, _)| groups.contains(group)) {
-            // The totals stay, so that the task can report a changed source.
-            let (record, _) = self.load_record(name).ok().flatten().unwrap_or_default();
-            self.save_record(name, &record, None)?;
-        }
-        Ok(())
+    /// Durably marks a task as not completed. The totals stay, so that it can report a changed source.
+    pub(crate) fn reset_task(&self, name: &str) -> Result<()> {
+        let (record, _) = self.load_record(name).ok().flatten().unwrap_or_default();
+        self.save_record(name, &record, None)
     }
 
     /// Deletes the records and other files of the named tasks.
@@ -404,9 +400,8 @@ mod tests {
         let record = TaskRecord { fingerprint: 7, ..TaskRecord::default() };
         let load = || work.load_record("1-1-0").unwrap().map(|(record, samples)| (record, samples.is_some()));
         work.save_record("1-1-0", &record, Some(Default::default())).unwrap();
-        work.reset_groups(&[2].into()).unwrap();
         assert_eq!(load(), Some((record.clone(), true)));
-        work.reset_groups(&[1].into()).unwrap();
+        work.reset_task("1-1-0").unwrap();
         assert_eq!(load(), Some((record, false)));
     }
 
@@ -424,7 +419,7 @@ mod tests {
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         std::fs::write(work.path().join("1-1-0.record"), "").unwrap();
         assert!(work.load_record("1-1-0").is_err());
-        work.reset_groups(&[1].into()).unwrap();
+        work.reset_task("1-1-0").unwrap();
         assert!(matches!(work.load_record("1-1-0"), Ok(Some((_, None)))));
     }
 }

@@ -90,6 +90,9 @@ pub(crate) fn convert(
 ) -> Result<TaskOutcome> {
     let (earlier, mut notes) = (work.load_record(&task.name())?, Vec::new());
     if let Some((record, Some(completion))) = &earlier {
+        // The comparison rewrites the list of skipped values, so an interrupted one must run again.
+        let outdated = TaskRecord { fingerprint: 0, ..record.clone() };
+        work.save_record(&task.name(), &outdated, Some(completion.clone()))?;
         // Source files that were only copied or touched must bring back neither deleted points nor types.
         let converted = match write_files(task, work, &|_| Ok(completion.types.clone()))? {
             Ok(converted) => converted,

@@ -52,6 +52,7 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, config_file};
+use tidemark_meta::ClusterMeta;
 
 use super::Result;
 use super::common::admin_client::AdminClient;
@@ -66,7 +67,7 @@ use finish_check::{check_imported, note_absent_groups, note_no_queries, note_run
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
-use resume::prune_records;
+use resume::{prune_records, reset_tasks};
 use retention::Retention;
 use source::{Source, SourceGroup};
 
@@ -164,17 +165,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     totals.iter().for_each(Totals::print);
     outln!("{}", metadata.totals());
-    // Another source, or the data import before a `-meta-only`, may still have to resume.
-    let keeps_progress = || -> Result<bool> {
-        let finished = totals.as_ref().map(|totals| totals.tasks.clone()).unwrap_or_default();
-        let has_records = prune_records(&work, &finished, &before)?;
-        Ok(if incomplete_groups.is_empty() {
-            has_records && !args.finish
-        } else {
-            has_records || args.meta_only
-        })
-    };
-    if is_complete && !keeps_progress()? {
+    if is_complete && !keep_progress(&work, args, totals.as_ref(), &before)? {
         match is_last_step || !is_online {
             true => work.remove()?,
             false => work.clean()?,
@@ -193,6 +184,26 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         ),
     }
     Ok(is_complete)
+}
+
+/// After a successful run, returns whether the work directory has progress that another import may need.
+fn keep_progress(
+    work: &WorkDir,
+    args: &ImportArgs,
+    totals: Option<&Totals>,
+    meta: &ClusterMeta,
+) -> Result<bool> {
+    let has_incomplete = !work.incomplete_groups(meta.cluster_id)?.is_empty();
+    // An incomplete import may share tasks with this one.
+    let finished = totals.filter(|_| !has_incomplete).map(|totals| totals.tasks.clone()).unwrap_or_default();
+    let is_needed = prune_records(work, &finished, meta)? && (has_incomplete || !args.finish);
+    if is_needed {
+        outln!(
+            "note: {} was kept, because it has the progress of another import, which may be unfinished",
+            work.path().display()
+        );
+    }
+    Ok(is_needed || has_incomplete && args.meta_only)
 }
 
 /// Opens the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.
@@ -241,7 +252,7 @@ fn import_data(
     let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
     let skipped_path = work.path().with_file_name(name);
     if args.reimport {
-        work.reset_groups(&source.groups.iter().map(|group| group.id).collect())?;
+        reset_tasks(source, work, &target.metadata()?)?;
     }
     let totals =
         Importer { source, target, work, skipped_path, ignore_missing: args.ignore_missing }.import_values();

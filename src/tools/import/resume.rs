@@ -4,14 +4,14 @@
 //! source does that. The task's values must not count as imported if they were dropped, however. A name
 //! proves nothing, because any write creates it again, so the check looks up one value of each field.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
 
 use super::convert::ImportTask;
 use super::lookup::{as_query_text, is_reserved, times_on_target};
-use super::source::SourceGroup;
+use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::work_dir::{SamplePoint, TaskRecord, WorkDir};
@@ -40,26 +40,42 @@ pub(super) fn resume(
     let problem = match find_absent(&completion.samples, &task.group, target) {
         Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
             format!(
-                "the server no longer has all of it, such as fields of {:?} at {:?}",
+                "values were gone when this run began, such as fields of {:?} at {:?}",
                 String::from_utf8_lossy(key),
                 chrono::DateTime::from_timestamp_nanos(*time)
             )
         }),
         Err(error) => target.ping().map(|()| Some(format!("could not be checked: {error}")))?,
     };
-    let group = task.group.name();
+    let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
     let mut note = problem.map(|problem| format!("{group} was imported earlier, but {problem}"));
     if let Some(problem) = note.take_if(|_| !ignore_missing) {
+        let caveat = match has_same_files {
+            true => "",
+            false => "; if the group's values have changed in the source, -ignore-missing does that too",
+        };
         record.data_loss_messages.push(format!(
             "{problem}; add -ignore-missing to accept that, or -reimport to import all groups again, which \
-             brings deleted points back"
+             brings deleted points back{caveat}"
         ));
         return Ok(Resumed { record: Some(record), note });
     }
     if completion.samples.is_empty() && record.measurements.iter().any(|totals| totals.values > 0) {
         note = Some(format!("{group} was imported by an earlier release, and was not checked for deletes"));
     }
-    Ok(Resumed { record: Some(record).filter(|it| it.fingerprint == task.group.fingerprint()), note })
+    Ok(Resumed { record: has_same_files.then_some(record), note })
+}
+
+/// Marks all tasks of `source` as not completed. Another source may have the same shard group ids.
+pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
+    let groups = BTreeMap::from_iter(source.groups.iter().map(|group| (group.id, group)));
+    for (name, group, target) in work.recorded_tasks()? {
+        let policy = groups.get(&group).and_then(|it| meta.retention_policy(&it.database, &it.policy));
+        if policy.is_some_and(|policy| policy.shard_groups.get(ShardGroupId(target)).is_some()) {
+            work.reset_task(&name)?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the records of the `finished` tasks, and of those whose target group is gone. Returns whether any
