@@ -90,7 +90,7 @@ impl ResolvedSelect {
         }
         let is_meant_as_join = has_math
             || valid_qualifiers.len() > 1
-            || (self.compiled.sources.len() > 1 && qualifiers.len() > 1);
+            || (!self.compiled.is_raw && self.compiled.sources.len() > 1 && qualifiers.len() > 1);
         match valid_name.filter(|_| is_meant_as_join) {
             None => Ok(()),
             Some(name) => Err(QueryError::statement(format!(

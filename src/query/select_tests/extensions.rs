@@ -29,6 +29,7 @@ fn extensions_return_the_documented_rows() {
         ("sum(m.v) / sum(n.w) FROM m, n WHERE m.h = 'a'", "[[0,2"),
         ("sum(m.v) FROM m", EMPTY),
         ("m.v, n.w FROM m", EMPTY),
+        ("m.v, x.y FROM m, n", EMPTY),
         ("mean(m.v) + mean(w) FROM m, n WHERE time < 1m GROUP BY time(1m) fill(1)", "[[0,5"),
         ("sum(m.v) FROM m, dots", "[[0,8"),
         ("sum(CASE WHEN v > 4 THEN 1 ELSE 0.5 END) FROM m", "[[0,4"),
