@@ -60,6 +60,7 @@ impl Cores {
         // There is no evidence of lost rows, so the report lists no shards.
         let report = Command::ReportLoss { node, cause: LossCause::RolledBack, shards: Vec::new(), now };
         if self.propose(report).await.is_ok() {
+            tracing::warn!("the data directory has no record of an applied delete; checking the field types");
             self.save_type_reset(timestamp).await;
         }
     }

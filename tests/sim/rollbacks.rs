@@ -300,3 +300,31 @@ fn restart_after_a_drop_leaves_the_types_confirmed() {
         assert_eq!(decode_meta(&encode_meta(&meta)).map(|it| it.last_type_resets.len()).ok(), Some(3));
     });
 }
+
+#[test]
+fn all_nodes_take_the_newer_type_after_a_write_with_an_unconfirmed_one() {
+    simulate_cluster(async |world| {
+        let start = async |index| {
+            world.start(index, 1).await.expect("failed to start the node");
+            sleep(&world, 20).await;
+        };
+        start(0).await;
+        start(1).await;
+        node(&world, 0).query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("failed to create it");
+        assert!(accepts(&node(&world, 0), 0, "m v=1,kept=1 1").await);
+        // This node has no replica.
+        start(2).await;
+        let snapshot = world.disk(0).durable_copy();
+        node(&world, 1).query(0, "DROP FIELD v FROM m").await.expect("failed to drop the field");
+        assert!(accepts(&node(&world, 1), 0, "m v=true 2").await);
+        world.kill(1, false);
+        roll_back(&world, 0, &snapshot);
+        start(0).await;
+        node(&world, 2).write_with_consistency(Consistency::One, 0, "m v=3 3").await.expect("write failed");
+        start(1).await;
+        for index in 0..3 {
+            assert!(!accepts(&node(&world, index), 0, "m v=4 4").await);
+            assert!(accepts(&node(&world, index), 0, "m v=true 4").await);
+        }
+    });
+}

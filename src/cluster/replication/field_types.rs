@@ -84,7 +84,11 @@ pub(crate) async fn assign_types(
     let is_unconfirmed = cores.has_unconfirmed_types(group);
     let assigned = register(fields.clone()).await?;
     if is_unconfirmed && has_other_types(&assigned, &fields) {
-        return Err("the node has yet to confirm its field types after a rollback".to_owned());
+        return Err(
+            "the node has yet to confirm its field types after a rollback; start or remove any node \
+                    that is down"
+                .to_owned(),
+        );
     }
     let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));
     register_on_majority(cores, nodes, info, &assigned, responded.collect()).await;

@@ -38,6 +38,9 @@ pub(crate) async fn recheck_types(cores: Cores, nodes: Rc<dyn Nodes>) {
         }
         // The newest groups come first, because they receive the writes.
         let pending = Vec::from_iter(unconfirmed.iter().rev().filter(|it| it.0 == node).map(|it| it.1));
+        if pending.is_empty() && passes > 0 {
+            tracing::info!("confirmed the field types after a rollback");
+        }
         passes = if pending.is_empty() { 0 } else { passes + 1 };
         if passes == PASSES_BEFORE_WARNING {
             tracing::warn!(
@@ -91,7 +94,10 @@ async fn check_group(cores: &Cores, nodes: &dyn Nodes, id: ShardGroupId) -> bool
 /// A node without replicas of a group may have cached a type that the authority had not confirmed.
 async fn evict_unless_holder(cores: &Cores, group: ShardGroupId) {
     if !is_holder(&cores.view().current(), group, cores) {
-        cores.broadcast(|| CoreRequest::EvictTypes(group)).await;
+        join_all(
+            (0..cores.count()).map(|core| cores.execute(core, CoreRequest::EvictTypes(group))).collect(),
+        )
+        .await;
     }
 }
 
