@@ -85,7 +85,7 @@ pub(crate) async fn assign_types(
     let assigned = register(fields.clone()).await?;
     if is_unconfirmed && has_other_types(&assigned, &fields) {
         return Err(
-            "the node has yet to confirm its field types after a rollback; start or remove any node \
+            "the node has yet to confirm its field types after a rollback; retry, and start any node \
                     that is down"
                 .to_owned(),
         );

@@ -199,7 +199,8 @@ fn keep_progress(
     let is_needed = prune_records(work, &finished, meta)? && (has_incomplete || !args.finish);
     if is_needed {
         outln!(
-            "note: {} was kept, because it has the progress of another import, which may be unfinished",
+            "note: {} was kept, because it has the progress of an import that may be unfinished; delete it \
+             when the whole migration is done",
             work.path().display()
         );
     }

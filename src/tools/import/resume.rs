@@ -52,7 +52,7 @@ pub(super) fn resume(
     if let Some(problem) = note.take_if(|_| !ignore_missing) {
         let caveat = match has_same_files {
             true => "",
-            false => "; if the group's values have changed in the source, -ignore-missing does that too",
+            false => "; if this group has changed in the source, its deleted points return with either flag",
         };
         record.data_loss_messages.push(format!(
             "{problem}; add -ignore-missing to accept that, or -reimport to import all groups again, which \
@@ -66,7 +66,8 @@ pub(super) fn resume(
     Ok(Resumed { record: has_same_files.then_some(record), note })
 }
 
-/// Marks all tasks of `source` as not completed. Another source may have the same shard group ids.
+/// Marks all tasks of `source` as not completed. Another source may have the same shard group ids, so the
+/// retention policy must match too. Sources that agree in both share their records.
 pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
     let groups = BTreeMap::from_iter(source.groups.iter().map(|group| (group.id, group)));
     for (name, group, target) in work.recorded_tasks()? {

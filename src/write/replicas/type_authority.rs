@@ -72,8 +72,8 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             let reason = if has_missed_type_reset(&meta, node, group) {
                 "this node is still applying deletes that it missed"
             } else if self.coordinator.local.has_unconfirmed_types(group) {
-                "a field type conflicts with one that this node has yet to confirm after a rollback; start \
-                 or remove any node that is down"
+                "a field type conflicts with one that this node has yet to confirm after a rollback; retry, \
+                 and start any node that is down"
             } else {
                 return Ok(());
             };
