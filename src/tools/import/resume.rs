@@ -84,7 +84,9 @@ pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -
 pub(super) fn prune_records(work: &WorkDir, finished: &BTreeSet<String>, meta: &ClusterMeta) -> Result<bool> {
     let (obsolete, needed): (Vec<_>, Vec<_>) =
         work.recorded_tasks()?.into_iter().partition(|(name, _, target)| {
-            finished.contains(name) || meta.live_group(ShardGroupId(*target)).is_none()
+            // The import may have created groups since `meta` was read.
+            let is_known = *target <= meta.last_shard_group_id;
+            finished.contains(name) || is_known && meta.live_group(ShardGroupId(*target)).is_none()
         });
     work.remove_tasks(&obsolete.into_iter().map(|(name, ..)| name).collect())?;
     Ok(!needed.is_empty())
@@ -107,4 +109,21 @@ fn find_absent<'a>(
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pruning_keeps_the_records_of_groups_that_are_newer_than_the_metadata() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        for name in ["1-1-0", "2-2-0"] {
+            work.save_record(name, &TaskRecord::default(), None).unwrap();
+        }
+        let meta = ClusterMeta { last_shard_group_id: 1, ..ClusterMeta::default() };
+        assert!(prune_records(&work, &BTreeSet::new(), &meta).unwrap());
+        assert_eq!(work.recorded_tasks().unwrap(), [("2-2-0".to_owned(), 2, 2)]);
+    }
 }
