@@ -59,6 +59,45 @@ fn resumed_import_brings_no_deleted_point_back() {
     assert_points(&node, "d", &["m k=1 1"]);
 }
 
+/// An import that skipped a value in the older of its two shard groups. A point of each has been deleted.
+struct UnfinishedImport {
+    source: Node,
+    backup: Repository,
+    target: Node,
+}
+
+impl UnfinishedImport {
+    fn new() -> Self {
+        let source = node_with(&["m k=1 1", "m k=2 2", "m v=3 3", "m k=1 1001", "m k=2 1002"]);
+        let (backup, target) = (portable_backup(&source), node_with(&["m v=true 4"]));
+        import(&backup, &target, "").fails_with("skipped values");
+        execute(&target, "DELETE FROM m WHERE time = 2h; DELETE FROM m WHERE time = 1002h");
+        Self { source, backup, target }
+    }
+
+    /// Runs every step of another migration in the same work directory.
+    fn migrate(&self, backup: &Repository, node: &Node) {
+        let work = self.backup.sibling("tidemark-move-in");
+        for step in ["-meta-only", "", "-finish"] {
+            import(backup, node, &format!("-work {} {step}", work.display())).succeeds();
+        }
+    }
+
+    #[track_caller]
+    fn assert_resume_keeps_deletes(&self) {
+        import(&self.backup, &self.target, "").fails_with("skipped values");
+        assert_points(&self.target, "d", &["m k=1 1", "m v=true 4", "m k=1 1001"]);
+    }
+}
+
+#[test]
+fn import_into_another_server_keeps_the_progress() {
+    let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m k=1 1"]));
+    unfinished.migrate(&unfinished.backup, &other);
+    assert_eq!(execute(&other, "SELECT * FROM m"), execute(&unfinished.source, "SELECT * FROM m"));
+    unfinished.assert_resume_keeps_deletes();
+}
+
 #[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);

@@ -1,6 +1,8 @@
 //! A tool's work directory, which holds temporary files and a record of each completed import task. A task
 //! imports the data of one source shard group into one target shard group. An interrupted import resumes with
 //! the tasks that have no valid record.
+//!
+//! A directory holds the progress of one target cluster. Any other cluster gets a work directory inside it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -77,6 +79,8 @@ pub(crate) struct WorkDir {
     directory: OwnedDirectory,
     /// The intended owner of any files left behind.
     owner: Option<Owner>,
+    /// The directory that the user named, if another cluster's import was using it.
+    parent: Option<Box<WorkDir>>,
     _lock: File,
 }
 
@@ -159,7 +163,7 @@ impl WorkDir {
                 .map_err(failed_to("change the owner of", path))?;
         }
         match lock.try_lock() {
-            Ok(()) => Ok(Self { directory, owner, _lock: lock }),
+            Ok(()) => Ok(Self { directory, owner, parent: None, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(format!(
                 "work directory {} is in use by another import, export or restore",
                 dir.display()
@@ -172,13 +176,37 @@ impl WorkDir {
         self.directory.path()
     }
 
-    /// Deletes leftover temporary files, and any progress that was recorded for a different cluster.
+    /// Returns the path that the user named.
+    pub(crate) fn root(&self) -> &Path {
+        self.parent.as_deref().unwrap_or(self).path()
+    }
+
+    /// Returns the directory for an import into `cluster`: this one, unless another cluster had it first.
+    pub(crate) fn for_cluster(self, cluster: u64) -> Result<Self> {
+        let target = target_cluster(self.path());
+        if target.is_none() && !self.recorded_tasks()?.is_empty() {
+            return Err(format!(
+                "{} is missing or corrupt, so the server of the earlier import is unknown; restore the file, \
+                 or delete the *.record files next to it to import everything again, which brings deleted \
+                 points back",
+                self.path().join(TARGET).display()
+            ));
+        }
+        let path = self.path().join(format!("cluster-{cluster}"));
+        if target.map_or(!path.exists(), |target| target == cluster) {
+            return Ok(self);
+        }
+        let mut nested = Self::open(&path)?;
+        nested.parent = Some(Box::new(self));
+        Ok(nested)
+    }
+
+    /// Assigns the result of [`for_cluster`](Self::for_cluster) to `cluster`, and deletes leftover temporary
+    /// files.
     pub(crate) fn begin(&self, cluster: u64) -> Result<()> {
-        let is_same_cluster = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
             let is_task_file = name.starts_with(|first: char| first.is_ascii_digit());
-            let is_progress = name.ends_with(".record") || name.ends_with(".txt");
-            is_task_file && !(is_same_cluster && is_progress)
+            is_task_file && !name.ends_with(".record") && !name.ends_with(".txt")
         })?;
         // Create the list of paused policies before the target file, so that `has_legacy_migration` does not
         // mistake this run for a run of an earlier release.
@@ -351,22 +379,23 @@ impl WorkDir {
     }
 
     /// Deletes the work files after a successful run. The lists of unfinished work stay until they are empty.
-    pub(crate) fn remove(self) -> Result<()> {
+    pub(crate) fn remove(mut self) -> Result<()> {
         self.clean()?;
         let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
         if self.paused_policies()?.is_empty() && !has_unfinished {
+            // If the target file outlived the list of paused policies, `has_legacy_migration` would mistake
+            // the directory for that of an earlier release.
+            self.directory.delete("", |name| name == TARGET)?;
             self.directory.remove()?;
         }
-        Ok(())
+        let unused_parent = self.parent.take().filter(|parent| target_cluster(parent.path()).is_none());
+        unused_parent.map_or(Ok(()), |parent| parent.remove())
     }
 
     /// Deletes the work files that the later steps of a migration do not need.
     pub(crate) fn clean(&self) -> Result<()> {
-        // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
-        // would mistake the directory for that of an earlier release.
-        self.directory.delete("", |name| name == TARGET)?;
-        self.directory
-            .delete("", |name| ![PAUSED, DURATIONS, NAMES, LOCK].contains(&name) && !is_unfinished(name))
+        let needed = [TARGET, PAUSED, DURATIONS, NAMES, LOCK];
+        self.directory.delete("", |name| !needed.contains(&name) && !is_unfinished(name))
     }
 }
 
@@ -411,6 +440,32 @@ mod tests {
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         work.save("1-1-0.record", &TaskRecord::default()).unwrap();
         assert!(matches!(work.load_record("1-1-0"), Ok(Some((_, Some(_))))));
+    }
+
+    #[test]
+    fn each_cluster_keeps_its_directory_until_it_is_done() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("work");
+        let begin = |cluster| {
+            let work = WorkDir::open(&root).unwrap().for_cluster(cluster).unwrap();
+            work.begin(cluster).unwrap();
+            work
+        };
+        begin(1).clean().unwrap();
+        begin(2).save_record("1-1-0", &TaskRecord::default(), None).unwrap();
+        assert!(begin(1).recorded_tasks().unwrap().is_empty());
+        begin(1).remove().unwrap();
+        assert_eq!(begin(2).recorded_tasks().unwrap().len(), 1);
+        begin(2).remove().unwrap();
+        assert!(!root.exists());
+    }
+
+    #[test]
+    fn records_for_an_unknown_cluster_are_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let work = WorkDir::open(&dir.path().join("work")).unwrap();
+        work.save_record("1-1-0", &TaskRecord::default(), None).unwrap();
+        assert!(work.for_cluster(1).is_err_and(|error| error.contains("missing or corrupt")));
     }
 
     #[test]

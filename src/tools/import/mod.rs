@@ -115,14 +115,23 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     };
     let target = AdminClient { connection };
     let is_online = server.is_none();
-    let retention = Retention { source: &source, target: &target, work: &work };
     let before = target.metadata()?;
+    let work = work.for_cluster(before.cluster_id)?;
+    if work.path() != dir {
+        outln!(
+            "note: {} was first used with another server; the progress for this one is in {}",
+            dir.display(),
+            work.path().display()
+        );
+    }
+    let retention = Retention { source: &source, target: &target, work: &work };
     PinnedNames::check_saved(&work, &before)?;
     retention.record_new_policies()?;
     let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
     if args.finish && !args.ignore_missing {
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
+    work.begin(before.cluster_id)?;
     let mut is_complete = !args.finish || report_incomplete_groups(&incomplete_groups, &source);
     let (mut metadata, mut totals) = (Outcome::default(), None);
     if args.meta_only {
@@ -244,14 +253,13 @@ fn import_data(
     let Retention { source, target, work } = *retention;
     progress::print_plan(source, Some(target.free_space()?));
     let cluster_id = target.metadata()?.cluster_id;
-    work.begin(cluster_id)?;
     let (own_groups, incomplete_groups) =
         (source.non_empty_group_names(), work.incomplete_groups(cluster_id)?);
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();
-    let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
-    let skipped_path = work.path().with_file_name(name);
+    let name = format!("{}-{SKIPPED_FILE}", work.root().file_name().unwrap_or_default().display());
+    let skipped_path = work.root().with_file_name(name);
     if args.reimport {
         reset_tasks(source, work, &target.metadata()?)?;
     }
