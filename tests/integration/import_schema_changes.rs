@@ -99,6 +99,21 @@ fn import_into_another_server_keeps_the_progress() {
 }
 
 #[test]
+fn import_of_another_source_keeps_the_progress() {
+    let unfinished = UnfinishedImport::new();
+    // This server has the same names, shard group ids and time ranges.
+    let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
+    let newer_group = Repository::new();
+    newer_group.backup(&unfinished.source, "-portable -start 1970-02-01T00:00:00Z").succeeds();
+    for other in [twin, newer_group] {
+        unfinished.migrate(&other, &unfinished.target);
+        unfinished.assert_resume_keeps_deletes();
+    }
+    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
+    assert!(!unfinished.backup.sibling("tidemark-move-in").exists());
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

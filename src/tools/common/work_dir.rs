@@ -65,6 +65,15 @@ pub(crate) struct Completion {
 binary_struct!(SamplePoint { key, time, fields });
 binary_struct!(Completion { samples, types });
 
+/// The name of a task that has a record, and the ids in that name.
+pub(crate) struct RecordedTask {
+    pub name: String,
+    pub source_group: u64,
+    pub target_group: u64,
+    /// Earlier releases did not record the source server.
+    pub server_id: Option<u64>,
+}
+
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,10 +127,10 @@ pub(super) const BACKLOG_PREFIX: &str = "tidemark-catch-up-";
 /// listed here.
 fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
-    // Matches `ImportTask::name`: the source group id, the target group id, and the start time in hexadecimal
-    // nanoseconds. The time is 0 or has at least 8 digits, so a user's file named after a date such as
-    // 2024-10-15 does not match.
-    let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
+    // Matches `ImportTask::name`: the source group id, the target group id, the start time in hexadecimal
+    // nanoseconds, and the source server's id. The time is 0 or has at least 8 digits, so a user's file named
+    // after a date such as 2024-10-15 does not match.
+    let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})(-[0-9a-f]{{16}})?");
     let files = [
         r"lock|server\.log|server/socket".to_owned(),
         r"(target|target-names|paused|paused-durations|planned|import-incomplete)(\.tmp)?".to_owned(),
@@ -269,14 +278,29 @@ impl WorkDir {
         self.save(&format!("{name}.record"), &(record.clone(), completion))
     }
 
-    /// Returns the name, source group id and target group id of each task that has a record.
-    pub(crate) fn recorded_tasks(&self) -> Result<Vec<(String, u64, u64)>> {
+    pub(crate) fn recorded_tasks(&self) -> Result<Vec<RecordedTask>> {
         let parse = |file: &String| {
             let name = file.strip_suffix(".record")?;
-            let mut ids = name.split('-').map_while(|id| id.parse().ok());
-            Some((name.to_owned(), ids.next()?, ids.next()?))
+            let mut parts = name.split('-');
+            let (source_group, target_group) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            let server_id = parts.nth(1).and_then(|id| u64::from_str_radix(id, 16).ok());
+            Some(RecordedTask { name: name.to_owned(), source_group, target_group, server_id })
         };
         Ok(self.directory.list("")?.files.iter().filter_map(parse).collect())
+    }
+
+    /// Durably renames a task's record and skipped values, if only the old name has a record.
+    pub(crate) fn rename_task(&self, old: &str, new: &str) -> Result<()> {
+        let path = |name: &str, extension: &str| self.path().join(format!("{name}.{extension}"));
+        if !path(old, "record").exists() || path(new, "record").exists() {
+            return Ok(());
+        }
+        for extension in ["txt", "record"].into_iter().filter(|extension| path(old, extension).exists()) {
+            fs::rename(path(old, extension), path(new, extension))
+                .and_then(|()| sync_dir(self.path()))
+                .map_err(failed_to("rename", &path(old, extension)))?;
+        }
+        Ok(())
     }
 
     /// Durably marks a task as not completed. The totals stay, so that it can report a changed source.

@@ -61,6 +61,11 @@ pub(crate) struct ImportTask {
 impl ImportTask {
     /// Returns the prefix for this task's work files.
     pub(crate) fn name(&self) -> String {
+        format!("{}-{:016x}", self.legacy_name(), self.group.server_id)
+    }
+
+    /// Returns the prefix that earlier releases used.
+    pub(crate) fn legacy_name(&self) -> String {
         format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
     }
 }

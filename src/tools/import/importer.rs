@@ -99,7 +99,6 @@ impl Importer<'_> {
         let imported = imported.filter(|id| !failures.groups.contains(id)).collect();
         let mut totals = Totals::new(self.source, &imported, skipped_values, !missing.is_empty());
         totals.has_deleted_values = !failures.resume_notes.is_empty();
-        totals.tasks = completed.iter().map(|(task, _)| task.name()).collect();
         Ok(totals)
     }
 
@@ -184,6 +183,7 @@ impl Importer<'_> {
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
+            self.work.rename_task(&task.legacy_name(), &task.name())?;
             let Resumed { record, note } = resume(&task, self.target, self.work, self.ignore_missing)?;
             failures.resume_notes.extend(note);
             match record {

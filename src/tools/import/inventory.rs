@@ -151,6 +151,7 @@ impl Inventory {
             result.push(SourceGroup {
                 database,
                 policy,
+                server_id: self.metadata.cluster_id,
                 id: group.id,
                 start: group.start,
                 end: group.end,

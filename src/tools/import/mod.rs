@@ -169,12 +169,13 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         );
         outln!("run it with the same work directory: {}", dir.display());
     }
+    let after = target.metadata();
     if let Some(server) = server {
         server.stop()?;
     }
     totals.iter().for_each(Totals::print);
     outln!("{}", metadata.totals());
-    if is_complete && !keep_progress(&work, args, totals.as_ref(), &before)? {
+    if is_complete && !keep_progress(&work, args, &source, &after?)? {
         match is_last_step || !is_online {
             true => work.remove()?,
             false => work.clean()?,
@@ -196,16 +197,11 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
 }
 
 /// After a successful run, returns whether the work directory has progress that another import may need.
-fn keep_progress(
-    work: &WorkDir,
-    args: &ImportArgs,
-    totals: Option<&Totals>,
-    meta: &ClusterMeta,
-) -> Result<bool> {
+fn keep_progress(work: &WorkDir, args: &ImportArgs, source: &Source, meta: &ClusterMeta) -> Result<bool> {
     let has_incomplete = !work.incomplete_groups(meta.cluster_id)?.is_empty();
     // An incomplete import may share tasks with this one.
-    let finished = totals.filter(|_| !has_incomplete).map(|totals| totals.tasks.clone()).unwrap_or_default();
-    let is_needed = prune_records(work, &finished, meta)? && (has_incomplete || !args.finish);
+    let finished = if has_incomplete || args.meta_only { &[] } else { source.groups.as_slice() };
+    let is_needed = prune_records(work, finished, meta)?;
     if is_needed {
         outln!(
             "note: {} was kept, because it has the progress of an import that may be unfinished; delete it \
@@ -213,7 +209,7 @@ fn keep_progress(
             work.path().display()
         );
     }
-    Ok(is_needed || has_incomplete && args.meta_only)
+    Ok(is_needed)
 }
 
 /// Opens the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.

@@ -31,8 +31,6 @@ pub(super) struct Totals {
     pub skipped_values: u64,
     /// Whether the target may lack values that an earlier run imported.
     pub has_deleted_values: bool,
-    /// The names of the completed tasks.
-    pub tasks: BTreeSet<String>,
     /// Whether anything other than a whole shard is missing.
     has_other_losses: bool,
     /// The group of each missing shard that the metadata lists.

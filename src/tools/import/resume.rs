@@ -4,7 +4,7 @@
 //! source does that. The task's values must not count as imported if they were dropped, however. A name
 //! proves nothing, because any write creates it again, so the check looks up one value of each field.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
@@ -14,7 +14,7 @@ use super::lookup::{as_query_text, is_reserved, times_on_target};
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::work_dir::{SamplePoint, TaskRecord, WorkDir};
+use crate::common::work_dir::{RecordedTask, SamplePoint, TaskRecord, WorkDir};
 
 /// Keeps a statement short, although a point may have thousands of fields.
 const FIELDS_PER_QUERY: usize = 100;
@@ -66,29 +66,40 @@ pub(super) fn resume(
     Ok(Resumed { record: has_same_files.then_some(record), note })
 }
 
-/// Marks all tasks of `source` as not completed. Another source may have the same shard group ids, so the
-/// retention policy must match too. Sources that agree in both share their records.
-pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
-    let groups = BTreeMap::from_iter(source.groups.iter().map(|group| (group.id, group)));
-    for (name, group, target) in work.recorded_tasks()? {
-        let policy = groups.get(&group).and_then(|it| meta.retention_policy(&it.database, &it.policy));
-        if policy.is_some_and(|policy| policy.shard_groups.get(ShardGroupId(target)).is_some()) {
-            work.reset_task(&name)?;
-        }
+/// Returns a predicate for the tasks that import one of `groups`.
+fn is_task_of(groups: &[SourceGroup], meta: &ClusterMeta) -> impl Fn(&RecordedTask) -> bool {
+    let groups = BTreeMap::from_iter(groups.iter().filter(|it| !it.is_empty()).map(|it| (it.id, it)));
+    move |task| {
+        let group = groups.get(&task.source_group).filter(|group| may_share_server(task, group));
+        let policy = group.and_then(|group| meta.retention_policy(&group.database, &group.policy));
+        policy.is_some_and(|policy| policy.shard_groups.get(ShardGroupId(task.target_group)).is_some())
     }
-    Ok(())
 }
 
-/// Deletes the records of the `finished` tasks, and of those whose target group is gone. Returns whether any
-/// remain, which an unfinished import then needs to resume.
-pub(super) fn prune_records(work: &WorkDir, finished: &BTreeSet<String>, meta: &ClusterMeta) -> Result<bool> {
-    let (obsolete, needed): (Vec<_>, Vec<_>) =
-        work.recorded_tasks()?.into_iter().partition(|(name, _, target)| {
-            // The import may have created groups since `meta` was read.
-            let is_known = *target <= meta.last_shard_group_id;
-            finished.contains(name) || is_known && meta.live_group(ShardGroupId(*target)).is_none()
-        });
-    work.remove_tasks(&obsolete.into_iter().map(|(name, ..)| name).collect())?;
+fn may_share_server(task: &RecordedTask, group: &SourceGroup) -> bool {
+    task.server_id.is_none_or(|id| id == group.server_id)
+}
+
+/// Marks all tasks of `source` as not completed.
+pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
+    let mut tasks = work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta));
+    tasks.try_for_each(|task| work.reset_task(&task.name))
+}
+
+/// Deletes the records whose target group is gone, and those of the `finished` groups of one source. Returns
+/// whether any remain, which an unfinished import then needs to resume.
+pub(super) fn prune_records(work: &WorkDir, finished: &[SourceGroup], meta: &ClusterMeta) -> Result<bool> {
+    let (mut obsolete, mut needed): (Vec<_>, Vec<_>) = work.recorded_tasks()?.into_iter().partition(|task| {
+        // A lagging node does not know the newest groups.
+        task.target_group <= meta.last_shard_group_id
+            && meta.live_group(ShardGroupId(task.target_group)).is_none()
+    });
+    // Backups of one server share records. If it has others, their import may need these too.
+    let has_same_server = |task: &RecordedTask| finished.first().is_some_and(|it| may_share_server(task, it));
+    if needed.iter().filter(|task| has_same_server(task)).all(is_task_of(finished, meta)) {
+        obsolete.extend(needed.extract_if(.., |task| has_same_server(task)));
+    }
+    work.remove_tasks(&obsolete.into_iter().map(|task| task.name).collect())?;
     Ok(!needed.is_empty())
 }
 
@@ -123,7 +134,7 @@ mod tests {
             work.save_record(name, &TaskRecord::default(), None).unwrap();
         }
         let meta = ClusterMeta { last_shard_group_id: 1, ..ClusterMeta::default() };
-        assert!(prune_records(&work, &BTreeSet::new(), &meta).unwrap());
-        assert_eq!(work.recorded_tasks().unwrap(), [("2-2-0".to_owned(), 2, 2)]);
+        assert!(prune_records(&work, &[], &meta).unwrap());
+        assert_eq!(Vec::from_iter(work.recorded_tasks().unwrap().into_iter().map(|it| it.name)), ["2-2-0"]);
     }
 }

@@ -37,6 +37,8 @@ pub(crate) struct SourceGroup {
     /// The names on the target.
     pub database: String,
     pub policy: String,
+    /// The cluster id in InfluxDB's metadata. Shard group ids are unique only within one server.
+    pub server_id: u64,
     pub id: u64,
     pub start: i64,
     pub end: i64,
