@@ -1,8 +1,12 @@
 //! Tests imports and portable restores into a server on which objects were renamed or dropped.
 
+use std::path::Path;
+
+use tidemark_engine::model::binary::decode_exact;
+
 use crate::support::Node;
 use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::repository::{Repository, Run};
+use crate::support::repository::{Repository, Run, path_str, read_tree};
 
 fn portable_backup(node: &Node) -> Repository {
     let backup = Repository::new();
@@ -111,6 +115,39 @@ fn import_of_another_source_keeps_the_progress() {
     }
     import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
     assert!(!unfinished.backup.sibling("tidemark-move-in").exists());
+}
+
+/// Rewrites the records and skipped values in `work` as release 7031218 wrote them.
+fn downgrade_records(work: &Path) {
+    type Record = ((u64, Vec<((Vec<u8>, u64), (u64, u64))>), ((Vec<String>, Vec<String>), (u64, bool)));
+    for (path, mut bytes) in read_tree(work) {
+        let Some(extension @ ("record" | "txt")) = path.extension().and_then(|it| it.to_str()) else {
+            continue;
+        };
+        if extension == "record" {
+            let length = (0..bytes.len()).find(|length| decode_exact::<Record>(&bytes[..*length]).is_ok());
+            bytes.truncate(length.expect("invalid record"));
+        } else {
+            let text = String::from_utf8_lossy(&bytes).replace("field type conflict", "of another type");
+            bytes = text.replace("on the target", "here").into_bytes();
+        }
+        let (name, _) = path_str(&path).rsplit_once('-').expect("the name has no server id");
+        std::fs::write(format!("{name}.{extension}"), bytes).expect("failed to write the file");
+        std::fs::remove_file(&path).expect("failed to remove the file");
+    }
+}
+
+#[test]
+fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
+    let mut unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    unfinished.backup.path = unfinished.backup.sibling("./repository");
+    unfinished.assert_resume_keeps_deletes();
+    downgrade_records(&work);
+    execute(&unfinished.target, "DROP FIELD k FROM m");
+    import(&unfinished.backup, &unfinished.target, "").fails_with("values were gone");
+    assert_points(&unfinished.target, "d", &["m v=true 4"]);
 }
 
 #[test]

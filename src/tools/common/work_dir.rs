@@ -62,6 +62,14 @@ pub(crate) struct Completion {
     pub types: Vec<FieldDefinition>,
 }
 
+impl Completion {
+    /// Returns whether the task read values, but an earlier release recorded nothing to check them with.
+    pub(crate) fn is_unknown(&self, record: &TaskRecord) -> bool {
+        let has_values = record.measurements.iter().any(|totals| totals.values > 0 || totals.skipped > 0);
+        has_values && self.samples.is_empty() && self.types.is_empty()
+    }
+}
+
 binary_struct!(SamplePoint { key, time, fields });
 binary_struct!(Completion { samples, types });
 

@@ -99,10 +99,11 @@ pub(crate) fn convert(
         let outdated = TaskRecord { fingerprint: 0, ..record.clone() };
         work.save_record(&task.name(), &outdated, Some(completion.clone()))?;
         // Source files that were only copied or touched must bring back neither deleted points nor types.
-        let converted = match write_files(task, work, &|_| Ok(completion.types.clone()))? {
-            Ok(converted) => converted,
-            Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
-        };
+        let converted =
+            match write_files(task, work, SkippedList::Replace, &|_| Ok(completion.types.clone()))? {
+                Ok(converted) => converted,
+                Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+            };
         remove_files(&converted.files, work);
         if converted.matches(record, completion) {
             let record = TaskRecord { notes: record.notes.clone(), ..converted.record };
@@ -112,10 +113,11 @@ pub(crate) fn convert(
         notes.push(IMPORTED_AGAIN);
     }
     let register = |fields: &[FieldDefinition]| target.register_fields(&task.target, fields);
-    let Converted { files, mut record, completion } = match write_files(task, work, &register)? {
-        Ok(converted) => converted,
-        Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
-    };
+    let Converted { files, mut record, completion } =
+        match write_files(task, work, SkippedList::Replace, &register)? {
+            Ok(converted) => converted,
+            Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+        };
     upload(task, &files, target, meta, work)?;
     if earlier.is_some_and(|(it, _)| has_stale_values(&it, record.fingerprint, &record.measurements)) {
         notes.push(SOURCE_CHANGED);
@@ -126,6 +128,25 @@ pub(crate) fn convert(
     Ok(TaskOutcome::Imported(record))
 }
 
+/// Converts a completed task again, without changing the target. Returns `None` unless that yields the values
+/// that `record` describes.
+pub(super) fn recover_completion(
+    task: &ImportTask,
+    work: &WorkDir,
+    record: &TaskRecord,
+    decide_types: &DecideTypes<'_>,
+) -> Result<Option<Completion>> {
+    let Ok(converted) = write_files(task, work, SkippedList::Keep, decide_types)? else { return Ok(None) };
+    remove_files(&converted.files, work);
+    Ok((converted.record.measurements == record.measurements).then_some(converted.completion))
+}
+
+/// What a conversion does with the task's list of skipped values.
+enum SkippedList {
+    Replace,
+    Keep,
+}
+
 /// Maps the field types of the source to those to import.
 type DecideTypes<'a> = dyn Fn(&[FieldDefinition]) -> Result<Vec<FieldDefinition>> + 'a;
 
@@ -133,6 +154,7 @@ type DecideTypes<'a> = dyn Fn(&[FieldDefinition]) -> Result<Vec<FieldDefinition>
 fn write_files(
     task: &ImportTask,
     work: &WorkDir,
+    skipped_list: SkippedList,
     decide_types: &DecideTypes<'_>,
 ) -> Result<std::result::Result<Converted, Vec<String>>> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
@@ -150,8 +172,10 @@ fn write_files(
     let disk = BlockingDisk::new(work.path());
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
     let skipped_path = work.path().join(format!("{name}.txt"));
-    work.remove_skipped(&name)?;
-    let mut skipped = SkippedWriter::new(&skipped_path);
+    let mut skipped = SkippedWriter::new(match skipped_list {
+        SkippedList::Replace => work.remove_skipped(&name).map(|()| Some(skipped_path.as_path()))?,
+        SkippedList::Keep => None,
+    });
     let samples = block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;

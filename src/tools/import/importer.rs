@@ -11,6 +11,7 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use super::hidden_values::InitialTypes;
+use super::legacy_records::upgrade_records;
 use super::progress::{self, Totals};
 use super::resume::{Resumed, resume};
 use super::source::{Source, SourceGroup};
@@ -182,8 +183,8 @@ impl Importer<'_> {
         let (jobs, job_queue) = flume::unbounded();
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
+        upgrade_records(&tasks, self.work, worker_count())?;
         for task in tasks {
-            self.work.rename_task(&task.legacy_name(), &task.name())?;
             let Resumed { record, note } = resume(&task, self.target, self.work, self.ignore_missing)?;
             failures.resume_notes.extend(note);
             match record {

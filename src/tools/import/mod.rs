@@ -14,6 +14,7 @@
 //! inventory.rs      compares them with the metadata, and yields the source (source.rs)
 //! importer.rs       runs a task for each shard group
 //! resume.rs         decides which tasks of an earlier run are still complete
+//! legacy_records.rs upgrades the results of an earlier release for that decision
 //! archives.rs       unpacks the group's archives
 //! merged_input.rs   merges a group's TSM files and WAL into a sorted stream of series
 //! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
@@ -34,6 +35,7 @@ mod finish_check;
 mod hidden_values;
 mod importer;
 mod inventory;
+mod legacy_records;
 mod lookup;
 mod merged_input;
 mod metadata;

@@ -37,7 +37,11 @@ pub(super) fn resume(
     let Some((mut record, Some(completion))) = work.load_record(&task.name())? else {
         return Ok(Resumed::default());
     };
+    let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
     let problem = match find_absent(&completion.samples, &task.group, target) {
+        Ok(_) if has_same_files && completion.is_unknown(&record) => Some(
+            "could not be checked: the source does not match the record of an earlier release".to_owned(),
+        ),
         Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
             format!(
                 "values were gone when this run began, such as fields of {:?} at {:?}",
@@ -47,7 +51,6 @@ pub(super) fn resume(
         }),
         Err(error) => target.ping().map(|()| Some(format!("could not be checked: {error}")))?,
     };
-    let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
     let mut note = problem.map(|problem| format!("{group} was imported earlier, but {problem}"));
     if let Some(problem) = note.take_if(|_| !ignore_missing) {
         let caveat = match has_same_files {
@@ -59,9 +62,6 @@ pub(super) fn resume(
              brings deleted points back{caveat}"
         ));
         return Ok(Resumed { record: Some(record), note });
-    }
-    if completion.samples.is_empty() && record.measurements.iter().any(|totals| totals.values > 0) {
-        note = Some(format!("{group} was imported by an earlier release, and was not checked for deletes"));
     }
     Ok(Resumed { record: has_same_files.then_some(record), note })
 }

@@ -11,7 +11,8 @@ use super::source::SourceGroup;
 
 /// Writes skipped values to a file, which is created on first use.
 pub(crate) struct SkippedWriter {
-    path: PathBuf,
+    /// `None` discards the values.
+    path: Option<PathBuf>,
     file: Option<BufWriter<File>>,
     /// The reason most recently written. It is not repeated for consecutive values.
     last_reason: String,
@@ -19,8 +20,8 @@ pub(crate) struct SkippedWriter {
 }
 
 impl SkippedWriter {
-    pub(crate) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), file: None, last_reason: String::new(), line: Vec::new() }
+    pub(crate) fn new(path: Option<&Path>) -> Self {
+        Self { path: path.map(Path::to_owned), file: None, last_reason: String::new(), line: Vec::new() }
     }
 
     /// Appends one value. `point` is its series key, field name and timestamp.
@@ -32,8 +33,8 @@ impl SkippedWriter {
         reason: &str,
     ) -> io::Result<()> {
         let (series, field, time) = point;
-        if self.file.is_none() {
-            let mut file = BufWriter::new(File::create(&self.path)?);
+        if let (None, Some(path)) = (&self.file, &self.path) {
+            let mut file = BufWriter::new(File::create(path)?);
             writeln!(file, "# DML\n# CONTEXT-DATABASE:{}", group.database)?;
             writeln!(file, "# CONTEXT-RETENTION-POLICY:{}", group.policy)?;
             self.file = Some(file);

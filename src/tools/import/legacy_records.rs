@@ -1,0 +1,121 @@
+//! Upgrades the task records of release 7031218, which have neither sample points nor field types.
+//!
+//! Both are derived from the source again, and are saved only if the result has the record's checksums.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind};
+
+use tidemark_cli::outln;
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::{FieldType, series_key};
+use tidemark_line_protocol::LineEndScanner;
+use tidemark_line_protocol::format::put_field_key;
+
+use super::convert::{ImportTask, recover_completion};
+use crate::common::work_dir::{TaskRecord, WorkDir};
+use crate::{Result, failed_to};
+
+/// Upgrades the records of `tasks` on up to `workers` threads.
+pub(super) fn upgrade_records(tasks: &[ImportTask], work: &WorkDir, workers: usize) -> Result<()> {
+    let (jobs, queue) = flume::unbounded();
+    for task in tasks {
+        work.rename_task(&task.legacy_name(), &task.name())?;
+        if let Some((record, Some(completion))) = work.load_record(&task.name())?
+            && completion.is_unknown(&record)
+        {
+            _ = jobs.send((task, record));
+        }
+    }
+    if !queue.is_empty() {
+        outln!("reading the source to check {} tasks that an earlier release completed", queue.len());
+    }
+    let run = || queue.try_iter().try_for_each(|(task, record)| upgrade(task, &record, work));
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..workers.min(queue.len())).map(|_| scope.spawn(run)));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("BUG: a worker panicked"))
+    })
+}
+
+fn upgrade(task: &ImportTask, record: &TaskRecord, work: &WorkDir) -> Result<()> {
+    let path = work.path().join(format!("{}.txt", task.name()));
+    let decide_types = |fields: &[FieldDefinition]| match File::open(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(fields.to_vec()),
+        file => {
+            file.and_then(|it| target_types(fields, BufReader::new(it))).map_err(failed_to("read", &path))
+        }
+    };
+    match recover_completion(task, work, record, &decide_types)? {
+        Some(completion) => work.save_record(&task.name(), record, Some(completion)),
+        None => Ok(()),
+    }
+}
+
+/// Returns `fields` with the types that they had on the target, according to a list of skipped values.
+fn target_types(fields: &[FieldDefinition], mut list: impl BufRead) -> io::Result<Vec<FieldDefinition>> {
+    let mut fields = HashMap::<_, _>::from_iter(fields.iter().map(|definition| {
+        let mut escaped = Vec::new();
+        put_field_key(&mut escaped, &definition.field);
+        ((definition.measurement.clone(), escaped), definition.clone())
+    }));
+    let (mut line, mut target_type) = (Vec::new(), None);
+    while list.read_until(b'\n', &mut line)? > 0 {
+        if line.starts_with(b"# ") {
+            let is_named =
+                |it: &FieldType| line.trim_ascii_end().ends_with(format!(" {} here", it.name()).as_bytes());
+            target_type = (0..).map_while(FieldType::from_byte).find(is_named);
+        } else if let Some((key, rest)) = split_unescaped(&line, b' ')
+            && let Some((field, _)) = split_unescaped(rest, b'=')
+        {
+            let name = (series_key::measurement(key).into_owned(), field.to_vec());
+            if let (Some(definition), Some(field_type)) = (fields.get_mut(&name), target_type) {
+                definition.field_type = field_type;
+            }
+            // Skip the other lines of a string value.
+            let (mut scanner, mut at) = (LineEndScanner::default(), 0);
+            while at < line.len() && scanner.find(&line, at) == line.len() {
+                at = line.len();
+                list.read_until(b'\n', &mut line)?;
+            }
+        }
+        line.clear();
+    }
+    Ok(fields.into_values().collect())
+}
+
+/// Splits at the first `separator` that does not follow a backslash.
+fn split_unescaped(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let at = text.windows(2).position(|pair| pair[0] != b'\\' && pair[1] == separator)?;
+    Some((&text[..=at], &text[at + 2..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_types_are_read_from_the_skipped_values() {
+        use FieldType::{Boolean, Float, Integer};
+        let list = r#"# DML
+# of another type: the field is integer here
+m\ n,t=x\ y a\=\ b="one \"
+m\ n c=1 1
+# three" 1
+m\ n d=1 1
+# another reason
+m\ n e=NaN 1
+# of another type: the field is boolean here
+m\ n f="truncated"#;
+        let define = |field: &str| FieldDefinition {
+            measurement: "m n".into(),
+            field: field.into(),
+            field_type: Float,
+        };
+        let mut fields = target_types(&["a= b", "c", "d", "e", "f"].map(define), list.as_bytes()).unwrap();
+        fields.sort();
+        assert_eq!(
+            Vec::from_iter(fields.iter().map(|it| it.field_type)),
+            [Integer, Float, Integer, Float, Boolean]
+        );
+    }
+}
