@@ -151,6 +151,21 @@ fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
 }
 
 #[test]
+fn import_of_another_server_does_not_complete_an_incomplete_one() {
+    let [backup, twin] = ["m v=1 1", "m v=2 2"].map(|line| portable_backup(&node_with(&[line])));
+    let node = node_with(&["m v=3 3"]);
+    let (archive, aside) = (backup.files("gz").remove(0), backup.sibling("aside"));
+    std::fs::rename(&archive, &aside).expect("failed to move the archive");
+    import(&backup, &node, "").fails_with("MISSING");
+    std::fs::rename(&aside, &archive).expect("failed to move the archive");
+    for step in ["", "-finish"] {
+        let flags = format!("-work {} {step}", backup.sibling("tidemark-move-in").display());
+        import(&twin, &node, &flags).succeeds();
+    }
+    import(&backup, &node, "-finish").fails_with("the last import of this source");
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

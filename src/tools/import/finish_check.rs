@@ -46,7 +46,7 @@ pub(super) fn check_imported(
     incomplete: &BTreeSet<String>,
 ) -> Result<()> {
     let needed = source.schema.needed_points(meta);
-    for group in source.groups.iter().filter(|it| !it.is_empty() && !incomplete.contains(&it.name())) {
+    for group in source.groups.iter().filter(|it| !it.is_empty() && !incomplete.contains(&it.unique_name())) {
         let range = group.required_range();
         let needed = Vec::from_iter(needed.iter().filter(|needed| needed.overlaps(&range)));
         if needed.is_empty() {

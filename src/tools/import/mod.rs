@@ -69,7 +69,7 @@ use finish_check::{check_imported, note_absent_groups, note_no_queries, note_run
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
-use resume::{prune_records, reset_tasks};
+use resume::{incomplete_groups, prune_records, reset_tasks};
 use retention::Retention;
 use source::{Source, SourceGroup};
 
@@ -129,7 +129,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let retention = Retention { source: &source, target: &target, work: &work };
     PinnedNames::check_saved(&work, &before)?;
     retention.record_new_policies()?;
-    let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
+    let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
     if args.finish && !args.ignore_missing {
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
@@ -147,7 +147,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     let is_last_step = !is_online && !args.meta_only || args.finish;
     if is_last_step {
-        let incomplete = source.groups.iter().filter(|group| incomplete_groups.contains(&group.name()));
+        let incomplete =
+            source.groups.iter().filter(|group| incomplete_groups.contains(&group.unique_name()));
         let missing = match &totals {
             Some(totals) => totals.missing_groups.clone(),
             None => incomplete.map(SourceGroup::required_range).collect(),
@@ -252,7 +253,7 @@ fn import_data(
     progress::print_plan(source, Some(target.free_space()?));
     let cluster_id = target.metadata()?.cluster_id;
     let (own_groups, incomplete_groups) =
-        (source.non_empty_group_names(), work.incomplete_groups(cluster_id)?);
+        (source.non_empty_group_names(), incomplete_groups(source, work, cluster_id)?);
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();

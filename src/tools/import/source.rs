@@ -77,6 +77,11 @@ impl SourceGroup {
         format!("{}.{} from {start}", self.database, self.policy)
     }
 
+    /// Returns a name that no group of another server has.
+    pub(crate) fn unique_name(&self) -> String {
+        format!("{} (InfluxDB server {:016x})", self.name(), self.server_id)
+    }
+
     pub(crate) fn time_range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
     }
@@ -167,7 +172,7 @@ impl Source {
     }
 
     pub(crate) fn non_empty_group_names(&self) -> BTreeSet<String> {
-        self.groups.iter().filter(|group| !group.is_empty()).map(SourceGroup::name).collect()
+        self.groups.iter().filter(|group| !group.is_empty()).map(SourceGroup::unique_name).collect()
     }
 
     /// Returns a hash that changes if any source file changes.
