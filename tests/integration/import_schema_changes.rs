@@ -166,6 +166,19 @@ fn import_of_another_server_does_not_complete_an_incomplete_one() {
 }
 
 #[test]
+fn records_of_an_earlier_release_stay_with_their_source() {
+    let unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
+    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
+    run("-finish").succeeds().prints("(databases: d)");
+    run("").fails_with("does not match this source");
+    run("-reimport").succeeds();
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

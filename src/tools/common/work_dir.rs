@@ -64,7 +64,7 @@ pub(crate) struct Completion {
 
 impl Completion {
     /// Returns whether the task read values, but an earlier release recorded nothing to check them with.
-    pub(crate) fn is_unknown(&self, record: &TaskRecord) -> bool {
+    pub(crate) fn needs_upgrade(&self, record: &TaskRecord) -> bool {
         let has_values = record.measurements.iter().any(|totals| totals.values > 0 || totals.skipped > 0);
         has_values && self.samples.is_empty() && self.types.is_empty()
     }
@@ -80,6 +80,18 @@ pub(crate) struct RecordedTask {
     pub target_group: u64,
     /// Earlier releases did not record the source server.
     pub server_id: Option<u64>,
+}
+
+impl RecordedTask {
+    /// Returns the task's name, with `server_id` added if it has none.
+    pub(crate) fn name_for(&self, server_id: u64) -> String {
+        self.server_id.map_or_else(|| task_name(&self.name, server_id), |_| self.name.clone())
+    }
+}
+
+/// Adds the source server's id to the name that earlier releases gave a task.
+pub(crate) fn task_name(legacy_name: &str, server_id: u64) -> String {
+    format!("{legacy_name}-{server_id:016x}")
 }
 
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
@@ -260,6 +272,10 @@ impl WorkDir {
         self.directory.remove_subdirectory(name)
     }
 
+    pub(crate) fn has_record(&self, name: &str) -> bool {
+        self.path().join(format!("{name}.record")).exists()
+    }
+
     /// Loads the record of the named task, if it has one. The completion is `None` if the task was reset.
     pub(crate) fn load_record(&self, name: &str) -> Result<Option<(TaskRecord, Option<Completion>)>> {
         let path = self.path().join(format!("{name}.record"));
@@ -300,7 +316,7 @@ impl WorkDir {
     /// Durably renames a task's record and skipped values, if only the old name has a record.
     pub(crate) fn rename_task(&self, old: &str, new: &str) -> Result<()> {
         let path = |name: &str, extension: &str| self.path().join(format!("{name}.{extension}"));
-        if !path(old, "record").exists() || path(new, "record").exists() {
+        if !self.has_record(old) || self.has_record(new) {
             return Ok(());
         }
         for extension in ["txt", "record"].into_iter().filter(|extension| path(old, extension).exists()) {

@@ -29,7 +29,7 @@ use super::source::SourceGroup;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
-use crate::common::work_dir::{Completion, MeasurementTotals, SamplePoint, TaskRecord, WorkDir};
+use crate::common::work_dir::{Completion, MeasurementTotals, SamplePoint, TaskRecord, WorkDir, task_name};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
 use crate::{Result, failed_to};
 
@@ -61,11 +61,17 @@ pub(crate) struct ImportTask {
 impl ImportTask {
     /// Returns the prefix for this task's work files.
     pub(crate) fn name(&self) -> String {
-        format!("{}-{:016x}", self.legacy_name(), self.group.server_id)
+        task_name(&self.legacy_name(), self.group.server_id)
+    }
+
+    /// Returns the name under which to look for an earlier result. Under the legacy name, it may be that of
+    /// another source.
+    pub(crate) fn recorded_name(&self, work: &WorkDir) -> String {
+        if work.has_record(&self.name()) { self.name() } else { self.legacy_name() }
     }
 
     /// Returns the prefix that earlier releases used.
-    pub(crate) fn legacy_name(&self) -> String {
+    fn legacy_name(&self) -> String {
         format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
     }
 }

@@ -1,6 +1,7 @@
-//! Upgrades the task records of release 7031218, which have neither sample points nor field types.
+//! Upgrades the task records of release 7031218, which lack the source server, sample points and field types.
 //!
-//! Both are derived from the source again, and are saved only if the result has the record's checksums.
+//! A record is assigned to a source only if its fingerprint or checksums match. Samples and types are derived
+//! from the source again, and are saved only if the result has the record's checksums.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,18 +14,36 @@ use tidemark_line_protocol::LineEndScanner;
 use tidemark_line_protocol::format::put_field_key;
 
 use super::convert::{ImportTask, recover_completion};
+use super::source::Source;
 use crate::common::work_dir::{TaskRecord, WorkDir};
 use crate::{Result, failed_to};
+
+/// Assigns to `source` the records that were made from exactly its files.
+pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
+    let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
+    for task in work.recorded_tasks()?.into_iter().filter(|task| task.server_id.is_none()) {
+        // A corrupt record is reported when its task runs.
+        if let Some(group) = groups.get(&task.source_group)
+            && let Ok(Some((record, _))) = work.load_record(&task.name)
+            && record.fingerprint == group.fingerprint()
+        {
+            work.rename_task(&task.name, &task.name_for(group.server_id))?;
+        }
+    }
+    Ok(())
+}
 
 /// Upgrades the records of `tasks` on up to `workers` threads.
 pub(super) fn upgrade_records(tasks: &[ImportTask], work: &WorkDir, workers: usize) -> Result<()> {
     let (jobs, queue) = flume::unbounded();
     for task in tasks {
-        work.rename_task(&task.legacy_name(), &task.name())?;
-        if let Some((record, Some(completion))) = work.load_record(&task.name())?
-            && completion.is_unknown(&record)
-        {
-            _ = jobs.send((task, record));
+        let name = task.recorded_name(work);
+        match work.load_record(&name)? {
+            Some((record, Some(completion))) if completion.needs_upgrade(&record) => {
+                _ = jobs.send((task, record))
+            }
+            // An upgrade may have been interrupted before its last step.
+            _ => work.rename_task(&name, &task.name())?,
         }
     }
     if !queue.is_empty() {
@@ -38,17 +57,17 @@ pub(super) fn upgrade_records(tasks: &[ImportTask], work: &WorkDir, workers: usi
 }
 
 fn upgrade(task: &ImportTask, record: &TaskRecord, work: &WorkDir) -> Result<()> {
-    let path = work.path().join(format!("{}.txt", task.name()));
+    let name = task.recorded_name(work);
+    let path = work.path().join(format!("{name}.txt"));
     let decide_types = |fields: &[FieldDefinition]| match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(fields.to_vec()),
         file => {
             file.and_then(|it| target_types(fields, BufReader::new(it))).map_err(failed_to("read", &path))
         }
     };
-    match recover_completion(task, work, record, &decide_types)? {
-        Some(completion) => work.save_record(&task.name(), record, Some(completion)),
-        None => Ok(()),
-    }
+    let Some(completion) = recover_completion(task, work, record, &decide_types)? else { return Ok(()) };
+    work.save_record(&name, record, Some(completion))?;
+    work.rename_task(&name, &task.name())
 }
 
 /// Returns `fields` with the types that they had on the target, according to a list of skipped values.

@@ -54,6 +54,7 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, config_file};
+use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::ClusterMeta;
 
 use super::Result;
@@ -134,6 +135,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
     work.begin(before.cluster_id)?;
+    legacy_records::adopt_records(&source, &work)?;
     let mut is_complete = !args.finish || report_incomplete_groups(&incomplete_groups, &source);
     let (mut metadata, mut totals) = (Outcome::default(), None);
     if args.meta_only {
@@ -178,7 +180,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     totals.iter().for_each(Totals::print);
     outln!("{}", metadata.totals());
-    if is_complete && !keep_progress(&work, args, &source, &after?)? {
+    if is_complete && prune_progress(&work, args, &source, &after?)? {
         match is_last_step || !is_online {
             true => work.remove()?,
             false => work.clean()?,
@@ -199,20 +201,27 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     Ok(is_complete)
 }
 
-/// After a successful run, returns whether the work directory has progress that another import may need.
-fn keep_progress(work: &WorkDir, args: &ImportArgs, source: &Source, meta: &ClusterMeta) -> Result<bool> {
+/// After a successful run, deletes the records that no other import needs. Returns whether that was all.
+fn prune_progress(work: &WorkDir, args: &ImportArgs, source: &Source, meta: &ClusterMeta) -> Result<bool> {
     let has_incomplete = !work.incomplete_groups(meta.cluster_id)?.is_empty();
     // An incomplete import may share tasks with this one.
     let finished = if has_incomplete || args.meta_only { &[] } else { source.groups.as_slice() };
-    let is_needed = prune_records(work, finished, meta)?;
-    if is_needed {
-        outln!(
-            "note: {} was kept, because it has the progress of an import that may be unfinished; delete it \
-             when the whole migration is done",
-            work.path().display()
-        );
+    let remaining = prune_records(work, finished, meta)?;
+    if remaining.is_empty() {
+        return Ok(true);
     }
-    Ok(is_needed)
+    let databases = meta.databases.iter().filter(|database| {
+        database.retention_policies.iter().any(|policy| {
+            remaining.iter().any(|task| policy.shard_groups.get(ShardGroupId(task.target_group)).is_some())
+        })
+    });
+    outln!(
+        "note: {} was kept, because an import may still need its progress (databases: {}); delete it when the \
+         whole migration is done",
+        work.path().display(),
+        Vec::from_iter(databases.map(|database| database.name.as_str())).join(", ")
+    );
+    Ok(false)
 }
 
 /// Opens the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.

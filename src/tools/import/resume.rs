@@ -34,13 +34,15 @@ pub(super) fn resume(
     work: &WorkDir,
     ignore_missing: bool,
 ) -> Result<Resumed> {
-    let Some((mut record, Some(completion))) = work.load_record(&task.name())? else {
+    let Some((mut record, Some(completion))) = work.load_record(&task.recorded_name(work))? else {
         return Ok(Resumed::default());
     };
     let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
     let problem = match find_absent(&completion.samples, &task.group, target) {
-        Ok(_) if has_same_files && completion.is_unknown(&record) => Some(
-            "could not be checked: the source does not match the record of an earlier release".to_owned(),
+        Ok(_) if completion.needs_upgrade(&record) => Some(
+            "could not be checked: the record of an earlier release does not match this source, or its list \
+             of skipped values is missing"
+                .to_owned(),
         ),
         Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
             format!(
@@ -55,6 +57,7 @@ pub(super) fn resume(
     if let Some(problem) = note.take_if(|_| !ignore_missing) {
         let caveat = match has_same_files {
             true => "",
+            false if completion.needs_upgrade(&record) => "; either flag imports this group again",
             false => "; if this group has changed in the source, its deleted points return with either flag",
         };
         record.data_loss_messages.push(format!(
@@ -78,7 +81,7 @@ pub(super) fn incomplete_groups(source: &Source, work: &WorkDir, cluster: u64) -
     Ok(names)
 }
 
-/// Returns a predicate for the tasks that import one of `groups`.
+/// Returns a predicate for the tasks that import one of `groups`, or may do so if their server is unknown.
 fn is_task_of(groups: &[SourceGroup], meta: &ClusterMeta) -> impl Fn(&RecordedTask) -> bool {
     let groups = BTreeMap::from_iter(groups.iter().filter(|it| !it.is_empty()).map(|it| (it.id, it)));
     move |task| {
@@ -94,25 +97,36 @@ fn may_share_server(task: &RecordedTask, group: &SourceGroup) -> bool {
 
 /// Marks all tasks of `source` as not completed.
 pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
+    let Some(SourceGroup { server_id, .. }) = source.groups.first() else { return Ok(()) };
+    // A record of an unknown server stays as it is. The new one takes precedence for this source.
     let mut tasks = work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta));
-    tasks.try_for_each(|task| work.reset_task(&task.name))
+    tasks.try_for_each(|task| work.reset_task(&task.name_for(*server_id)))
 }
 
-/// Deletes the records whose target group is gone, and those of the `finished` groups of one source. Returns
-/// whether any remain, which an unfinished import then needs to resume.
-pub(super) fn prune_records(work: &WorkDir, finished: &[SourceGroup], meta: &ClusterMeta) -> Result<bool> {
+/// Deletes the records whose target group is gone. Also deletes all records of one source server, if its
+/// `finished` groups cover them. Returns the remaining tasks, which an unfinished import may need.
+pub(super) fn prune_records(
+    work: &WorkDir,
+    finished: &[SourceGroup],
+    meta: &ClusterMeta,
+) -> Result<Vec<RecordedTask>> {
     let (mut obsolete, mut needed): (Vec<_>, Vec<_>) = work.recorded_tasks()?.into_iter().partition(|task| {
         // A lagging node does not know the newest groups.
         task.target_group <= meta.last_shard_group_id
             && meta.live_group(ShardGroupId(task.target_group)).is_none()
     });
-    // Backups of one server share records. If it has others, their import may need these too.
+    // Backups of one server share records, so an unfinished import of a larger one needs all of them.
     let has_same_server = |task: &RecordedTask| finished.first().is_some_and(|it| may_share_server(task, it));
-    if needed.iter().filter(|task| has_same_server(task)).all(is_task_of(finished, meta)) {
+    let is_finished = is_task_of(finished, meta);
+    if needed
+        .iter()
+        .filter(|task| has_same_server(task))
+        .all(|task| task.server_id.is_some() && is_finished(task))
+    {
         obsolete.extend(needed.extract_if(.., |task| has_same_server(task)));
     }
     work.remove_tasks(&obsolete.into_iter().map(|task| task.name).collect())?;
-    Ok(!needed.is_empty())
+    Ok(needed)
 }
 
 /// Returns a sample that queries do not find. Names that InfluxQL cannot express are not looked up.
@@ -146,7 +160,7 @@ mod tests {
             work.save_record(name, &TaskRecord::default(), None).unwrap();
         }
         let meta = ClusterMeta { last_shard_group_id: 1, ..ClusterMeta::default() };
-        assert!(prune_records(&work, &[], &meta).unwrap());
+        assert_eq!(prune_records(&work, &[], &meta).unwrap().len(), 1);
         assert_eq!(Vec::from_iter(work.recorded_tasks().unwrap().into_iter().map(|it| it.name)), ["2-2-0"]);
     }
 }
