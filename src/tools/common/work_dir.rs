@@ -212,22 +212,26 @@ impl WorkDir {
 
     /// Returns the directory for an import into `cluster`: this one, unless another cluster had it first.
     pub(crate) fn for_cluster(self, cluster: u64) -> Result<Self> {
-        let target = target_cluster(self.path());
-        if target.is_none() && !self.recorded_tasks()?.is_empty() {
-            return Err(format!(
-                "{} is missing or corrupt, so the server of the earlier import is unknown; restore the file, \
-                 or delete the *.record files next to it to import everything again, which brings deleted \
-                 points back",
-                self.path().join(TARGET).display()
-            ));
-        }
         let path = self.path().join(format!("cluster-{cluster}"));
-        if target.map_or(!path.exists(), |target| target == cluster) {
-            return Ok(self);
+        if target_cluster(self.path()).map_or(!path.exists(), |target| target == cluster) {
+            return self.check_target().map(|()| self);
         }
         let mut nested = Self::open(&path)?;
         nested.parent = Some(Box::new(self));
         Ok(nested)
+    }
+
+    /// Fails if there are records, but their cluster is unknown.
+    fn check_target(&self) -> Result<()> {
+        if target_cluster(self.path()).is_some() || self.recorded_tasks()?.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "{} is missing or corrupt, so the server of the earlier import is unknown; restore the file, or \
+             delete the *.record files next to it to import everything again, which brings deleted points \
+             back",
+            self.path().join(TARGET).display()
+        ))
     }
 
     /// Assigns the result of [`for_cluster`](Self::for_cluster) to `cluster`, and deletes leftover temporary
@@ -436,8 +440,10 @@ impl WorkDir {
             self.directory.delete("", |name| name == TARGET)?;
             self.directory.remove()?;
         }
-        let unused_parent = self.parent.take().filter(|parent| target_cluster(parent.path()).is_none());
-        unused_parent.map_or(Ok(()), |parent| parent.remove())
+        match self.parent.take() {
+            Some(parent) if parent.directory.list("")?.files == [LOCK] => parent.directory.remove(),
+            _ => Ok(()),
+        }
     }
 
     /// Deletes the work files that the later steps of a migration do not need.
