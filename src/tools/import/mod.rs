@@ -216,8 +216,8 @@ fn prune_progress(work: &WorkDir, args: &ImportArgs, source: &Source, meta: &Clu
         })
     });
     outln!(
-        "note: {} was kept, because an import may still need its progress (databases: {}); delete it when the \
-         whole migration is done",
+        "note: {} was kept, because an import may still need its progress (databases: {}); delete it when \
+         the whole migration is done",
         work.path().display(),
         Vec::from_iter(databases.map(|database| database.name.as_str())).join(", ")
     );

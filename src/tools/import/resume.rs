@@ -69,8 +69,8 @@ pub(super) fn resume(
     Ok(Resumed { record: has_same_files.then_some(record), note })
 }
 
-/// Returns the unique names of the groups whose last import was interrupted or reported missing data. An older
-/// entry that names no server is taken to be from `source`.
+/// Returns the unique names of the groups whose last import was interrupted or reported missing data. An
+/// older entry that names no server is taken to be from `source`.
 pub(super) fn incomplete_groups(source: &Source, work: &WorkDir, cluster: u64) -> Result<BTreeSet<String>> {
     let mut names = work.incomplete_groups(cluster)?;
     for group in &source.groups {
