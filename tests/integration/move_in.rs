@@ -370,6 +370,11 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
             for name in [".tidemark-work", "paused"] {
                 fs::remove_file(work.join(name)).expect("failed to remove the file");
             }
+            // An import into another, stopped server must not disturb the migration.
+            let mut other = Node::start("[engine]\ncores = 1");
+            other.stop();
+            let work = work.to_str().expect("invalid UTF-8");
+            stdout_of_success(&tidemarkd(&other, &["import-influxdb", "-meta-only", "-work", work, from]));
         }
         let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };
         assert_eq!(client.write("db=plant&rp=year%20long", line).status, 204);

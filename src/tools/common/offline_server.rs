@@ -67,7 +67,7 @@ impl OfflineServer {
     }
 
     fn try_to_start(config_path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
-        let (dir, log) = (work.join("server"), work.join("server.log"));
+        let (dir, log) = (work.join("server"), work.join("offline-server.log"));
         // Clean up after a killed run.
         remove_socket_directory(&dir);
         DirBuilder::new().mode(0o700).create(&dir).map_err(failed_to("create directory", &dir))?;

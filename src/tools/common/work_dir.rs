@@ -152,7 +152,7 @@ fn layout() -> Layout {
     // after a date such as 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})(-[0-9a-f]{{16}})?");
     let files = [
-        r"lock|server\.log|server/socket".to_owned(),
+        r"lock|(offline-)?server\.log|server/socket".to_owned(),
         r"(target|target-names|paused|paused-durations|planned|import-incomplete)(\.tmp)?".to_owned(),
         format!(r"{BACKLOG_PREFIX}[0-9a-f]{{16}}(\.tmp)?"),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
@@ -249,8 +249,8 @@ impl WorkDir {
 
     /// Returns whether the release built from commit 7031218 used this directory to begin an online import
     /// into `cluster`. That release wrote the target file but no list of paused policies, while later
-    /// releases write the list first. An import into a stopped server is recognized by its server log, and
-    /// does not count.
+    /// releases write the list first. Its imports into a stopped server do not count. They left a
+    /// `server.log`, a name that later releases do not use.
     pub(crate) fn has_legacy_migration(&self, cluster: u64) -> bool {
         let is_absent = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
         target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")
