@@ -179,6 +179,18 @@ fn records_of_an_earlier_release_stay_with_their_source() {
 }
 
 #[test]
+fn repeating_a_group_of_an_earlier_release_is_noted() {
+    for (flag, note) in [("-ignore-missing", "repeat any delete"), ("-reimport", "are not updated")] {
+        let UnfinishedImport { source, backup, target } = UnfinishedImport::new();
+        let work = backup.sibling("tidemark-move-in");
+        downgrade_records(&work);
+        write(&source, "d", &["m k=5 1001"]);
+        import(&portable_backup(&source), &target, &format!("-work {} {flag}", work.display()))
+            .fails_with(note);
+    }
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

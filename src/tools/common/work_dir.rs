@@ -63,10 +63,8 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
-    /// Returns whether the task read values, but an earlier release recorded nothing to check them with.
-    pub(crate) fn needs_upgrade(&self, record: &TaskRecord) -> bool {
-        let has_values = record.measurements.iter().any(|totals| totals.values > 0 || totals.skipped > 0);
-        has_values && self.samples.is_empty() && self.types.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.samples.is_empty() && self.types.is_empty()
     }
 }
 
@@ -317,7 +315,7 @@ impl WorkDir {
         Ok(self.directory.list("")?.files.iter().filter_map(parse).collect())
     }
 
-    /// Durably renames a task's record and skipped values, if only the old name has a record.
+    /// Durably renames a task's record and skipped values. Does nothing if `new` already has a record.
     pub(crate) fn rename_task(&self, old: &str, new: &str) -> Result<()> {
         let path = |name: &str, extension: &str| self.path().join(format!("{name}.{extension}"));
         if !self.has_record(old) || self.has_record(new) {
@@ -331,10 +329,11 @@ impl WorkDir {
         Ok(())
     }
 
-    /// Durably marks a task as not completed. The totals stay, so that it can report a changed source.
-    pub(crate) fn reset_task(&self, name: &str) -> Result<()> {
-        let (record, _) = self.load_record(name).ok().flatten().unwrap_or_default();
-        self.save_record(name, &record, None)
+    /// Durably marks the task `name` as not completed. It keeps its totals, or else gets those of the task
+    /// `fallback`, so that it can report a changed source.
+    pub(crate) fn reset_task(&self, name: &str, fallback: &str) -> Result<()> {
+        let earlier = [name, fallback].into_iter().find_map(|name| self.load_record(name).ok().flatten());
+        self.save_record(name, &earlier.unwrap_or_default().0, None)
     }
 
     /// Deletes the records and other files of the named tasks.
@@ -484,7 +483,7 @@ mod tests {
         let load = || work.load_record("1-1-0").unwrap().map(|(record, samples)| (record, samples.is_some()));
         work.save_record("1-1-0", &record, Some(Default::default())).unwrap();
         assert_eq!(load(), Some((record.clone(), true)));
-        work.reset_task("1-1-0").unwrap();
+        work.reset_task("1-1-0", "2-2-0").unwrap();
         assert_eq!(load(), Some((record, false)));
     }
 
@@ -528,7 +527,7 @@ mod tests {
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         std::fs::write(work.path().join("1-1-0.record"), "").unwrap();
         assert!(work.load_record("1-1-0").is_err());
-        work.reset_task("1-1-0").unwrap();
+        work.reset_task("1-1-0", "2-2-0").unwrap();
         assert!(matches!(work.load_record("1-1-0"), Ok(Some((_, None)))));
     }
 }

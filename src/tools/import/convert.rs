@@ -99,8 +99,11 @@ pub(crate) fn convert(
     meta: &ClusterMeta,
     work: &WorkDir,
 ) -> Result<TaskOutcome> {
-    let (earlier, mut notes) = (work.load_record(&task.name())?, Vec::new());
-    if let Some((record, Some(completion))) = &earlier {
+    let earlier = work.load_record(&task.recorded_name(work))?;
+    // A record that still has its legacy name is already known not to match.
+    if let Some((record, Some(completion))) = &earlier
+        && work.has_record(&task.name())
+    {
         // The comparison rewrites the list of skipped values, so an interrupted one must run again.
         let outdated = TaskRecord { fingerprint: 0, ..record.clone() };
         work.save_record(&task.name(), &outdated, Some(completion.clone()))?;
@@ -116,8 +119,8 @@ pub(crate) fn convert(
             work.save_record(&task.name(), &record, Some(converted.completion))?;
             return Ok(TaskOutcome::Imported(record));
         }
-        notes.push(IMPORTED_AGAIN);
     }
+    let mut notes = Vec::from_iter(matches!(earlier, Some((_, Some(_)))).then_some(IMPORTED_AGAIN));
     let register = |fields: &[FieldDefinition]| target.register_fields(&task.target, fields);
     let Converted { files, mut record, completion } =
         match write_files(task, work, SkippedList::Replace, &register)? {
@@ -140,11 +143,12 @@ pub(super) fn recover_completion(
     task: &ImportTask,
     work: &WorkDir,
     record: &TaskRecord,
+    completion: &Completion,
     decide_types: &DecideTypes<'_>,
 ) -> Result<Option<Completion>> {
     let Ok(converted) = write_files(task, work, SkippedList::Keep, decide_types)? else { return Ok(None) };
     remove_files(&converted.files, work);
-    Ok((converted.record.measurements == record.measurements).then_some(converted.completion))
+    Ok(converted.matches(record, completion).then_some(converted.completion))
 }
 
 /// What a conversion does with the task's list of skipped values.

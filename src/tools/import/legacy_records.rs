@@ -15,7 +15,7 @@ use tidemark_line_protocol::format::put_field_key;
 
 use super::convert::{ImportTask, recover_completion};
 use super::source::Source;
-use crate::common::work_dir::{TaskRecord, WorkDir};
+use crate::common::work_dir::{Completion, TaskRecord, WorkDir};
 use crate::{Result, failed_to};
 
 /// Assigns to `source` the records that were made from exactly its files.
@@ -39,33 +39,48 @@ pub(super) fn upgrade_records(tasks: &[ImportTask], work: &WorkDir, workers: usi
     for task in tasks {
         let name = task.recorded_name(work);
         match work.load_record(&name)? {
-            Some((record, Some(completion))) if completion.needs_upgrade(&record) => {
-                _ = jobs.send((task, record))
+            Some((record, Some(completion))) if is_unverified(task, &record, &completion, work) => {
+                _ = jobs.send((task, record, completion));
             }
-            // An upgrade may have been interrupted before its last step.
             _ => work.rename_task(&name, &task.name())?,
         }
     }
     if !queue.is_empty() {
         outln!("reading the source to check {} tasks that an earlier release completed", queue.len());
     }
-    let run = || queue.try_iter().try_for_each(|(task, record)| upgrade(task, &record, work));
+    let run = || {
+        queue.try_iter().try_for_each(|(task, record, completion)| upgrade(task, &record, &completion, work))
+    };
     std::thread::scope(|scope| {
         let threads = Vec::from_iter((0..workers.min(queue.len())).map(|_| scope.spawn(run)));
         threads.into_iter().try_for_each(|thread| thread.join().expect("BUG: a worker panicked"))
     })
 }
 
-fn upgrade(task: &ImportTask, record: &TaskRecord, work: &WorkDir) -> Result<()> {
+/// Returns whether the earlier result of `task` has values, but is not yet known to match the source.
+pub(super) fn is_unverified(
+    task: &ImportTask,
+    record: &TaskRecord,
+    completion: &Completion,
+    work: &WorkDir,
+) -> bool {
+    let has_values = record.measurements.iter().any(|totals| totals.values > 0 || totals.skipped > 0);
+    has_values && (completion.is_empty() || !work.has_record(&task.name()))
+}
+
+fn upgrade(task: &ImportTask, record: &TaskRecord, earlier: &Completion, work: &WorkDir) -> Result<()> {
     let name = task.recorded_name(work);
     let path = work.path().join(format!("{name}.txt"));
     let decide_types = |fields: &[FieldDefinition]| match File::open(&path) {
+        _ if !earlier.is_empty() => Ok(earlier.types.clone()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(fields.to_vec()),
         file => {
             file.and_then(|it| target_types(fields, BufReader::new(it))).map_err(failed_to("read", &path))
         }
     };
-    let Some(completion) = recover_completion(task, work, record, &decide_types)? else { return Ok(()) };
+    let Some(completion) = recover_completion(task, work, record, earlier, &decide_types)? else {
+        return Ok(());
+    };
     work.save_record(&name, record, Some(completion))?;
     work.rename_task(&name, &task.name())
 }

@@ -10,6 +10,7 @@ use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
 
 use super::convert::ImportTask;
+use super::legacy_records::is_unverified;
 use super::lookup::{as_query_text, is_reserved, times_on_target};
 use super::source::{Source, SourceGroup};
 use crate::Result;
@@ -38,10 +39,11 @@ pub(super) fn resume(
         return Ok(Resumed::default());
     };
     let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
+    let is_unverified = is_unverified(task, &record, &completion, work);
     let problem = match find_absent(&completion.samples, &task.group, target) {
-        Ok(_) if completion.needs_upgrade(&record) => Some(
-            "could not be checked: the record of an earlier release does not match this source, or its list \
-             of skipped values is missing"
+        Ok(_) if is_unverified => Some(
+            "could not be checked: the record of an earlier release does not match this source (if it is \
+             from another server, use another -work), or its list of skipped values is missing"
                 .to_owned(),
         ),
         Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
@@ -57,7 +59,7 @@ pub(super) fn resume(
     if let Some(problem) = note.take_if(|_| !ignore_missing) {
         let caveat = match has_same_files {
             true => "",
-            false if completion.needs_upgrade(&record) => "; either flag imports this group again",
+            false if is_unverified => "; the deleted points of this group return with either flag",
             false => "; if this group has changed in the source, its deleted points return with either flag",
         };
         record.data_loss_messages.push(format!(
@@ -100,7 +102,7 @@ pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -
     let Some(SourceGroup { server_id, .. }) = source.groups.first() else { return Ok(()) };
     // A record of an unknown server stays as it is. The new one takes precedence for this source.
     let mut tasks = work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta));
-    tasks.try_for_each(|task| work.reset_task(&task.name_for(*server_id)))
+    tasks.try_for_each(|task| work.reset_task(&task.name_for(*server_id), &task.name))
 }
 
 /// Deletes the records whose target group is gone. Also deletes all records of one source server, if its
