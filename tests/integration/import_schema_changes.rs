@@ -191,6 +191,15 @@ fn repeating_a_group_of_an_earlier_release_is_noted() {
 }
 
 #[test]
+fn finish_allows_renames_although_other_progress_stays() {
+    let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
+    execute(&other, "ALTER DATABASE d RENAME TO e");
+    unfinished.migrate(&portable_backup(&other), &unfinished.target);
+    execute(&unfinished.target, "ALTER DATABASE e RENAME TO f");
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

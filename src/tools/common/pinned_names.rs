@@ -53,6 +53,13 @@ impl PinnedNames {
         work.save(NAMES, &self)
     }
 
+    /// Removes the names from those in the work directory durably.
+    pub(crate) fn release(&self, work: &WorkDir) -> Result<()> {
+        let mut saved = Self::load(work)?;
+        saved.names.retain(|name| !self.names.contains(name));
+        work.save(NAMES, &saved)
+    }
+
     /// Like [`check`](Self::check), for the names that earlier runs have saved.
     pub(crate) fn check_saved(work: &WorkDir, target: &ClusterMeta) -> Result<()> {
         Self::load(work)?.check(target).map_err(|error| {
