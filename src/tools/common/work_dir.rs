@@ -211,7 +211,9 @@ impl WorkDir {
     /// Returns the directory for an import into `cluster`: this one, unless another cluster had it first.
     pub(crate) fn for_cluster(self, cluster: u64) -> Result<Self> {
         let path = self.path().join(format!("cluster-{cluster}"));
-        if target_cluster(self.path()).map_or(!path.exists(), |target| target == cluster) {
+        let target =
+            target_cluster(self.path()).or_else(|| Some(self.paused_policies().ok()?.first()?.cluster_id));
+        if target.map_or(!path.exists(), |target| target == cluster) {
             return self.check_target().map(|()| self);
         }
         let mut nested = Self::open(&path)?;
@@ -473,7 +475,7 @@ fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
 
 #[cfg(test)]
 mod tests {
-    use super::{TaskRecord, WorkDir};
+    use super::{PausedPolicy, TaskRecord, WorkDir};
 
     #[test]
     fn reset_task_stays_incomplete_and_keeps_its_totals() {
@@ -519,6 +521,15 @@ mod tests {
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
         work.save_record("1-1-0", &TaskRecord::default(), None).unwrap();
         assert!(work.for_cluster(1).is_err_and(|error| error.contains("missing or corrupt")));
+    }
+
+    #[test]
+    fn paused_policies_identify_the_cluster_without_a_target_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || WorkDir::open(&dir.path().join("work")).unwrap();
+        open().add_paused_policies(&[(PausedPolicy { cluster_id: 1, policy_id: 5 }, 9)]).unwrap();
+        open().for_cluster(2).unwrap().begin(2).unwrap();
+        assert_eq!(open().for_cluster(1).unwrap().paused_policies().unwrap().len(), 1);
     }
 
     #[test]
