@@ -191,12 +191,15 @@ fn repeating_a_group_of_an_earlier_release_is_noted() {
 }
 
 #[test]
-fn finish_allows_renames_although_other_progress_stays() {
+fn rename_stops_only_the_imports_that_use_the_name() {
     let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
     execute(&other, "ALTER DATABASE d RENAME TO e");
     unfinished.migrate(&portable_backup(&other), &unfinished.target);
     execute(&unfinished.target, "ALTER DATABASE e RENAME TO f");
     unfinished.assert_resume_keeps_deletes();
+    unfinished.migrate(&portable_backup(&node_with(&["m k=1 1"])), &unfinished.target);
+    execute(&unfinished.target, "ALTER DATABASE d RENAME TO g");
+    import(&unfinished.backup, &unfinished.target, "").fails_with("d was renamed to g");
 }
 
 #[test]

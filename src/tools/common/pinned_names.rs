@@ -1,5 +1,7 @@
 //! Detects the rename of a database or retention policy that a restore or import addresses by name.
 
+use std::collections::BTreeSet;
+
 use tidemark_engine::binary_struct;
 use tidemark_meta::ClusterMeta;
 
@@ -53,16 +55,25 @@ impl PinnedNames {
         work.save(NAMES, &self)
     }
 
-    /// Removes the names from those in the work directory durably.
-    pub(crate) fn release(&self, work: &WorkDir) -> Result<()> {
-        let mut saved = Self::load(work)?;
-        saved.names.retain(|name| !self.names.contains(name));
-        work.save(NAMES, &saved)
+    /// Keeps the objects of `target` that were pinned under a name in `schema`.
+    fn restrict(self, schema: &Schema, target: &ClusterMeta) -> Self {
+        let (pinned, mut names) = (BTreeSet::from_iter(self.names), Vec::new());
+        let pin = |id: u64, name: &String| pinned.get(&(id, name.clone())).cloned();
+        for info in &target.databases {
+            for database in &schema.databases {
+                let Some(name) = pin(info.id.0, &database.name) else { continue };
+                names.push(name);
+                for policy in &info.retention_policies {
+                    names.extend(database.policies.iter().filter_map(|it| pin(policy.id.0, &it.name)));
+                }
+            }
+        }
+        Self { cluster_id: self.cluster_id, names }
     }
 
-    /// Like [`check`](Self::check), for the names that earlier runs have saved.
-    pub(crate) fn check_saved(work: &WorkDir, target: &ClusterMeta) -> Result<()> {
-        Self::load(work)?.check(target).map_err(|error| {
+    /// Like [`check`](Self::check), for the names in `schema` that earlier runs have saved.
+    pub(crate) fn check_saved(work: &WorkDir, schema: &Schema, target: &ClusterMeta) -> Result<()> {
+        Self::load(work)?.restrict(schema, target).check(target).map_err(|error| {
             format!("{error}, or delete {} to import into the old name", work.path().join(NAMES).display())
         })
     }
@@ -98,13 +109,17 @@ mod tests {
         let databases = vec![Database { name: "a".into(), policies, ..Database::default() }];
         let dir = tempfile::tempdir().unwrap();
         let work = WorkDir::open(&dir.path().join("work")).unwrap();
-        PinnedNames::new(&Schema { databases, ..Schema::default() }, &meta("a1.r2 b3")).save(&work).unwrap();
-        let check = |target: &str| PinnedNames::check_saved(&work, &meta(target));
+        let schema = Schema { databases, ..Schema::default() };
+        PinnedNames::new(&schema, &meta("a1.r2 b3")).save(&work).unwrap();
+        let check = |target: &str| PinnedNames::check_saved(&work, &schema, &meta(target));
         assert!(check("b1.r2 a3").unwrap_err().starts_with("database a was renamed to b"));
         assert!(check("a1.s2.r4").unwrap_err().starts_with("retention policy a.r was renamed to s"));
         assert_eq!(check("a1.r2 c3"), Ok(()));
         assert_eq!(check("a4.r5"), Ok(()));
-        assert_eq!(PinnedNames::check_saved(&work, &ClusterMeta { cluster_id: 2, ..meta("b1") }), Ok(()));
+        assert_eq!(
+            PinnedNames::check_saved(&work, &schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }),
+            Ok(())
+        );
         std::fs::write(work.path().join(NAMES), "").unwrap();
         assert!(check("a1.r2").unwrap_err().contains("delete the file"));
     }

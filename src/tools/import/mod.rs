@@ -128,7 +128,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         );
     }
     let retention = Retention { source: &source, target: &target, work: &work };
-    PinnedNames::check_saved(&work, &before)?;
+    PinnedNames::check_saved(&work, &source.schema, &before)?;
     retention.record_new_policies()?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
     if args.finish && !args.ignore_missing {
@@ -147,7 +147,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
     }
-    if is_last_step(args) {
+    let is_last_step = !is_online && !args.meta_only || args.finish;
+    if is_last_step {
         let incomplete =
             source.groups.iter().filter(|group| incomplete_groups.contains(&group.unique_name()));
         let missing = match &totals {
@@ -180,6 +181,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     totals.iter().for_each(Totals::print);
     outln!("{}", metadata.totals());
     if is_complete && prune_progress(&work, args, &source, &after?)? {
+        // Only an online migration has later steps that need the directory.
         match args.finish || !is_online {
             true => work.remove()?,
             false => work.clean()?,
@@ -200,19 +202,11 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     Ok(is_complete)
 }
 
-/// Returns whether this run ends the migration of its source.
-fn is_last_step(args: &ImportArgs) -> bool {
-    args.finish || args.host.is_empty() && !args.meta_only
-}
-
-/// After a successful run, deletes the progress that no other import needs. Returns whether it was all.
+/// After a successful run, deletes the records that no other import needs. Returns whether none remain.
 fn prune_progress(work: &WorkDir, args: &ImportArgs, source: &Source, meta: &ClusterMeta) -> Result<bool> {
     let has_incomplete = !work.incomplete_groups(meta.cluster_id)?.is_empty();
     // An incomplete import may share tasks with this one.
     let finished = if has_incomplete || args.meta_only { &[] } else { source.groups.as_slice() };
-    if !has_incomplete && is_last_step(args) {
-        PinnedNames::new(&source.schema, meta).release(work)?;
-    }
     let remaining = prune_records(work, finished, meta)?;
     if remaining.is_empty() {
         return Ok(true);
