@@ -203,6 +203,18 @@ fn rename_stops_only_the_imports_that_use_the_name() {
 }
 
 #[test]
+fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
+    let unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
+    execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
+    import(&unfinished.backup, &unfinished.target, "").fails_with("d.autogen seems to have been renamed");
+    execute(&unfinished.target, "ALTER DATABASE e RENAME TO d");
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
 fn resumed_import_reports_deleted_values_until_they_are_accepted() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
     let mut backup = portable_backup(&node);

@@ -9,14 +9,37 @@ use std::io::{self, BufRead, BufReader, ErrorKind};
 
 use tidemark_cli::outln;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{FieldType, series_key};
+use tidemark_engine::model::{FieldType, ShardGroupId, series_key};
 use tidemark_line_protocol::LineEndScanner;
 use tidemark_line_protocol::format::put_field_key;
+use tidemark_meta::ClusterMeta;
 
 use super::convert::{ImportTask, recover_completion};
 use super::source::Source;
 use crate::common::work_dir::{Completion, TaskRecord, WorkDir};
 use crate::{Result, failed_to};
+
+/// Fails if a task of `source` imported into a retention policy that now has another name. Earlier releases
+/// pinned no names, so the records are the only evidence.
+pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
+    let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
+    for task in work.recorded_tasks()?.into_iter().filter(|task| task.server_id.is_none()) {
+        let id = ShardGroupId(task.target_group);
+        if let Some(group) = groups.get(&task.source_group)
+            && meta.live_group(id).is_some_and(|target| target.range().overlaps(&group.time_range()))
+            && meta
+                .retention_policy(&group.database, &group.policy)
+                .is_none_or(|it| it.shard_groups.get(id).is_none())
+        {
+            return Err(format!(
+                "{}.{} seems to have been renamed since an earlier release began to import it; rename it \
+                 back, or use another -work if that import had another source",
+                group.database, group.policy
+            ));
+        }
+    }
+    Ok(())
+}
 
 /// Assigns to `source` the records that were made from exactly its files.
 pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
