@@ -211,14 +211,22 @@ impl WorkDir {
     /// Returns the directory for an import into `cluster`: this one, unless another cluster had it first.
     pub(crate) fn for_cluster(self, cluster: u64) -> Result<Self> {
         let path = self.path().join(format!("cluster-{cluster}"));
-        let target =
-            target_cluster(self.path()).or_else(|| Some(self.paused_policies().ok()?.first()?.cluster_id));
-        if target.map_or(!path.exists(), |target| target == cluster) {
+        if self.cluster().map_or(!path.exists(), |target| target == cluster) {
             return self.check_target().map(|()| self);
         }
         let mut nested = Self::open(&path)?;
         nested.parent = Some(Box::new(self));
         Ok(nested)
+    }
+
+    /// Returns the cluster whose progress this is, from the first readable file that names it.
+    fn cluster(&self) -> Option<u64> {
+        let paused = || Some(self.paused_policies().ok()?.first()?.cluster_id);
+        let incomplete = || {
+            let (cluster, groups): (u64, Vec<String>) = self.load_or_default(INCOMPLETE).ok()?;
+            (!groups.is_empty()).then_some(cluster)
+        };
+        target_cluster(self.path()).or_else(paused).or_else(incomplete)
     }
 
     /// Fails if there are records, but their cluster is unknown.
