@@ -41,9 +41,12 @@ pub(super) fn resume(
     let (group, has_same_files) = (task.group.name(), record.fingerprint == task.group.fingerprint());
     let is_unverified = is_unverified(task, &record, &completion, work);
     let problem = match find_absent(&completion.samples, &task.group, target) {
+        Ok(_) if is_unverified && has_same_files => Some(
+            "could not be checked: a source file or its list of skipped values is damaged or missing"
+                .to_owned(),
+        ),
         Ok(_) if is_unverified => Some(
-            "could not be checked: the record of an earlier release does not match this source (if it is \
-             from another server, use another -work), or its list of skipped values is missing"
+            "an earlier release's record does not match this source (for another server, use another -work)"
                 .to_owned(),
         ),
         Ok(absent) => absent.map(|SamplePoint { key, time, .. }| {
