@@ -209,7 +209,11 @@ fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
     downgrade_records(&work);
     std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
     execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
-    import(&unfinished.backup, &unfinished.target, "").fails_with("d.autogen seems to have been renamed");
+    import(&unfinished.backup, &unfinished.target, "")
+        .fails_with("d or its retention policy autogen was renamed");
+    let other = node_with(&["m v=1 1"]);
+    execute(&other, "ALTER DATABASE d RENAME TO unrelated");
+    unfinished.migrate(&portable_backup(&other), &unfinished.target);
     execute(&unfinished.target, "ALTER DATABASE e RENAME TO d");
     unfinished.assert_resume_keeps_deletes();
 }

@@ -15,25 +15,32 @@ use tidemark_line_protocol::format::put_field_key;
 use tidemark_meta::ClusterMeta;
 
 use super::convert::{ImportTask, recover_completion};
-use super::source::Source;
-use crate::common::work_dir::{Completion, TaskRecord, WorkDir};
+use super::source::{Source, SourceGroup};
+use crate::common::work_dir::{Completion, RecordedTask, TaskRecord, WorkDir};
 use crate::{Result, failed_to};
+
+/// Returns the records without a server id that were made from exactly the files of `source`.
+fn matching_records<'a>(source: &'a Source, work: &WorkDir) -> Result<Vec<(RecordedTask, &'a SourceGroup)>> {
+    let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
+    let with_group = |task: RecordedTask| {
+        let group = *groups.get(&task.source_group).filter(|_| task.server_id.is_none())?;
+        // A corrupt record is reported when its task runs.
+        let (record, _) = work.load_record(&task.name).ok()??;
+        (record.fingerprint == group.fingerprint()).then_some((task, group))
+    };
+    Ok(work.recorded_tasks()?.into_iter().filter_map(with_group).collect())
+}
 
 /// Fails if a task of `source` imported into a retention policy that now has another name. Earlier releases
 /// pinned no names, so the records are the only evidence.
 pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
-    let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
-    for task in work.recorded_tasks()?.into_iter().filter(|task| task.server_id.is_none()) {
-        let id = ShardGroupId(task.target_group);
-        if let Some(group) = groups.get(&task.source_group)
-            && meta.live_group(id).is_some_and(|target| target.range().overlaps(&group.time_range()))
-            && meta
-                .retention_policy(&group.database, &group.policy)
-                .is_none_or(|it| it.shard_groups.get(id).is_none())
-        {
+    for (task, group) in matching_records(source, work)? {
+        let (id, policy) =
+            (ShardGroupId(task.target_group), meta.retention_policy(&group.database, &group.policy));
+        if meta.live_group(id).is_some() && policy.is_none_or(|it| it.shard_groups.get(id).is_none()) {
             return Err(format!(
-                "{}.{} seems to have been renamed since an earlier release began to import it; rename it \
-                 back, or use another -work if that import had another source",
+                "database {} or its retention policy {} was renamed during the import; rename it back and \
+                 run the same command again",
                 group.database, group.policy
             ));
         }
@@ -41,17 +48,10 @@ pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta)
     Ok(())
 }
 
-/// Assigns to `source` the records that were made from exactly its files.
+/// Assigns the matching records to `source`.
 pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
-    let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
-    for task in work.recorded_tasks()?.into_iter().filter(|task| task.server_id.is_none()) {
-        // A corrupt record is reported when its task runs.
-        if let Some(group) = groups.get(&task.source_group)
-            && let Ok(Some((record, _))) = work.load_record(&task.name)
-            && record.fingerprint == group.fingerprint()
-        {
-            work.rename_task(&task.name, &task.name_for(group.server_id))?;
-        }
+    for (task, group) in matching_records(source, work)? {
+        work.rename_task(&task.name, &task.name_for(group.server_id))?;
     }
     Ok(())
 }
