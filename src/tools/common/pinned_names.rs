@@ -74,7 +74,10 @@ impl PinnedNames {
     /// Like [`check`](Self::check), for the names in `schema` that earlier runs have saved.
     pub(crate) fn check_saved(work: &WorkDir, schema: &Schema, target: &ClusterMeta) -> Result<()> {
         Self::load(work)?.restrict(schema, target).check(target).map_err(|error| {
-            format!("{error}, or delete {} to import into the old name", work.path().join(NAMES).display())
+            format!(
+                "{error}, or delete {} to import into the old name, which ends this check for every source",
+                work.path().join(NAMES).display()
+            )
         })
     }
 

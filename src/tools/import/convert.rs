@@ -43,7 +43,7 @@ const SOURCE_CHANGED: &str = "the source changed since an earlier import; new va
 
 /// The note for a completed task that ran again without `-reimport`.
 const IMPORTED_AGAIN: &str =
-    "was imported again because its files changed; repeat any delete that you ran on it before then";
+    "imported again because its files changed; repeat any delete that you ran between the two imports";
 
 pub(crate) enum TaskOutcome {
     Imported(TaskRecord),

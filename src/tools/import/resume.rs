@@ -42,7 +42,8 @@ pub(super) fn resume(
     let is_unverified = is_unverified(task, &record, &completion, work);
     let problem = match find_absent(&completion.samples, &task.group, target) {
         Ok(_) if is_unverified && has_same_files => Some(
-            "could not be checked: a source file or its list of skipped values is damaged or missing"
+            "could not be checked: a source file, or a list of skipped values in the work directory, is \
+             damaged or missing"
                 .to_owned(),
         ),
         Ok(_) if is_unverified => Some(
