@@ -204,16 +204,15 @@ fn rename_stops_only_the_imports_that_use_the_name() {
 
 #[test]
 fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
-    let unfinished = UnfinishedImport::new();
+    let mut unfinished = UnfinishedImport::new();
     let work = unfinished.backup.sibling("tidemark-move-in");
     downgrade_records(&work);
     std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
     execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
-    import(&unfinished.backup, &unfinished.target, "")
-        .fails_with("d or its retention policy autogen was renamed");
-    let other = node_with(&["m v=1 1"]);
-    execute(&other, "ALTER DATABASE d RENAME TO unrelated");
-    unfinished.migrate(&portable_backup(&other), &unfinished.target);
+    for path in ["repository", "./repository"] {
+        unfinished.backup.path = unfinished.backup.sibling(path);
+        import(&unfinished.backup, &unfinished.target, "").fails_with("seems to have been renamed");
+    }
     execute(&unfinished.target, "ALTER DATABASE e RENAME TO d");
     unfinished.assert_resume_keeps_deletes();
 }

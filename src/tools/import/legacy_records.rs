@@ -3,7 +3,7 @@
 //! A record is assigned to a source only if its fingerprint or checksums match. Samples and types are derived
 //! from the source again, and are saved only if the result has the record's checksums.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 
@@ -19,28 +19,45 @@ use super::source::{Source, SourceGroup};
 use crate::common::work_dir::{Completion, RecordedTask, TaskRecord, WorkDir};
 use crate::{Result, failed_to};
 
-/// Returns the records without a server id that were made from exactly the files of `source`.
-fn matching_records<'a>(source: &'a Source, work: &WorkDir) -> Result<Vec<(RecordedTask, &'a SourceGroup)>> {
+/// Returns the tasks that may be from `source`, each with its group.
+fn candidates<'a>(source: &'a Source, work: &WorkDir) -> Result<Vec<(RecordedTask, &'a SourceGroup)>> {
     let groups = HashMap::<_, _>::from_iter(source.groups.iter().map(|group| (group.id, group)));
     let with_group = |task: RecordedTask| {
-        let group = *groups.get(&task.source_group).filter(|_| task.server_id.is_none())?;
-        // A corrupt record is reported when its task runs.
-        let (record, _) = work.load_record(&task.name).ok()??;
-        (record.fingerprint == group.fingerprint()).then_some((task, group))
+        let group = *groups.get(&task.source_group)?;
+        task.server_id.is_none_or(|id| id == group.server_id).then_some((task, group))
     };
     Ok(work.recorded_tasks()?.into_iter().filter_map(with_group).collect())
 }
 
-/// Fails if a task of `source` imported into a retention policy that now has another name. Earlier releases
-/// pinned no names, so the records are the only evidence.
+/// Returns whether the task has a readable record that was made from exactly the files of `group`.
+fn has_same_files(task: &RecordedTask, group: &SourceGroup, work: &WorkDir) -> bool {
+    matches!(work.load_record(&task.name), Ok(Some((record, _))) if record.fingerprint == group.fingerprint())
+}
+
+/// Fails if a task of `source` may have imported into a retention policy that now has another name. Earlier
+/// releases pinned no names, so the records are the only evidence.
 pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
-    for (task, group) in matching_records(source, work)? {
-        let (id, policy) =
-            (ShardGroupId(task.target_group), meta.retention_policy(&group.database, &group.policy));
-        if meta.live_group(id).is_some() && policy.is_none_or(|it| it.shard_groups.get(id).is_none()) {
+    let (in_place, elsewhere): (Vec<_>, Vec<_>) =
+        candidates(source, work)?.into_iter().partition(|(task, group)| {
+            let policy = meta.retention_policy(&group.database, &group.policy);
+            policy.is_some_and(|it| it.shard_groups.get(ShardGroupId(task.target_group)).is_some())
+        });
+    let unchanged =
+        HashSet::<_>::from_iter(in_place.iter().map(|(_, group)| (&group.database, &group.policy)));
+    for (task, group) in elsewhere {
+        let target = meta.live_group(ShardGroupId(task.target_group));
+        if !target.is_some_and(|it| it.range().overlaps(&group.time_range())) {
+            continue;
+        }
+        let completion = work.load_record(&task.name).ok().flatten().and_then(|(_, it)| it);
+        let is_legacy = task.server_id.is_none() || completion.is_some_and(|it| it.is_empty());
+        // If the policy has records under its own name, this one is from another server unless it matches.
+        if is_legacy
+            && (!unchanged.contains(&(&group.database, &group.policy)) || has_same_files(&task, group, work))
+        {
             return Err(format!(
-                "database {} or its retention policy {} was renamed during the import; rename it back and \
-                 run the same command again",
+                "database {} or its retention policy {} seems to have been renamed during an earlier \
+                 release's import; rename it back, or use another -work if this source was never imported",
                 group.database, group.policy
             ));
         }
@@ -48,10 +65,12 @@ pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta)
     Ok(())
 }
 
-/// Assigns the matching records to `source`.
+/// Assigns to `source` the records that were made from exactly its files.
 pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
-    for (task, group) in matching_records(source, work)? {
-        work.rename_task(&task.name, &task.name_for(group.server_id))?;
+    for (task, group) in candidates(source, work)? {
+        if task.server_id.is_none() && has_same_files(&task, group, work) {
+            work.rename_task(&task.name, &task.name_for(group.server_id))?;
+        }
     }
     Ok(())
 }
