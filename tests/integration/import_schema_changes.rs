@@ -264,6 +264,22 @@ fn import_detects_a_rename_until_it_is_finished() {
 }
 
 #[test]
+fn finish_needs_each_database_and_policy_that_was_not_dropped() {
+    let node = node_with(&["m v=1 1"]);
+    let backup = portable_backup(&node);
+    execute(&node, "ALTER RETENTION POLICY autogen ON d RENAME TO r");
+    import(&backup, &node, "-finish").fails_with("lacks retention policy d.autogen");
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    import(&backup, &node, "-finish").fails_with("lacks database d");
+    import(&backup, &node, "-finish -ignore-missing").succeeds();
+    for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
+        import(&backup, &node, "").succeeds();
+        execute(&node, statement);
+        import(&backup, &node, "-finish").succeeds();
+    }
+}
+
+#[test]
 fn finish_reports_a_renamed_policy_that_stays_paused() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");

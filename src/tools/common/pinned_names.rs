@@ -81,6 +81,16 @@ impl PinnedNames {
         })
     }
 
+    /// Returns the names that earlier runs have saved for objects that `target` has dropped since.
+    pub(crate) fn dropped(work: &WorkDir, target: &ClusterMeta) -> Result<BTreeSet<String>> {
+        let Self { cluster_id, mut names } = Self::load(work)?;
+        let live = BTreeSet::from_iter(target.databases.iter().flat_map(|database| {
+            database.retention_policies.iter().map(|it| it.id.0).chain([database.id.0])
+        }));
+        names.retain(|(id, _)| cluster_id == target.cluster_id && !live.contains(id));
+        Ok(names.into_iter().map(|(_, name)| name).collect())
+    }
+
     /// Fails if a pinned object has another name in `target`. A dropped object is not an error.
     pub(crate) fn check(&self, target: &ClusterMeta) -> Result<()> {
         let check = |kind: &str, id: u64, new: &str| {

@@ -19,6 +19,8 @@ use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::NeededPoints;
+use crate::common::metadata::expiry::MONITOR_DATABASE;
+use crate::common::pinned_names::PinnedNames;
 use crate::common::units::now_ns;
 use crate::common::work_dir::WorkDir;
 
@@ -34,6 +36,32 @@ struct Sample {
     time: i64,
     key: String,
     field: String,
+}
+
+/// Fails if the target lacks a database or retention policy of the source, unless it was imported and dropped.
+pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkDir) -> Result<()> {
+    let (dropped, mut absent) = (PinnedNames::dropped(work, meta)?, Vec::new());
+    let databases = source.schema.databases.iter();
+    for database in databases.filter(|it| it.name != MONITOR_DATABASE && !dropped.contains(&it.name)) {
+        let Some(info) = meta.database(&database.name) else {
+            absent.push(format!("database {}", database.name));
+            continue;
+        };
+        for policy in &database.policies {
+            if info.retention_policy(&policy.name).is_none() && !dropped.contains(&policy.name) {
+                absent.push(format!("retention policy {}.{}", database.name, policy.name));
+            }
+        }
+    }
+    if absent.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "nothing was changed, because the server lacks {}; check -host\n\
+         if you renamed any, rename them back until -finish is done; if you dropped them, add -ignore-missing\n\
+         if this source has not been imported, run the command without -finish first",
+        absent.join(", ")
+    ))
 }
 
 /// Fails if the target lacks points that the missed windows of a new query need. The `incomplete` groups are
@@ -196,7 +224,8 @@ pub(super) fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Optio
     let count = absent.count();
     (count > 0).then(|| {
         format!(
-            "{count} shard groups of the source are not on the server; to import them, run without -finish"
+            "{count} shard groups of the source are not on the server under their names; unless you \
+             renamed or dropped them, run without -finish to import them"
         )
     })
 }

@@ -66,7 +66,9 @@ use super::common::pinned_names::PinnedNames;
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
-use finish_check::{check_imported, note_absent_groups, note_no_queries, note_running_queries};
+use finish_check::{
+    check_containers, check_imported, note_absent_groups, note_no_queries, note_running_queries,
+};
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
@@ -130,11 +132,12 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let retention = Retention { source: &source, target: &target, work: &work };
     PinnedNames::check_saved(&work, &source.schema, &before)?;
     legacy_records::check_renames(&source, &work, &before)?;
-    retention.record_new_policies()?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
     if args.finish && !args.ignore_missing {
+        check_containers(&source, &before, &work)?;
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
+    retention.record_new_policies()?;
     work.begin(before.cluster_id)?;
     legacy_records::adopt_records(&source, &work)?;
     let mut is_complete = !args.finish || report_incomplete_groups(&incomplete_groups, &source);
