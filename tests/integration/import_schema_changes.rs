@@ -264,6 +264,17 @@ fn import_detects_a_rename_until_it_is_finished() {
 }
 
 #[test]
+fn rename_is_detected_after_losing_the_target_file_and_using_another_server() {
+    let [node, other] = [(); 2].map(|()| node_with(&["m v=1 1"]));
+    let backup = portable_backup(&node);
+    import(&backup, &node, "").succeeds();
+    std::fs::remove_file(backup.sibling("tidemark-move-in/target")).expect("failed to remove the file");
+    import(&backup, &other, "").succeeds();
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    import(&backup, &node, "").fails_with("d was renamed to e");
+}
+
+#[test]
 fn finish_needs_each_database_and_policy_that_was_not_dropped() {
     let node = node_with(&["m v=1 1"]);
     let backup = portable_backup(&node);

@@ -49,6 +49,11 @@ impl PinnedNames {
         })
     }
 
+    /// Returns the cluster for which earlier runs have saved names.
+    pub(super) fn cluster(work: &WorkDir) -> Option<u64> {
+        Self::load(work).ok().filter(|it| !it.names.is_empty()).map(|it| it.cluster_id)
+    }
+
     /// Adds the names to those in the work directory durably.
     pub(crate) fn save(mut self, work: &WorkDir) -> Result<()> {
         self.merge(Self::load(work)?);

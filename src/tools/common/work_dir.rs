@@ -16,6 +16,7 @@ use tidemark_engine::model::binary::{self, BinaryCodec};
 
 use super::file_owner::{Owner, create_owned_dir};
 use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};
+use super::pinned_names::PinnedNames;
 use crate::{Result, failed_to};
 
 /// The number and checksum of a measurement's imported values, and the number skipped.
@@ -226,7 +227,7 @@ impl WorkDir {
             let (cluster, groups): (u64, Vec<String>) = self.load_or_default(INCOMPLETE).ok()?;
             (!groups.is_empty()).then_some(cluster)
         };
-        target_cluster(self.path()).or_else(paused).or_else(incomplete)
+        target_cluster(self.path()).or_else(paused).or_else(incomplete).or_else(|| PinnedNames::cluster(self))
     }
 
     /// Fails if there are records, but their cluster is unknown.
