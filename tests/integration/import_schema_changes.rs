@@ -200,6 +200,8 @@ fn rename_stops_only_the_imports_that_use_the_name() {
     unfinished.migrate(&portable_backup(&node_with(&["m k=1 1"])), &unfinished.target);
     execute(&unfinished.target, "ALTER DATABASE d RENAME TO g");
     import(&unfinished.backup, &unfinished.target, "").fails_with("d was renamed to g");
+    execute(&unfinished.target, "DROP DATABASE g; ALTER DATABASE f RENAME TO d");
+    import(&unfinished.backup, &unfinished.target, "").fails_with("e was renamed to d");
 }
 
 #[test]

@@ -60,27 +60,31 @@ impl PinnedNames {
         work.save(NAMES, &self)
     }
 
-    /// Keeps the objects of `target` that were pinned under a name in `schema`.
-    fn restrict(self, schema: &Schema, target: &ClusterMeta) -> Self {
-        let (pinned, mut names) = (BTreeSet::from_iter(self.names), Vec::new());
-        let pin = |id: u64, name: &String| pinned.get(&(id, name.clone())).cloned();
+    /// Keeps the objects of `target` whose pinned or current name is in `schema`.
+    fn restrict(mut self, schema: &Schema, target: &ClusterMeta) -> Self {
+        let (pinned, mut ids) = (BTreeSet::from_iter(self.names.iter().cloned()), BTreeSet::new());
+        let is_named =
+            |id: u64, current: &str, name: &str| current == name || pinned.contains(&(id, name.to_owned()));
         for info in &target.databases {
-            for database in &schema.databases {
-                let Some(name) = pin(info.id.0, &database.name) else { continue };
-                names.push(name);
+            for database in schema.databases.iter().filter(|it| is_named(info.id.0, &info.name, &it.name)) {
+                ids.insert(info.id.0);
                 for policy in &info.retention_policies {
-                    names.extend(database.policies.iter().filter_map(|it| pin(policy.id.0, &it.name)));
+                    if database.policies.iter().any(|it| is_named(policy.id.0, &policy.name, &it.name)) {
+                        ids.insert(policy.id.0);
+                    }
                 }
             }
         }
-        Self { cluster_id: self.cluster_id, names }
+        self.names.retain(|(id, _)| ids.contains(id));
+        self
     }
 
     /// Like [`check`](Self::check), for the names in `schema` that earlier runs have saved.
     pub(crate) fn check_saved(work: &WorkDir, schema: &Schema, target: &ClusterMeta) -> Result<()> {
         Self::load(work)?.restrict(schema, target).check(target).map_err(|error| {
             format!(
-                "{error}, or delete {} to import into the old name, which ends this check for every source",
+                "{error}, or delete {} to import under the source's names, which ends this check for every \
+                 source",
                 work.path().join(NAMES).display()
             )
         })
