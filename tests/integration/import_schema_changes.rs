@@ -71,8 +71,10 @@ struct UnfinishedImport {
 }
 
 impl UnfinishedImport {
+    const LINES: [&str; 5] = ["m k=1 1", "m k=2 2", "m v=3 3", "m k=1 1001", "m k=2 1002"];
+
     fn new() -> Self {
-        let source = node_with(&["m k=1 1", "m k=2 2", "m v=3 3", "m k=1 1001", "m k=2 1002"]);
+        let source = node_with(&Self::LINES);
         let (backup, target) = (portable_backup(&source), node_with(&["m v=true 4"]));
         import(&backup, &target, "").fails_with("skipped values");
         execute(&target, "DELETE FROM m WHERE time = 2h; DELETE FROM m WHERE time = 1002h");
@@ -141,10 +143,13 @@ fn downgrade_records(work: &Path) {
 fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
     let mut unfinished = UnfinishedImport::new();
     let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    unfinished.backup.path = unfinished.backup.sibling("./repository");
-    unfinished.assert_resume_keeps_deletes();
-    downgrade_records(&work);
+    for path in ["repository", "./repository"] {
+        downgrade_records(&work);
+        unfinished.backup.path = unfinished.backup.sibling(path);
+        unfinished.assert_resume_keeps_deletes();
+    }
+    let unfinished = UnfinishedImport::new();
+    downgrade_records(&unfinished.backup.sibling("tidemark-move-in"));
     execute(&unfinished.target, "DROP FIELD k FROM m");
     import(&unfinished.backup, &unfinished.target, "").fails_with("values were gone");
     assert_points(&unfinished.target, "d", &["m v=true 4"]);
@@ -175,6 +180,16 @@ fn records_of_an_earlier_release_stay_with_their_source() {
     run("-finish").succeeds().prints("(databases: d)");
     run("").fails_with("does not match this source");
     run("-reimport").succeeds();
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
+fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
+    let unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    let twin = portable_backup(&node_with(&UnfinishedImport::LINES));
+    import(&twin, &unfinished.target, &format!("-work {}", work.display())).fails_with("skipped values");
     unfinished.assert_resume_keeps_deletes();
 }
 

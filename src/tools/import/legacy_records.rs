@@ -1,7 +1,7 @@
 //! Upgrades the task records of release 7031218, which lack the source server, sample points and field types.
 //!
-//! A record is assigned to a source only if its fingerprint or checksums match. Samples and types are derived
-//! from the source again, and are saved only if the result has the record's checksums.
+//! A source adopts a record if the fingerprint matches, and gets a copy if only the checksums do. Samples and
+//! types are derived from the source again, and are saved only if the result has the record's checksums.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -123,8 +123,12 @@ fn upgrade(task: &ImportTask, record: &TaskRecord, earlier: &Completion, work: &
     let Some(completion) = recover_completion(task, work, record, earlier, &decide_types)? else {
         return Ok(());
     };
-    work.save_record(&name, record, Some(completion))?;
-    work.rename_task(&name, &task.name())
+    // Another server can have the same checksums, so a record that was not adopted stays for its own source.
+    if name != task.name() && path.exists() {
+        let copy = work.path().join(format!("{}.txt", task.name()));
+        std::fs::copy(&path, &copy).map_err(failed_to("write", &copy))?;
+    }
+    work.save_record(&task.name(), record, Some(completion))
 }
 
 /// Returns `fields` with the types that they had on the target, according to a list of skipped values.
