@@ -228,8 +228,13 @@ fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
     execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
     for path in ["repository", "./repository"] {
         unfinished.backup.path = unfinished.backup.sibling(path);
-        import(&unfinished.backup, &unfinished.target, "").fails_with("seems to have been renamed");
+        import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
     }
+    let mut records = read_tree(&work);
+    records.retain(|path, _| path_str(path).ends_with(".record"));
+    records.keys().for_each(|path| std::fs::write(path, "").expect("failed to empty the record"));
+    import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
+    records.iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("failed to write the record"));
     execute(&unfinished.target, "ALTER DATABASE e RENAME TO d");
     unfinished.assert_resume_keeps_deletes();
 }

@@ -45,10 +45,7 @@ pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta)
     let unchanged =
         HashSet::<_>::from_iter(in_place.iter().map(|(_, group)| (&group.database, &group.policy)));
     for (task, group) in elsewhere {
-        let target = meta.live_group(ShardGroupId(task.target_group));
-        if !target.is_some_and(|it| it.range().overlaps(&group.time_range())) {
-            continue;
-        }
+        let Some((database, policy)) = overlapping_policy(&task, group, meta) else { continue };
         let completion = work.load_record(&task.name).ok().flatten().and_then(|(_, it)| it);
         let is_legacy = task.server_id.is_none() || completion.is_some_and(|it| it.is_empty());
         // If the policy has records under its own name, this one is from another server unless it matches.
@@ -56,13 +53,27 @@ pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta)
             && (!unchanged.contains(&(&group.database, &group.policy)) || has_same_files(&task, group, work))
         {
             return Err(format!(
-                "database {} or its retention policy {} seems to have been renamed during an earlier \
-                 release's import; rename it back, or use another -work if this source was never imported",
+                "{}.{} seems to have been renamed to {database}.{policy} during an earlier release's import; \
+                 rename it back, or use another -work if this source was never imported",
                 group.database, group.policy
             ));
         }
     }
     Ok(())
+}
+
+/// Returns the database and policy that have the task's target group, if it is live and overlaps `group`.
+fn overlapping_policy<'a>(
+    task: &RecordedTask,
+    group: &SourceGroup,
+    meta: &'a ClusterMeta,
+) -> Option<(&'a str, &'a str)> {
+    meta.databases.iter().find_map(|database| {
+        let mut policies = database.retention_policies.iter();
+        let policy =
+            policies.find(|it| it.groups_in(group.time_range()).any(|it| it.id.0 == task.target_group))?;
+        Some((database.name.as_str(), policy.name.as_str()))
+    })
 }
 
 /// Assigns to `source` the records that were made from exactly its files.
