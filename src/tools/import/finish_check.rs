@@ -38,7 +38,7 @@ struct Sample {
     field: String,
 }
 
-/// Fails if the target lacks a database or retention policy of the source, unless it was imported and dropped.
+/// Fails if the target lacks a database or policy of the source, unless it was imported and dropped.
 pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkDir) -> Result<()> {
     let (dropped, mut absent) = (PinnedNames::dropped(work, meta)?, Vec::new());
     let databases = source.schema.databases.iter();
@@ -58,7 +58,7 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
     }
     Err(format!(
         "nothing was changed, because the server lacks {}; check -host\n\
-         if you renamed any, rename them back until -finish is done; if you dropped them, add -ignore-missing\n\
+         if you renamed any, rename them back for -finish; if you dropped them, add -ignore-missing\n\
          if this source has not been imported, run the command without -finish first",
         absent.join(", ")
     ))
