@@ -301,6 +301,12 @@ fn finish_needs_each_database_and_policy_that_was_not_dropped() {
     let node = node_with(&["m v=1 1"]);
     let backup = portable_backup(&node);
     execute(&node, "ALTER RETENTION POLICY autogen ON d RENAME TO r");
+    // A dropped policy of the same name in another database does not count.
+    let other = node_with(&["m v=1 1"]);
+    execute(&other, "ALTER DATABASE d RENAME TO c");
+    let flags = format!("-work {}", backup.sibling("tidemark-move-in").display());
+    import(&portable_backup(&other), &node, &flags).succeeds();
+    execute(&node, "DROP DATABASE c");
     import(&backup, &node, "-finish").fails_with("lacks retention policy d.autogen");
     execute(&node, "ALTER DATABASE d RENAME TO e");
     import(&backup, &node, "-finish").fails_with("lacks database d");

@@ -14,21 +14,24 @@ use crate::Result;
 pub(crate) struct PinnedNames {
     cluster_id: u64,
     names: Vec<(u64, String)>,
+    /// The names of each pinned database and of its pinned policies. A database may have several entries.
+    databases: Vec<(String, Vec<String>)>,
 }
 
-binary_struct!(PinnedNames { cluster_id, names });
+binary_struct!(PinnedNames { cluster_id, names, databases });
 
 impl PinnedNames {
     /// Pins the objects of `schema` that `target` has.
     pub(crate) fn new(schema: &Schema, target: &ClusterMeta) -> Self {
-        let mut names = Vec::new();
+        let (mut names, mut databases) = (Vec::new(), Vec::new());
         for database in &schema.databases {
             let Some(info) = target.database(&database.name) else { continue };
             let policies = database.policies.iter().filter_map(|it| info.retention_policy(&it.name));
             names.push((info.id.0, info.name.clone()));
+            databases.push((info.name.clone(), policies.clone().map(|it| it.name.clone()).collect()));
             names.extend(policies.map(|it| (it.id.0, it.name.clone())));
         }
-        Self { cluster_id: target.cluster_id, names }
+        Self { cluster_id: target.cluster_id, names, databases }
     }
 
     /// Adds the names that were pinned earlier in the same cluster.
@@ -37,10 +40,13 @@ impl PinnedNames {
             self.names.extend(earlier.names);
             self.names.sort();
             self.names.dedup();
+            self.databases.extend(earlier.databases);
+            self.databases.sort();
+            self.databases.dedup();
         }
     }
 
-    fn load(work: &WorkDir) -> Result<Self> {
+    pub(crate) fn load(work: &WorkDir) -> Result<Self> {
         work.load_or_default(NAMES).map_err(|error| {
             format!(
                 "{error}; check that no database or retention policy was renamed since the import began, \
@@ -90,14 +96,11 @@ impl PinnedNames {
         })
     }
 
-    /// Returns the names that earlier runs have saved for objects that `target` has dropped since.
-    pub(crate) fn dropped(work: &WorkDir, target: &ClusterMeta) -> Result<BTreeSet<String>> {
-        let Self { cluster_id, mut names } = Self::load(work)?;
-        let live = BTreeSet::from_iter(target.databases.iter().flat_map(|database| {
-            database.retention_policies.iter().map(|it| it.id.0).chain([database.id.0])
-        }));
-        names.retain(|(id, _)| cluster_id == target.cluster_id && !live.contains(id));
-        Ok(names.into_iter().map(|(_, name)| name).collect())
+    /// Returns whether `database`, or its `policy` if one is given, was pinned.
+    pub(crate) fn contains(&self, database: &str, policy: Option<&String>) -> bool {
+        self.databases
+            .iter()
+            .any(|(name, policies)| name == database && policy.is_none_or(|it| policies.contains(it)))
     }
 
     /// Fails if a pinned object has another name in `target`. A dropped object is not an error.

@@ -40,15 +40,19 @@ struct Sample {
 
 /// Fails if the target lacks a database or policy of the source, unless it was imported and dropped.
 pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkDir) -> Result<()> {
-    let (dropped, mut absent) = (PinnedNames::dropped(work, meta)?, Vec::new());
-    let databases = source.schema.databases.iter();
-    for database in databases.filter(|it| it.name != MONITOR_DATABASE && !dropped.contains(&it.name)) {
+    // Renames of pinned objects have already been refused.
+    let (pinned, mut absent) = (PinnedNames::load(work)?, Vec::new());
+    for database in source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE) {
         let Some(info) = meta.database(&database.name) else {
-            absent.push(format!("database {}", database.name));
+            if !pinned.contains(&database.name, None) {
+                absent.push(format!("database {}", database.name));
+            }
             continue;
         };
         for policy in &database.policies {
-            if info.retention_policy(&policy.name).is_none() && !dropped.contains(&policy.name) {
+            if info.retention_policy(&policy.name).is_none()
+                && !pinned.contains(&database.name, Some(&policy.name))
+            {
                 absent.push(format!("retention policy {}.{}", database.name, policy.name));
             }
         }
