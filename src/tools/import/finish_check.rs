@@ -63,7 +63,8 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
     Err(format!(
         "nothing was changed, because the server lacks {}; check -host\n\
          if you renamed any, rename them back for -finish; if you dropped them, add -ignore-missing\n\
-         if this source has not been imported, run the command without -finish first",
+         if this source has not been imported, run the command without -finish first; that brings deleted \
+         points back, so add -meta-only if the absent objects have no data",
         absent.join(", ")
     ))
 }
@@ -229,7 +230,7 @@ pub(super) fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Optio
     (count > 0).then(|| {
         format!(
             "{count} shard groups of the source are not on the server under their names; unless you \
-             renamed or dropped them, run without -finish to import them"
+             renamed or dropped them, run without -finish to import them, which brings deleted points back"
         )
     })
 }
