@@ -194,6 +194,16 @@ fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
 }
 
 #[test]
+fn records_of_an_earlier_release_do_not_stop_the_finish_of_another_source() {
+    let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
+    execute(&other, "ALTER DATABASE d RENAME TO e");
+    let (backup, work) = (portable_backup(&other), unfinished.backup.sibling("tidemark-move-in"));
+    import(&backup, &unfinished.target, "").succeeds();
+    downgrade_records(&work);
+    import(&backup, &unfinished.target, &format!("-finish -work {}", work.display())).succeeds();
+}
+
+#[test]
 fn repeating_a_group_of_an_earlier_release_is_noted() {
     for (flag, note) in [("-ignore-missing", "repeat any delete"), ("-reimport", "are not updated")] {
         let UnfinishedImport { source, backup, target } = UnfinishedImport::new();

@@ -36,7 +36,12 @@ fn has_same_files(task: &RecordedTask, group: &SourceGroup, work: &WorkDir) -> b
 
 /// Fails if a task of `source` may have imported into a retention policy that now has another name. Earlier
 /// releases pinned no names, so the records are the only evidence.
-pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
+pub(super) fn check_renames(
+    source: &Source,
+    work: &WorkDir,
+    meta: &ClusterMeta,
+    is_finish: bool,
+) -> Result<()> {
     let (in_place, elsewhere): (Vec<_>, Vec<_>) =
         candidates(source, work)?.into_iter().partition(|(task, group)| {
             let policy = meta.retention_policy(&group.database, &group.policy);
@@ -49,12 +54,14 @@ pub(super) fn check_renames(source: &Source, work: &WorkDir, meta: &ClusterMeta)
         let completion = work.load_record(&task.name).ok().flatten().and_then(|(_, it)| it);
         let is_legacy = task.server_id.is_none() || completion.is_some_and(|it| it.is_empty());
         // If the policy has records under its own name, this one is from another server unless it matches.
-        if is_legacy
-            && (!unchanged.contains(&(&group.database, &group.policy)) || has_same_files(&task, group, work))
-        {
+        // `-finish` imports no points, so a shard group under that name is enough.
+        let own = meta.retention_policy(&group.database, &group.policy);
+        let is_in_place = unchanged.contains(&(&group.database, &group.policy))
+            || is_finish && own.is_some_and(|it| it.groups_in(group.time_range()).next().is_some());
+        if is_legacy && (!is_in_place || has_same_files(&task, group, work)) {
             return Err(format!(
-                "{}.{} seems to have been renamed to {database}.{policy} during an earlier release's import; \
-                 rename it back, or use another -work if this source was never imported",
+                "an earlier release's record suggests that {}.{} was renamed to {database}.{policy}; if so, \
+                 rename it back; if not, the record is from another source, so use another -work",
                 group.database, group.policy
             ));
         }
