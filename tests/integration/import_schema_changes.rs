@@ -148,6 +148,8 @@ fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
         unfinished.backup.path = unfinished.backup.sibling(path);
         unfinished.assert_resume_keeps_deletes();
     }
+    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
+    assert!(!work.exists());
     let unfinished = UnfinishedImport::new();
     downgrade_records(&unfinished.backup.sibling("tidemark-move-in"));
     execute(&unfinished.target, "DROP FIELD k FROM m");

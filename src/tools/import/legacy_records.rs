@@ -93,6 +93,12 @@ pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether the server has a record of its own for `task`, with the same checksums.
+pub(super) fn has_copy(task: &RecordedTask, server_id: u64, work: &WorkDir) -> bool {
+    let totals = |name: &str| Some(work.load_record(name).ok()??.0.measurements);
+    totals(&task.name).is_some_and(|original| totals(&task.name_for(server_id)) == Some(original))
+}
+
 /// Upgrades the records of `tasks` on up to `workers` threads.
 pub(super) fn upgrade_records(tasks: &[ImportTask], work: &WorkDir, workers: usize) -> Result<()> {
     let (jobs, queue) = flume::unbounded();

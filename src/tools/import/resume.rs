@@ -10,7 +10,7 @@ use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
 
 use super::convert::ImportTask;
-use super::legacy_records::is_unverified;
+use super::legacy_records::{has_copy, is_unverified};
 use super::lookup::{as_query_text, is_reserved, times_on_target};
 use super::source::{Source, SourceGroup};
 use crate::Result;
@@ -124,11 +124,10 @@ pub(super) fn prune_records(
     // Backups of one server share records, so an unfinished import of a larger one needs all of them.
     let has_same_server = |task: &RecordedTask| finished.first().is_some_and(|it| may_share_server(task, it));
     let is_finished = is_task_of(finished, meta);
-    if needed
-        .iter()
-        .filter(|task| has_same_server(task))
-        .all(|task| task.server_id.is_some() && is_finished(task))
-    {
+    let is_own = |task: &RecordedTask| {
+        task.server_id.is_some() || finished.first().is_some_and(|it| has_copy(task, it.server_id, work))
+    };
+    if needed.iter().filter(|task| has_same_server(task)).all(|task| is_own(task) && is_finished(task)) {
         obsolete.extend(needed.extract_if(.., |task| has_same_server(task)));
     }
     work.remove_tasks(&obsolete.into_iter().map(|task| task.name).collect())?;
