@@ -47,7 +47,14 @@ impl PinnedNames {
     }
 
     pub(crate) fn load(work: &WorkDir) -> Result<Self> {
-        work.load_or_default(NAMES).map_err(|error| {
+        let version_1 = |_| {
+            work.load_or_default(NAMES).map(|(cluster_id, names)| Self {
+                cluster_id,
+                names,
+                ..Self::default()
+            })
+        };
+        work.load_or_default(NAMES).or_else(version_1).map_err(|error| {
             format!(
                 "{error}; check that no database or retention policy was renamed since the import began, \
                  then delete the file and run the same command again"
@@ -145,6 +152,8 @@ mod tests {
             PinnedNames::check_saved(&work, &schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }),
             Ok(())
         );
+        work.save(NAMES, &(meta("a1").cluster_id, vec![(1_u64, "a".to_owned())])).unwrap();
+        assert!(check("b1").unwrap_err().starts_with("database a was renamed to b"));
         std::fs::write(work.path().join(NAMES), "").unwrap();
         assert!(check("a1.r2").unwrap_err().contains("delete the file"));
     }
