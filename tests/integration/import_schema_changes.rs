@@ -331,6 +331,19 @@ fn finish_needs_each_database_and_policy_that_was_not_dropped() {
 }
 
 #[test]
+fn finish_skips_the_queries_and_subscriptions_of_a_dropped_database() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT sum(v) INTO o FROM m GROUP BY time(1h) END");
+    let address = node.client().address;
+    execute(&node, &format!("CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL 'udp://{address}'"));
+    let backup = portable_backup(&node);
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP DATABASE d");
+    let run = import(&backup, &node, "-finish").succeeds();
+    run.prints("continuous query c was not created").prints("subscription s was not created");
+}
+
+#[test]
 fn finish_reports_a_renamed_policy_that_stays_paused() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");

@@ -18,8 +18,8 @@ use super::series_reader::{Reader, spans};
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::NeededPoints;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
+use crate::common::metadata::{NeededPoints, Schema};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::units::now_ns;
 use crate::common::work_dir::WorkDir;
@@ -67,6 +67,28 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
          points back, so add -meta-only if the absent objects have no data",
         absent.join(", ")
     ))
+}
+
+/// Removes the continuous queries and subscriptions whose database or policy is absent, with a note for each.
+pub(super) fn skip_absent_services(schema: &mut Schema, meta: &ClusterMeta) -> Vec<String> {
+    let mut notes = Vec::new();
+    for database in &mut schema.databases {
+        let name = &database.name;
+        if meta.database(name).is_none() {
+            notes.extend(database.continuous_queries.drain(..).map(|it| {
+                format!("continuous query {} was not created, because the server lacks {name}", it.name)
+            }));
+        }
+        for policy in
+            database.policies.iter_mut().filter(|it| meta.retention_policy(name, &it.name).is_none())
+        {
+            let name = format!("{name}.{}", policy.name);
+            notes.extend(policy.subscriptions.drain(..).map(|it| {
+                format!("subscription {} was not created, because the server lacks {name}", it.name)
+            }));
+        }
+    }
+    notes
 }
 
 /// Fails if the target lacks points that the missed windows of a new query need. The `incomplete` groups are

@@ -68,6 +68,7 @@ use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
 use finish_check::{
     check_containers, check_imported, note_absent_groups, note_no_queries, note_running_queries,
+    skip_absent_services,
 };
 use importer::Importer;
 use progress::Totals;
@@ -162,7 +163,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         PinnedNames::new(&source.schema, &before).check(&target.metadata()?)?;
         let mut schema = source.schema.clone();
         let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
+        let notes = if args.finish { skip_absent_services(&mut schema, &before) } else { Vec::new() };
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
+        outcome.notes.extend(notes);
         outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;
