@@ -331,16 +331,20 @@ fn finish_needs_each_database_and_policy_that_was_not_dropped() {
 }
 
 #[test]
-fn finish_skips_the_queries_and_subscriptions_of_a_dropped_database() {
+fn finish_skips_the_queries_and_subscriptions_of_dropped_objects() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT sum(v) INTO o FROM m GROUP BY time(1h) END");
     let address = node.client().address;
     execute(&node, &format!("CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL 'udp://{address}'"));
     let backup = portable_backup(&node);
-    import(&backup, &node, "").succeeds();
-    execute(&node, "DROP DATABASE d");
-    let run = import(&backup, &node, "-finish").succeeds();
-    run.prints("continuous query c was not created").prints("subscription s was not created");
+    for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
+        import(&backup, &node, "").succeeds();
+        execute(&node, statement);
+        let run = import(&backup, &node, "-finish").succeeds();
+        run.prints("skipped continuous query c").prints("skipped subscription s");
+    }
+    // Without the work directory, this could be the wrong server.
+    import(&backup, &node, "-finish -ignore-missing").fails_with("MISSING: continuous query c");
 }
 
 #[test]

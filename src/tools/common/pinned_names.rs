@@ -104,10 +104,10 @@ impl PinnedNames {
     }
 
     /// Returns whether `database`, or its `policy` if one is given, was pinned.
-    pub(crate) fn contains(&self, database: &str, policy: Option<&String>) -> bool {
-        self.databases
-            .iter()
-            .any(|(name, policies)| name == database && policy.is_none_or(|it| policies.contains(it)))
+    pub(crate) fn contains(&self, database: &str, policy: Option<&str>) -> bool {
+        self.databases.iter().any(|(name, policies)| {
+            name == database && policy.is_none_or(|policy| policies.iter().any(|it| it == policy))
+        })
     }
 
     /// Fails if a pinned object has another name in `target`. A dropped object is not an error.

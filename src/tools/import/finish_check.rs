@@ -69,38 +69,17 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
     ))
 }
 
-/// Removes the continuous queries and subscriptions whose database or policy is absent, with a note for each.
-pub(super) fn skip_absent_services(schema: &mut Schema, meta: &ClusterMeta) -> Vec<String> {
-    let mut notes = Vec::new();
-    for database in &mut schema.databases {
-        let name = &database.name;
-        if meta.database(name).is_none() {
-            notes.extend(database.continuous_queries.drain(..).map(|it| {
-                format!("continuous query {} was not created, because the server lacks {name}", it.name)
-            }));
-        }
-        for policy in
-            database.policies.iter_mut().filter(|it| meta.retention_policy(name, &it.name).is_none())
-        {
-            let name = format!("{name}.{}", policy.name);
-            notes.extend(policy.subscriptions.drain(..).map(|it| {
-                format!("subscription {} was not created, because the server lacks {name}", it.name)
-            }));
-        }
-    }
-    notes
-}
-
-/// Fails if the target lacks points that the missed windows of a new query need. The `incomplete` groups are
-/// reported separately.
+/// Fails if the target lacks points that the missed windows of a new query in `schema` need. The
+/// `incomplete` groups are reported separately.
 pub(super) fn check_imported(
     source: &Source,
+    schema: &Schema,
     target: &AdminClient,
     meta: &ClusterMeta,
     work: &WorkDir,
     incomplete: &BTreeSet<String>,
 ) -> Result<()> {
-    let needed = source.schema.needed_points(meta);
+    let needed = schema.needed_points(meta);
     for group in source.groups.iter().filter(|it| !it.is_empty() && !incomplete.contains(&it.unique_name())) {
         let range = group.required_range();
         let needed = Vec::from_iter(needed.iter().filter(|needed| needed.overlaps(&range)));

@@ -68,7 +68,6 @@ use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
 use finish_check::{
     check_containers, check_imported, note_absent_groups, note_no_queries, note_running_queries,
-    skip_absent_services,
 };
 use importer::Importer;
 use progress::Totals;
@@ -134,9 +133,13 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     PinnedNames::check_saved(&work, &source.schema, &before)?;
     legacy_records::check_renames(&source, &work, &before, args.finish)?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
+    let (mut schema, mut notes) = (source.schema.clone(), Vec::new());
+    if args.finish {
+        notes = schema.skip_dropped_services(&PinnedNames::load(&work)?, &before);
+    }
     if args.finish && !args.ignore_missing {
         check_containers(&source, &before, &work)?;
-        check_imported(&source, &target, &before, &work, &incomplete_groups)?;
+        check_imported(&source, &schema, &target, &before, &work, &incomplete_groups)?;
     }
     retention.record_new_policies()?;
     work.begin(before.cluster_id)?;
@@ -161,9 +164,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
             None => incomplete.map(SourceGroup::required_range).collect(),
         };
         PinnedNames::new(&source.schema, &before).check(&target.metadata()?)?;
-        let mut schema = source.schema.clone();
-        let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
-        let notes = if args.finish { skip_absent_services(&mut schema, &before) } else { Vec::new() };
+        let mut backlog = Backlog::open(work.path(), &source.schema, before.cluster_id)?;
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
         outcome.notes.extend(notes);
         outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
