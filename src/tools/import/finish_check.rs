@@ -62,9 +62,9 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
     }
     Err(format!(
         "nothing was changed, because the server lacks {}; check -host\n\
-         if you renamed any, rename them back for -finish; if you dropped them, add -ignore-missing\n\
-         if this source has not been imported, run the command without -finish first; that brings deleted \
-         points back, so add -meta-only if the absent objects have no data",
+         if you renamed any, rename them back for -finish; to do without them, add -ignore-missing\n\
+         if this source has not been imported, run the command without -finish first; that brings back \
+         deleted points, and dropped users, databases and policies",
         absent.join(", ")
     ))
 }
