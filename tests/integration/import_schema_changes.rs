@@ -202,7 +202,25 @@ fn records_of_an_earlier_release_do_not_stop_the_finish_of_another_source() {
     let (backup, work) = (portable_backup(&other), unfinished.backup.sibling("tidemark-move-in"));
     import(&backup, &unfinished.target, "").succeeds();
     downgrade_records(&work);
-    import(&backup, &unfinished.target, &format!("-finish -work {}", work.display())).succeeds();
+    import(&backup, &unfinished.target, &format!("-finish -work {}", work.display()))
+        .succeeds()
+        .prints("suggests that e.autogen");
+}
+
+#[test]
+fn copied_records_neither_stop_another_source_nor_outlast_a_reimport() {
+    let (mut unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    unfinished.backup.path = unfinished.backup.sibling("./repository");
+    unfinished.assert_resume_keeps_deletes();
+    execute(&other, "ALTER DATABASE d RENAME TO e");
+    unfinished.migrate(&portable_backup(&other), &unfinished.target);
+    execute(&unfinished.target, "DROP DATABASE e; DROP FIELD v FROM m");
+    for step in ["-reimport", "-finish"] {
+        import(&unfinished.backup, &unfinished.target, step).succeeds();
+    }
+    assert!(!work.exists());
 }
 
 #[test]

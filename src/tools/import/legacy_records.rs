@@ -3,7 +3,7 @@
 //! A source adopts a record if the fingerprint matches, and gets a copy if only the checksums do. Samples and
 //! types are derived from the source again, and are saved only if the result has the record's checksums.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 
@@ -49,23 +49,35 @@ pub(super) fn check_renames(
         });
     let unchanged =
         HashSet::<_>::from_iter(in_place.iter().map(|(_, group)| (&group.database, &group.policy)));
+    let servers = HashSet::<_>::from_iter(work.recorded_tasks()?.iter().filter_map(|task| task.server_id));
+    let mut notes = BTreeSet::new();
     for (task, group) in elsewhere {
+        // The run that made a copy has pinned the names.
+        if task.server_id.is_none() && servers.iter().any(|id| has_copy(&task, *id, work)) {
+            continue;
+        }
         let Some((database, policy)) = overlapping_policy(&task, group, meta) else { continue };
         let completion = work.load_record(&task.name).ok().flatten().and_then(|(_, it)| it);
         let is_legacy = task.server_id.is_none() || completion.is_some_and(|it| it.is_empty());
+        let is_certain = has_same_files(&task, group, work);
         // If the policy has records under its own name, this one is from another server unless it matches.
-        // `-finish` imports no points, so a shard group under that name is enough.
-        let own = meta.retention_policy(&group.database, &group.policy);
-        let is_in_place = unchanged.contains(&(&group.database, &group.policy))
-            || is_finish && own.is_some_and(|it| it.groups_in(group.time_range()).next().is_some());
-        if is_legacy && (!is_in_place || has_same_files(&task, group, work)) {
-            return Err(format!(
-                "an earlier release's record suggests that {}.{} was renamed to {database}.{policy}; if so, \
-                 rename it back; if not, the record is from another source, so use another -work",
-                group.database, group.policy
-            ));
+        if !is_legacy || !is_certain && unchanged.contains(&(&group.database, &group.policy)) {
+            continue;
         }
+        let message = format!(
+            "an earlier release's record suggests that {}.{} was renamed to {database}.{policy}; if so, \
+             rename it back and run the same command again; if not, the record is from another source",
+            group.database, group.policy
+        );
+        // `-finish` imports no points, so it may go on if there is data under the source's names.
+        let own = meta.retention_policy(&group.database, &group.policy);
+        if is_certain || !is_finish || own.is_none_or(|it| it.groups_in(group.time_range()).next().is_none())
+        {
+            return Err(format!("{message}, so use another -work"));
+        }
+        notes.insert(message);
     }
+    notes.iter().for_each(|note| outln!("note: {note}"));
     Ok(())
 }
 
@@ -93,9 +105,12 @@ pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the server has a record of its own for `task`, with the same checksums.
+/// Returns whether the server has a completed record of its own for `task`, with the same checksums.
 pub(super) fn has_copy(task: &RecordedTask, server_id: u64, work: &WorkDir) -> bool {
-    let totals = |name: &str| Some(work.load_record(name).ok()??.0.measurements);
+    let totals = |name: &str| {
+        let (record, completion) = work.load_record(name).ok()??;
+        completion.map(|_| record.measurements)
+    };
     totals(&task.name).is_some_and(|original| totals(&task.name_for(server_id)) == Some(original))
 }
 

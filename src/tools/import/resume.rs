@@ -104,9 +104,11 @@ fn may_share_server(task: &RecordedTask, group: &SourceGroup) -> bool {
 /// Marks all tasks of `source` as not completed.
 pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
     let Some(SourceGroup { server_id, .. }) = source.groups.first() else { return Ok(()) };
-    // A record of an unknown server stays as it is. The new one takes precedence for this source.
-    let mut tasks = work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta));
-    tasks.try_for_each(|task| work.reset_task(&task.name_for(*server_id), &task.name))
+    let tasks = Vec::from_iter(work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta)));
+    // A record of an unknown server stays unless it matched this source. The new one takes precedence.
+    let copied = tasks.iter().filter(|task| task.server_id.is_none() && has_copy(task, *server_id, work));
+    work.remove_tasks(&copied.map(|task| task.name.clone()).collect())?;
+    tasks.iter().try_for_each(|task| work.reset_task(&task.name_for(*server_id), &task.name))
 }
 
 /// Deletes the records whose target group is gone. Also deletes all records of one source server, if its
