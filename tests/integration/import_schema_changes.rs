@@ -349,20 +349,16 @@ fn finish_needs_each_database_and_policy_that_was_not_dropped() {
 }
 
 #[test]
-fn finish_skips_the_queries_and_subscriptions_of_dropped_objects() {
+fn finish_reports_a_query_whose_database_or_policy_was_dropped() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT sum(v) INTO o FROM m GROUP BY time(1h) END");
-    let address = node.client().address;
-    execute(&node, &format!("CREATE SUBSCRIPTION s ON d.autogen DESTINATIONS ALL 'udp://{address}'"));
     let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d");
     for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
         import(&backup, &node, "").succeeds();
         execute(&node, statement);
-        let run = import(&backup, &node, "-finish").succeeds();
-        run.prints("skipped continuous query c").prints("skipped subscription s");
+        import(&backup, &node, "-finish").fails_with("MISSING: continuous query c");
     }
-    // Without the work directory, this could be the wrong server.
-    import(&backup, &node, "-finish -ignore-missing").fails_with("MISSING: continuous query c");
 }
 
 #[test]

@@ -18,8 +18,8 @@ use super::series_reader::{Reader, spans};
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::metadata::NeededPoints;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
-use crate::common::metadata::{NeededPoints, Schema};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::units::now_ns;
 use crate::common::work_dir::WorkDir;
@@ -69,17 +69,16 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
     ))
 }
 
-/// Fails if the target lacks points that the missed windows of a new query in `schema` need. The
-/// `incomplete` groups are reported separately.
+/// Fails if the target lacks points that the missed windows of a new query need. The `incomplete` groups are
+/// reported separately.
 pub(super) fn check_imported(
     source: &Source,
-    schema: &Schema,
     target: &AdminClient,
     meta: &ClusterMeta,
     work: &WorkDir,
     incomplete: &BTreeSet<String>,
 ) -> Result<()> {
-    let needed = schema.needed_points(meta);
+    let needed = source.schema.needed_points(meta);
     for group in source.groups.iter().filter(|it| !it.is_empty() && !incomplete.contains(&it.unique_name())) {
         let range = group.required_range();
         let needed = Vec::from_iter(needed.iter().filter(|needed| needed.overlaps(&range)));

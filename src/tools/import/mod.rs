@@ -133,13 +133,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     PinnedNames::check_saved(&work, &source.schema, &before)?;
     legacy_records::check_renames(&source, &work, &before, args.finish)?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
-    let (mut schema, mut notes) = (source.schema.clone(), Vec::new());
-    if args.finish {
-        notes = schema.skip_dropped_services(&PinnedNames::load(&work)?, &before);
-    }
     if args.finish && !args.ignore_missing {
         check_containers(&source, &before, &work)?;
-        check_imported(&source, &schema, &target, &before, &work, &incomplete_groups)?;
+        check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
     retention.record_new_policies()?;
     work.begin(before.cluster_id)?;
@@ -164,9 +160,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
             None => incomplete.map(SourceGroup::required_range).collect(),
         };
         PinnedNames::new(&source.schema, &before).check(&target.metadata()?)?;
-        let mut backlog = Backlog::open(work.path(), &source.schema, before.cluster_id)?;
+        let mut schema = source.schema.clone();
+        let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
-        outcome.notes.extend(notes);
         outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;

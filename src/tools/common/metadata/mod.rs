@@ -10,7 +10,6 @@
 //! apply.rs     creates the objects and verifies them
 //! backlog.rs   records the windows that are still to be computed
 //! catch_up.rs  computes the windows that a new continuous query has missed
-//! dropped.rs   leaves out the queries and subscriptions of dropped objects
 //! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
 //! needed.rs    lists the points that the missed windows depend on
@@ -20,7 +19,6 @@
 mod apply;
 mod backlog;
 mod catch_up;
-mod dropped;
 mod existing;
 pub(crate) mod expiry;
 mod needed;
