@@ -338,9 +338,11 @@ fn finish_needs_each_database_and_policy_that_was_not_dropped() {
     import(&portable_backup(&other), &node, &flags).succeeds();
     execute(&node, "DROP DATABASE c");
     import(&backup, &node, "-finish").fails_with("lacks retention policy d.autogen");
-    execute(&node, "ALTER DATABASE d RENAME TO e");
-    import(&backup, &node, "-finish").fails_with("lacks database d");
     import(&backup, &node, "-finish -ignore-missing").succeeds();
+    execute(&node, "ALTER DATABASE d RENAME TO e");
+    for flags in ["-finish", "-finish -ignore-missing"] {
+        import(&backup, &node, flags).fails_with("lacks database d");
+    }
     for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
         import(&backup, &node, "").succeeds();
         execute(&node, statement);

@@ -39,10 +39,18 @@ struct Sample {
 }
 
 /// Fails if the target lacks a database or policy of the source, unless it was imported and dropped.
-pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkDir) -> Result<()> {
+/// With `ignore_missing`, fails only if it has none of the databases, which suggests the wrong server.
+pub(super) fn check_containers(
+    source: &Source,
+    meta: &ClusterMeta,
+    work: &WorkDir,
+    ignore_missing: bool,
+) -> Result<()> {
     // Renames of pinned objects have already been refused.
     let (pinned, mut absent) = (PinnedNames::load(work)?, Vec::new());
-    for database in source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE) {
+    let databases = source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE);
+    let has_any = databases.clone().any(|it| meta.database(&it.name).is_some());
+    for database in databases {
         let Some(info) = meta.database(&database.name) else {
             if !pinned.contains(&database.name, None) {
                 absent.push(format!("database {}", database.name));
@@ -57,12 +65,13 @@ pub(super) fn check_containers(source: &Source, meta: &ClusterMeta, work: &WorkD
             }
         }
     }
-    if absent.is_empty() {
+    if absent.is_empty() || ignore_missing && has_any {
         return Ok(());
     }
+    let alternative = if has_any { "; to do without them, add -ignore-missing" } else { "" };
     Err(format!(
         "nothing was changed, because the server lacks {}; check -host\n\
-         if you renamed any, rename them back for -finish; to do without them, add -ignore-missing\n\
+         if you renamed any, rename them back for -finish{alternative}\n\
          if this source has not been imported, run the command without -finish first; that brings back \
          deleted points, and dropped users, databases and policies",
         absent.join(", ")

@@ -133,8 +133,10 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     PinnedNames::check_saved(&work, &source.schema, &before)?;
     legacy_records::check_renames(&source, &work, &before, args.finish)?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
+    if args.finish {
+        check_containers(&source, &before, &work, args.ignore_missing)?;
+    }
     if args.finish && !args.ignore_missing {
-        check_containers(&source, &before, &work)?;
         check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
     retention.record_new_policies()?;
