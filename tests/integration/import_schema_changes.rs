@@ -196,15 +196,16 @@ fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
 }
 
 #[test]
-fn records_of_an_earlier_release_do_not_stop_the_finish_of_another_source() {
+fn finish_needs_a_flag_if_a_record_of_an_earlier_release_suggests_a_rename() {
     let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
     execute(&other, "ALTER DATABASE d RENAME TO e");
     let (backup, work) = (portable_backup(&other), unfinished.backup.sibling("tidemark-move-in"));
     import(&backup, &unfinished.target, "").succeeds();
     downgrade_records(&work);
-    import(&backup, &unfinished.target, &format!("-finish -work {}", work.display()))
-        .succeeds()
-        .prints("suggests that e.autogen");
+    let finish =
+        |flag: &str| import(&backup, &unfinished.target, &format!("-finish -work {} {flag}", work.display()));
+    finish("").fails_with("so add -ignore-missing");
+    finish("-ignore-missing").succeeds().prints("suggests that e.autogen");
 }
 
 #[test]

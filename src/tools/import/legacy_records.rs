@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 
 use tidemark_cli::outln;
+use tidemark_cli::server::ImportArgs;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{FieldType, ShardGroupId, series_key};
 use tidemark_line_protocol::LineEndScanner;
@@ -40,7 +41,7 @@ pub(super) fn check_renames(
     source: &Source,
     work: &WorkDir,
     meta: &ClusterMeta,
-    is_finish: bool,
+    args: &ImportArgs,
 ) -> Result<()> {
     let (in_place, elsewhere): (Vec<_>, Vec<_>) =
         candidates(source, work)?.into_iter().partition(|(task, group)| {
@@ -71,9 +72,14 @@ pub(super) fn check_renames(
         );
         // `-finish` imports no points, so it may go on if there is data under the source's names.
         let own = meta.retention_policy(&group.database, &group.policy);
-        if is_certain || !is_finish || own.is_none_or(|it| it.groups_in(group.time_range()).next().is_none())
+        if is_certain
+            || !args.finish
+            || own.is_none_or(|it| it.groups_in(group.time_range()).next().is_none())
         {
             return Err(format!("{message}, so use another -work"));
+        }
+        if !args.ignore_missing {
+            return Err(format!("{message}, so add -ignore-missing"));
         }
         notes.insert(message);
     }
@@ -162,7 +168,7 @@ fn upgrade(task: &ImportTask, record: &TaskRecord, earlier: &Completion, work: &
     let Some(completion) = recover_completion(task, work, record, earlier, &decide_types)? else {
         return Ok(());
     };
-    // Another server can have the same checksums, so a record that was not adopted stays for its own source.
+    // Another server can have the same checksums, so the original stays until this source is done or reset.
     if name != task.name() && path.exists() {
         let copy = work.path().join(format!("{}.txt", task.name()));
         std::fs::copy(&path, &copy).map_err(failed_to("write", &copy))?;

@@ -131,7 +131,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     let retention = Retention { source: &source, target: &target, work: &work };
     PinnedNames::check_saved(&work, &source.schema, &before)?;
-    legacy_records::check_renames(&source, &work, &before, args.finish)?;
+    legacy_records::check_renames(&source, &work, &before, args)?;
     let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
     if args.finish {
         check_containers(&source, &before, &work, args.ignore_missing)?;
