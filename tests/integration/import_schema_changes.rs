@@ -365,6 +365,25 @@ fn finish_reports_a_query_whose_database_or_policy_was_dropped() {
 }
 
 #[test]
+fn chained_queries_keep_their_order_if_the_first_is_created_late() {
+    let (node, policy) =
+        (node_with(&["m v=1 1"]), "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
+    execute(&node, policy);
+    for (name, source) in [("upstream", "r.m"), ("downstream", "upstream")] {
+        let select = format!("SELECT sum(v) AS v INTO {name} FROM {source} GROUP BY time(1h)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    }
+    let (backup, queries) = (portable_backup(&node), execute(&node, "SHOW CONTINUOUS QUERIES"));
+    execute(&node, "DROP DATABASE d");
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP RETENTION POLICY r ON d");
+    import(&backup, &node, "-finish").fails_with("MISSING: continuous query upstream");
+    execute(&node, policy);
+    import(&backup, &node, "-finish").succeeds();
+    assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+}
+
+#[test]
 fn finish_reports_a_renamed_policy_that_stays_paused() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");

@@ -43,19 +43,7 @@ impl Schema {
         // those that end meanwhile. The second pass also retries the failures of the first.
         let mut progress = backlog.entries.clone();
         applier.catch_up(backlog, &mut progress)?;
-        // A server runs a database's queries in the order of their creation.
-        let valid =
-            self.queries_in_dependency_order().into_iter().map(|(database, query, _)| (database, query));
-        let invalid = self.queries().filter(|(database, query)| database.parse(query).is_err());
-        for (database, query) in valid.chain(invalid) {
-            if find_query(&applier.before, database, query).is_none()
-                && let Some(entry) = backlog.entry(database, query)
-            {
-                entry.claimed_until = now_ns() + CREATE_DELAY_NS;
-                backlog.save()?;
-            }
-            applier.create_continuous_query(database, query)?;
-        }
+        applier.create_continuous_queries(backlog)?;
         let failures = applier.catch_up(backlog, &mut progress)?;
         applier.outcome.failures.extend(failures);
         let after = target.metadata()?;
@@ -291,6 +279,36 @@ impl<'a> Applier<'a> {
             Command::SetPrivilege { user: user.name.clone(), database: database.to_owned(), privilege };
         self.ensure(&description, move |meta| entry(meta).is_some(), |target| target.propose(&command))
             .map(drop)
+    }
+
+    /// A server runs a database's queries in the order of their creation, so a query waits for a rerun if it
+    /// reads the results of one that could not be created.
+    fn create_continuous_queries(&mut self, backlog: &mut Backlog) -> Result<()> {
+        let (schema, mut failed_targets) = (self.schema, Vec::new());
+        for (database, query, mut create) in schema.queries_in_dependency_order() {
+            let is_new = find_query(&self.before, database, query).is_none();
+            let mut used = measurements(&mut create.select).into_iter();
+            let (into, failed_before) = (used.next(), self.outcome.failures.len());
+            if is_new && used.any(|source| failed_targets.iter().any(|it| may_overlap(it, source))) {
+                self.outcome.failures.push(format!(
+                    "{}: it reads the results of a query that could not be created; fix that and run the \
+                     same command again, or create it with: {}",
+                    describe_query(database, query),
+                    query.query
+                ));
+            } else {
+                if is_new && let Some(entry) = backlog.entry(database, query) {
+                    entry.claimed_until = now_ns() + CREATE_DELAY_NS;
+                    backlog.save()?;
+                }
+                self.create_continuous_query(database, query)?;
+            }
+            if self.outcome.failures.len() > failed_before {
+                failed_targets.extend(into.cloned());
+            }
+        }
+        let mut invalid = schema.queries().filter(|(database, query)| database.parse(query).is_err());
+        invalid.try_for_each(|(database, query)| self.create_continuous_query(database, query))
     }
 
     fn create_continuous_query(&mut self, database: &'a Database, query: &'a ContinuousQuery) -> Result<()> {
