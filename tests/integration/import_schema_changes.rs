@@ -364,15 +364,19 @@ fn finish_reports_a_query_whose_database_or_policy_was_dropped() {
     }
 }
 
+fn create_query_chain(node: &Node, input: &str) {
+    for (name, source) in [("upstream", input), ("downstream", "upstream")] {
+        let select = format!("SELECT sum(v) AS v INTO {name} FROM {source} GROUP BY time(1h)");
+        execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    }
+}
+
 #[test]
 fn chained_queries_keep_their_order_if_the_first_is_created_late() {
     let (node, policy) =
         (node_with(&["m v=1 1"]), "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
     execute(&node, policy);
-    for (name, source) in [("upstream", "r.m"), ("downstream", "upstream")] {
-        let select = format!("SELECT sum(v) AS v INTO {name} FROM {source} GROUP BY time(1h)");
-        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
-    }
+    create_query_chain(&node, "r.m");
     let (backup, queries) = (portable_backup(&node), execute(&node, "SHOW CONTINUOUS QUERIES"));
     execute(&node, "DROP DATABASE d");
     import(&backup, &node, "").succeeds();
@@ -381,6 +385,17 @@ fn chained_queries_keep_their_order_if_the_first_is_created_late() {
     execute(&node, policy);
     import(&backup, &node, "-finish").succeeds();
     assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+}
+
+#[test]
+fn restore_notes_a_query_whose_input_is_skipped_or_added_later() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE DATABASE e");
+    create_query_chain(&node, "e.autogen.m");
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    backup.restore(&node, "-db d").succeeds().prints("downstream of d may have incomplete results");
+    backup.restore(&node, "").succeeds().prints("upstream of d, but is older");
 }
 
 #[test]

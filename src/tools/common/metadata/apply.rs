@@ -1,6 +1,6 @@
 //! Creates the objects of a [`Schema`] that the target lacks.
 
-use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
+use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, Statement};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
     ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Privilege, RetentionPolicyChange,
@@ -284,28 +284,54 @@ impl<'a> Applier<'a> {
     /// A server runs a database's queries in the order of their creation, so a query waits for a rerun if it
     /// reads the results of one that could not be created.
     fn create_continuous_queries(&mut self, backlog: &mut Backlog) -> Result<()> {
-        let (schema, mut failed_targets) = (self.schema, Vec::new());
+        let schema = self.schema;
+        // The targets and descriptions of the new queries so far.
+        let (mut failed, mut skipped, mut created) = (Vec::new(), Vec::new(), Vec::new());
         for (database, query, mut create) in schema.queries_in_dependency_order() {
-            let is_new = find_query(&self.before, database, query).is_none();
-            let mut used = measurements(&mut create.select).into_iter();
-            let (into, failed_before) = (used.next(), self.outcome.failures.len());
-            if is_new && used.any(|source| failed_targets.iter().any(|it| may_overlap(it, source))) {
+            let (description, can_run) = (describe_query(database, query), self.can_run(database, query));
+            let used = measurements(&mut create.select);
+            let input_among = |queries: &[(Measurement, String)]| {
+                let is_read = |into| used.iter().skip(1).any(|source| may_overlap(into, source));
+                queries.iter().find(|(into, _)| is_read(into)).map(|(_, name)| name.clone())
+            };
+            if find_query(&self.before, database, query).is_some() {
+                self.create_continuous_query(database, query)?;
+                self.outcome.notes.extend(input_among(&created).map(|input| {
+                    format!(
+                        "{description} may read the results of {input}, but is older; if its newest window \
+                         is always partial, drop it and create it again"
+                    )
+                }));
+                if !can_run && backlog.entry(database, query).is_some_and(|it| !it.is_done) {
+                    self.outcome.notes.push(format!(
+                        "the missed windows of {description} were not all computed; use SELECT INTO for them"
+                    ));
+                }
+                continue;
+            }
+            let failed_before = self.outcome.failures.len();
+            if let Some(input) = input_among(&failed) {
                 self.outcome.failures.push(format!(
-                    "{}: it reads the results of a query that could not be created; fix that and run the \
-                     same command again, or create it with: {}",
-                    describe_query(database, query),
+                    "{description}: it may read the results of {input}, which could not be created; fix that \
+                     and run the same command again, or do without that query and run: {}",
                     query.query
                 ));
             } else {
-                if is_new && let Some(entry) = backlog.entry(database, query) {
+                if let Some(entry) = backlog.entry(database, query) {
                     entry.claimed_until = now_ns() + CREATE_DELAY_NS;
                     backlog.save()?;
                 }
                 self.create_continuous_query(database, query)?;
+                self.outcome.notes.extend(input_among(&skipped).filter(|_| can_run).map(|input| {
+                    format!("{description} may have incomplete results, because {input} does not run")
+                }));
             }
-            if self.outcome.failures.len() > failed_before {
-                failed_targets.extend(into.cloned());
-            }
+            let list = match self.outcome.failures.len() > failed_before {
+                true => &mut failed,
+                false if can_run => &mut created,
+                false => &mut skipped,
+            };
+            list.extend(used.first().map(|into| (Measurement::clone(into), description)));
         }
         let mut invalid = schema.queries().filter(|(database, query)| database.parse(query).is_err());
         invalid.try_for_each(|(database, query)| self.create_continuous_query(database, query))
