@@ -249,7 +249,7 @@ pub struct ImportArgs {
     pub work: Option<PathBuf>,
     /// Import what is there, and report absent and unlisted shards or archives only as notes. Corrupt files
     /// are still errors. When resuming, also accept that imported values were deleted. With `-finish`, do not
-    /// check that the import is complete.
+    /// check that the import is complete, and go on if a rename is only suspected.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.

@@ -39,7 +39,7 @@ struct Sample {
 }
 
 /// Fails if the target lacks a database or policy of the source, unless it was imported and dropped.
-/// With `ignore_missing`, fails only if it has none of the databases, which suggests the wrong server.
+/// With `ignore_missing`, one database of the source is enough to show that this is the right server.
 pub(super) fn check_containers(
     source: &Source,
     meta: &ClusterMeta,

@@ -79,7 +79,9 @@ pub(super) fn check_renames(
             return Err(format!("{message}, so use another -work"));
         }
         if !args.ignore_missing {
-            return Err(format!("{message}, so add -ignore-missing"));
+            return Err(format!(
+                "{message}, so add -ignore-missing, which also skips the check for missing points"
+            ));
         }
         notes.insert(message);
     }
