@@ -7,7 +7,7 @@
 //! - An object counts as applied only if it is in the metadata that is read back at the end.
 //!
 //! ```text
-//! apply.rs     creates the objects and verifies them
+//! apply/       creates the objects and verifies them
 //! backlog.rs   records the windows that are still to be computed
 //! catch_up.rs  computes the windows that a new continuous query has missed
 //! existing.rs  limits the effects on the data that the target already has

@@ -1,0 +1,218 @@
+//! Creates continuous queries in dependency order, and brings them up to date.
+
+use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, Statement};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
+
+use super::{Applier, describe_query, find_query};
+use crate::Result;
+use crate::common::metadata::backlog::{Backlog, Entry};
+use crate::common::metadata::catch_up::{catch_up, may_overlap};
+use crate::common::metadata::{ContinuousQuery, Database, location, measurements};
+use crate::common::units::now_ns;
+
+/// The time allowed for a `CREATE CONTINUOUS QUERY` to take effect if the tool is killed after sending it.
+const CREATE_DELAY_NS: i64 = 1_000_000_000;
+
+impl<'a> Applier<'a> {
+    /// A server runs a database's queries in the order of their creation, so a query waits for a rerun if it
+    /// reads the results of one that could not be created.
+    pub(super) fn create_continuous_queries(&mut self, backlog: &mut Backlog) -> Result<()> {
+        let schema = self.schema;
+        // The targets and descriptions of the new queries so far.
+        let (mut failed, mut skipped, mut created) = (Vec::new(), Vec::new(), Vec::new());
+        for (database, query, mut create) in schema.queries_in_dependency_order() {
+            let (description, can_run) = (describe_query(database, query), self.can_run(database, query));
+            let used = measurements(&mut create.select);
+            let input_among = |queries: &[(Measurement, String)]| {
+                let is_read = |into| used.iter().skip(1).any(|source| may_overlap(into, source));
+                queries.iter().find(|(into, _)| is_read(into)).map(|(_, name)| name.clone())
+            };
+            if find_query(&self.before, database, query).is_some() {
+                self.create_continuous_query(database, query)?;
+                self.outcome.notes.extend(input_among(&created).map(|input| {
+                    format!(
+                        "{description} may read the results of {input}, but is older; if its newest window \
+                         is always partial, drop it and create it again"
+                    )
+                }));
+                if !can_run && backlog.entry(database, query).is_some_and(|it| !it.is_done) {
+                    self.outcome.notes.push(format!(
+                        "the missed windows of {description} were not all computed; use SELECT INTO for them"
+                    ));
+                }
+                continue;
+            }
+            let failed_before = self.outcome.failures.len();
+            if let Some(input) = input_among(&failed) {
+                self.outcome.failures.push(format!(
+                    "{description}: it may read the results of {input}, which could not be created; fix that \
+                     and run the same command again, or do without that query and run: {}",
+                    query.query
+                ));
+            } else {
+                if let Some(entry) = backlog.entry(database, query) {
+                    entry.claimed_until = now_ns() + CREATE_DELAY_NS;
+                    backlog.save()?;
+                }
+                self.create_continuous_query(database, query)?;
+                self.outcome.notes.extend(input_among(&skipped).filter(|_| can_run).map(|input| {
+                    format!("{description} may have incomplete results, because {input} does not run")
+                }));
+            }
+            let list = match self.outcome.failures.len() > failed_before {
+                true => &mut failed,
+                false if can_run => &mut created,
+                false => &mut skipped,
+            };
+            list.extend(used.first().map(|into| (Measurement::clone(into), description)));
+        }
+        let mut invalid = schema.queries().filter(|(database, query)| database.parse(query).is_err());
+        invalid.try_for_each(|(database, query)| self.create_continuous_query(database, query))
+    }
+
+    fn create_continuous_query(&mut self, database: &'a Database, query: &'a ContinuousQuery) -> Result<()> {
+        let description = describe_query(database, query);
+        let mut create = match database.parse(query) {
+            Ok(create) => create,
+            Err(error) => {
+                self.outcome.failures.push(format!("{description}: {error}"));
+                return Ok(());
+            }
+        };
+        let statement = Statement::CreateContinuousQuery(create.clone()).to_string();
+        let existing = find_query(&self.before, database, query).map(|existing| existing.query.clone());
+        let is_present = move |meta: &ClusterMeta| find_query(meta, database, query).is_some();
+        match &existing {
+            Some(text) if *text != statement && *text != query.query => {
+                self.note_difference(&description, "a different definition");
+                return self.ensure(&description, is_present, |_| Ok(())).map(drop);
+            }
+            Some(_) => {}
+            None => match self.absent_dependency(database, &mut create) {
+                None => {}
+                Some(absent) if self.schema.is_whole => {
+                    self.outcome.notes.push(format!("{description} cannot run until {absent} exists"));
+                    // The statement would be rejected.
+                    let (database, name) = (database.name.clone(), query.name.clone());
+                    let command = Command::CreateContinuousQuery { database, name, query: statement };
+                    return self
+                        .ensure(&description, is_present, |target| target.propose(&command))
+                        .map(drop);
+                }
+                Some(absent) => {
+                    self.outcome
+                        .notes
+                        .push(format!("skipped {description}, because {absent} is not included"));
+                    return Ok(());
+                }
+            },
+        }
+        self.ensure(&description, is_present, |target| target.execute(&statement)).map(drop)
+    }
+
+    /// Returns the name of a retention policy that a continuous query uses and that is left out.
+    fn absent_dependency(&self, own: &Database, create: &mut CreateContinuousQuery) -> Option<String> {
+        measurements(&mut create.select).into_iter().find_map(|measurement| {
+            let (database, policy) = location(measurement);
+            let is_included = match database == own.name {
+                true => own.has_policy(policy),
+                false => self.before.retention_policy(database, policy).is_some(),
+            };
+            (!is_included).then(|| format!("{database}.{policy}"))
+        })
+    }
+
+    /// Returns whether a query has its retention policies, and the target has no other query of that name.
+    pub(super) fn can_run(&self, database: &Database, query: &ContinuousQuery) -> bool {
+        let Ok(mut create) = database.parse(query) else { return false };
+        let texts = [&query.query, &Statement::CreateContinuousQuery(create.clone()).to_string()];
+        find_query(&self.before, database, query).is_none_or(|existing| texts.contains(&&existing.query))
+            && self.absent_dependency(database, &mut create).is_none()
+    }
+
+    /// Claims the windows up to now in `backlog`, computes those after `progress`, and returns the failures.
+    /// All new queries stop at the same time, and one that reads from a failed one does not advance, or it
+    /// could pass a window whose input has not been written yet.
+    pub(super) fn catch_up(&mut self, backlog: &mut Backlog, progress: &mut [Entry]) -> Result<Vec<String>> {
+        let (now, mut queries) = (now_ns(), self.schema.queries_in_dependency_order());
+        queries.retain(|(database, query, _)| self.can_run(database, query));
+        for (database, query, _) in &queries {
+            // The server has taken over a query that an earlier run created.
+            if find_query(&self.before, database, query).is_none()
+                && let Some(entry) = backlog.entry(database, query)
+            {
+                (entry.claimed_until, entry.has_started) = (now, true);
+            }
+        }
+        backlog.save()?;
+        // A temporary server runs no queries, so the real one continues from the progress to be recorded.
+        // It runs one database after another, though, which can be the wrong order for a chain across them.
+        let crosses_databases = queries.iter_mut().any(|(database, _, create)| {
+            measurements(&mut create.select).iter().any(|it| location(it).0 != database.name)
+        });
+        let is_offline = self.target.connection.target().unix.is_some();
+        if is_offline && !crosses_databases {
+            queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
+        }
+        let (mut unfinished, mut failures) = (Vec::new(), Vec::new());
+        for (database, query, create) in &mut queries {
+            let entry = progress.iter_mut().find(|it| it.is_for(database, query));
+            let Some((entry, claim)) = entry.zip(backlog.entry(database, query)) else { continue };
+            if claim.is_done {
+                continue;
+            }
+            (entry.claimed_until, entry.has_started) = (claim.claimed_until, true);
+            let failed_before = failures.len();
+            let description = describe_query(database, query);
+            match catch_up(self.target, &self.before, create, entry) {
+                Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
+                Err(error) => failures.push(format!(
+                    "{description}: {error}; run the same command again, or compute them with SELECT INTO \
+                     and delete {}",
+                    backlog.path.display()
+                )),
+            }
+            let mut used = measurements(&mut create.select).into_iter();
+            let into = used.next();
+            // A stopped server's own queries are behind too, so it must go over these windows again.
+            entry.is_done = failures.len() == failed_before
+                && (!is_offline || has_progress(&self.before, database, query))
+                && !used.any(|source| unfinished.iter().any(|it| may_overlap(it, source)));
+            match entry.is_done {
+                true => (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new()),
+                false => unfinished.extend(into.cloned()),
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Records a query's progress unless it has any. An earlier time would make it overwrite old results.
+    pub(super) fn record_progress(
+        &mut self,
+        database: &'a Database,
+        query: &'a ContinuousQuery,
+        entry: &Entry,
+    ) -> Result<()> {
+        let Some(id) = self.before.database(&database.name).map(|database| database.id) else {
+            return Ok(());
+        };
+        let run = ContinuousQueryRun {
+            database: id,
+            name: query.name.clone(),
+            last_run: entry.last_run,
+            recompute: entry.recompute.clone(),
+            replica_ranges: Vec::new(),
+            error: String::new(),
+        };
+        let description = describe_query(database, query);
+        let is_present = move |meta: &ClusterMeta| has_progress(meta, database, query);
+        let command = Command::RecordContinuousQueryRuns { runs: vec![run] };
+        self.ensure(&format!("the progress of {description}"), is_present, |target| target.propose(&command))
+            .map(drop)
+    }
+}
+
+fn has_progress(meta: &ClusterMeta, database: &Database, query: &ContinuousQuery) -> bool {
+    let id = meta.database(&database.name).map(|database| database.id);
+    meta.continuous_query_runs.iter().any(|run| Some(run.database) == id && run.name == query.name)
+}
