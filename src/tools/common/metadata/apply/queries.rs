@@ -31,8 +31,9 @@ impl<'a> Applier<'a> {
                 self.create_continuous_query(database, query)?;
                 self.outcome.notes.extend(input_among(&created).map(|input| {
                     format!(
-                        "{description} may read the results of {input}, but is older; if its newest window \
-                         is always partial, drop it and create it again"
+                        "{description} may read the results of {input}, but is older; for it and for \
+                         the queries that depend on it, recompute the windows since the backup with SELECT \
+                         INTO; within one database, also drop them and create them again in order"
                     )
                 }));
                 if !can_run && backlog.entry(database, query).is_some_and(|it| !it.is_done) {
@@ -43,7 +44,7 @@ impl<'a> Applier<'a> {
                 continue;
             }
             let failed_before = self.outcome.failures.len();
-            if let Some(input) = input_among(&failed) {
+            if let Some(input) = input_among(&failed).filter(|_| can_run) {
                 self.outcome.failures.push(format!(
                     "{description}: it may read the results of {input}, which could not be created; fix that \
                      and run the same command again, or do without that query and run: {}",
