@@ -5,15 +5,14 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::TimeRange;
-use tidemark_influxql::ast::{
-    BinaryOp, CreateContinuousQuery, Expr, Measurement, MeasurementName, Statement,
-};
+use tidemark_influxql::ast::{BinaryOp, CreateContinuousQuery, Expr, Statement};
 use tidemark_meta::ClusterMeta;
 use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 use super::backlog::Entry;
+use super::data_flow::DataFlow;
 use super::{ContinuousQuery, Database, NeededPoints, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -154,30 +153,16 @@ impl Schema {
                 .filter_map(move |it| Some((database, it, database.parse(it).ok()?)))
         });
         let mut queries: Vec<_> = queries.map(Some).collect();
-        // The target of each query, followed by its sources.
-        let used = queries.iter_mut().flatten().map(|(.., create)| {
-            Vec::from_iter(measurements(&mut create.select).into_iter().map(|it| it.clone()))
-        });
-        let (used, mut ordered): (Vec<_>, _) = (used.collect(), Vec::new());
-        let feeds = |writer: usize, reader: usize| {
-            used[writer]
-                .first()
-                .is_some_and(|into| used[reader].iter().skip(1).any(|it| may_overlap(into, it)))
-        };
-        let (mut is_seen, mut stack) = (vec![false; used.len()], Vec::from_iter((0..used.len()).rev()));
+        let flows = queries.iter().flatten().map(|(.., create)| DataFlow::new(&create.select));
+        let (flows, mut ordered): (Vec<_>, _) = (flows.collect(), Vec::new());
+        let (mut is_seen, mut stack) = (vec![false; flows.len()], Vec::from_iter((0..flows.len()).rev()));
         while let Some(&reader) = stack.last() {
             is_seen[reader] = true;
-            match (0..used.len()).find(|writer| !is_seen[*writer] && feeds(*writer, reader)) {
+            match (0..flows.len()).find(|writer| !is_seen[*writer] && flows[*writer].feeds(&flows[reader])) {
                 Some(writer) => stack.push(writer),
                 None => ordered.extend(stack.pop().and_then(|at| queries[at].take())),
             }
         }
         ordered
     }
-}
-
-pub(super) fn may_overlap(first: &Measurement, second: &Measurement) -> bool {
-    let is_pattern = |it: &Measurement| !matches!(it.name, MeasurementName::Name(_));
-    location(first) == location(second)
-        && (is_pattern(first) || is_pattern(second) || first.name == second.name)
 }

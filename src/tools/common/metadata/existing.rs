@@ -1,7 +1,7 @@
 //! Limits what restored grants and continuous queries do to the data that the target already has.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, MeasurementName};
+use tidemark_influxql::ast::CreateContinuousQuery;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 use tidemark_query::plan::compile::{CompiledSelect, compile};
@@ -9,8 +9,9 @@ use tidemark_query::window::{MAX_TIME, MIN_TIME, Windows};
 
 use super::apply::{describe_query, find_query};
 use super::backlog::{Backlog, Entry};
-use super::catch_up::{may_overlap, schedule, time};
-use super::{Outcome, QUERY_DELAY_NS, Schema, location, measurements};
+use super::catch_up::{schedule, time};
+use super::data_flow::{DataFlow, outputs};
+use super::{Outcome, QUERY_DELAY_NS, Schema, location};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
@@ -50,13 +51,11 @@ impl Schema {
         let (mut claims, mut unreadable) = (Vec::new(), Vec::new());
         for (database, query, create) in &queries {
             let exists = find_query(&meta, database, query).is_some();
-            let Some((entry, into)) = backlog.entry(database, query).zip(create.select.target.as_ref())
-            else {
-                continue;
-            };
+            let Some(entry) = backlog.entry(database, query) else { continue };
+            let flow = DataFlow::new(&create.select);
             match (exists, entry.has_started) {
-                (true, true) => claims.push((&into.measurement, MAX_TIME)),
-                (false, true) if !entry.is_done => claims.push((&into.measurement, entry.claimed_until)),
+                (true, true) => claims.push((flow, MAX_TIME)),
+                (false, true) if !entry.is_done => claims.push((flow, entry.claimed_until)),
                 (false, false) => {}
                 // Someone else has created or dropped the query.
                 _ => backlog.remove(database, query),
@@ -87,7 +86,8 @@ impl Schema {
             };
             // A saved entry is out of date if someone else has written newer results, or dropped them all.
             // The source's results do not count, because the earlier run may have restored them.
-            let claimed = claims.iter().filter(|(it, _)| may_overlap(it, into)).map(|(_, until)| *until);
+            let flow = DataFlow::new(&create.select);
+            let claimed = claims.iter().filter(|(it, _)| it.shares_output(&flow)).map(|(_, until)| *until);
             let own_until = claimed.fold(run.last_run.saturating_add(QUERY_DELAY_NS), i64::max);
             if backlog.entry(database, query).is_some() && newest.is_some_and(|it| it.may_exist_at(own_until))
             {
@@ -220,17 +220,9 @@ fn newest_results_query(
     compiled: &CompiledSelect,
     until: i64,
 ) -> Option<String> {
-    let mut select = (*create.select).clone();
-    let into = select.target.take()?.measurement;
-    let (database, policy) = location(&into);
+    let (database, policy) = location(&create.select.target.as_ref()?.measurement);
     meta.retention_policy(database, policy)?;
-    let names = match &into.name {
-        MeasurementName::BackReference => {
-            measurements(&mut select).iter().map(|it| it.name.clone()).collect()
-        }
-        name => vec![name.clone()],
-    };
-    let sources = names.into_iter().map(|name| Measurement { name, ..into.clone() }.to_string());
+    let sources = outputs(&create.select).into_iter().map(|measurement| measurement.to_string());
     let columns = compiled.column_names().map(|names| Vec::from_iter(names.iter().map(|it| quote_ident(it))));
     Some(format!(
         "SELECT {} FROM {} WHERE time <= {until} ORDER BY time DESC LIMIT 1",

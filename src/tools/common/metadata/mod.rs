@@ -10,6 +10,7 @@
 //! apply/       creates the objects and verifies them
 //! backlog.rs   records the windows that are still to be computed
 //! catch_up.rs  computes the windows that a new continuous query has missed
+//! data_flow.rs determines which queries read the results of others
 //! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
 //! needed.rs    lists the points that the missed windows depend on
@@ -19,6 +20,7 @@
 mod apply;
 mod backlog;
 mod catch_up;
+mod data_flow;
 mod existing;
 pub(crate) mod expiry;
 mod needed;

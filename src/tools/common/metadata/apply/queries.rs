@@ -1,12 +1,13 @@
 //! Creates continuous queries in dependency order, and brings them up to date.
 
-use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, Statement};
+use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
 
 use super::{Applier, describe_query, find_query};
 use crate::Result;
 use crate::common::metadata::backlog::{Backlog, Entry};
-use crate::common::metadata::catch_up::{catch_up, may_overlap};
+use crate::common::metadata::catch_up::catch_up;
+use crate::common::metadata::data_flow::DataFlow;
 use crate::common::metadata::{ContinuousQuery, Database, location, measurements};
 use crate::common::units::now_ns;
 
@@ -18,14 +19,13 @@ impl<'a> Applier<'a> {
     /// reads the results of one that could not be created.
     pub(super) fn create_continuous_queries(&mut self, backlog: &mut Backlog) -> Result<()> {
         let schema = self.schema;
-        // The targets and descriptions of the new queries so far.
+        // The data flows and descriptions of the new queries so far.
         let (mut failed, mut skipped, mut created) = (Vec::new(), Vec::new(), Vec::new());
-        for (database, query, mut create) in schema.queries_in_dependency_order() {
+        for (database, query, create) in schema.queries_in_dependency_order() {
             let (description, can_run) = (describe_query(database, query), self.can_run(database, query));
-            let used = measurements(&mut create.select);
-            let input_among = |queries: &[(Measurement, String)]| {
-                let is_read = |into| used.iter().skip(1).any(|source| may_overlap(into, source));
-                queries.iter().find(|(into, _)| is_read(into)).map(|(_, name)| name.clone())
+            let flow = DataFlow::new(&create.select);
+            let input_among = |queries: &[(DataFlow, String)]| {
+                queries.iter().find(|(writer, _)| writer.feeds(&flow)).map(|(_, name)| name.clone())
             };
             if find_query(&self.before, database, query).is_some() {
                 self.create_continuous_query(database, query)?;
@@ -65,7 +65,7 @@ impl<'a> Applier<'a> {
                 false if can_run => &mut created,
                 false => &mut skipped,
             };
-            list.extend(used.first().map(|into| (Measurement::clone(into), description)));
+            list.push((flow, description));
         }
         let mut invalid = schema.queries().filter(|(database, query)| database.parse(query).is_err());
         invalid.try_for_each(|(database, query)| self.create_continuous_query(database, query))
@@ -156,7 +156,7 @@ impl<'a> Applier<'a> {
             queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
         }
         let (mut unfinished, mut failures) = (Vec::new(), Vec::new());
-        for (database, query, create) in &mut queries {
+        for (database, query, create) in &queries {
             let entry = progress.iter_mut().find(|it| it.is_for(database, query));
             let Some((entry, claim)) = entry.zip(backlog.entry(database, query)) else { continue };
             if claim.is_done {
@@ -173,15 +173,14 @@ impl<'a> Applier<'a> {
                     backlog.path.display()
                 )),
             }
-            let mut used = measurements(&mut create.select).into_iter();
-            let into = used.next();
+            let flow = DataFlow::new(&create.select);
             // A stopped server's own queries are behind too, so it must go over these windows again.
             entry.is_done = failures.len() == failed_before
                 && (!is_offline || has_progress(&self.before, database, query))
-                && !used.any(|source| unfinished.iter().any(|it| may_overlap(it, source)));
+                && !unfinished.iter().any(|writer: &DataFlow| writer.feeds(&flow));
             match entry.is_done {
                 true => (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new()),
-                false => unfinished.extend(into.cloned()),
+                false => unfinished.push(flow),
             }
         }
         Ok(failures)
