@@ -30,7 +30,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
     Schema {
         databases: databases.collect(),
         users: metadata.users.iter().map(to_user).collect(),
-        is_whole: false,
+        ..Schema::default()
     }
 }
 

@@ -13,7 +13,7 @@ use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 use super::backlog::Entry;
 use super::data_flow::DataFlow;
-use super::{ContinuousQuery, Database, NeededPoints, Schema, location, measurements};
+use super::{ContinuousQuery, Database, NeededPoints, OmissionCause, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
@@ -131,8 +131,7 @@ impl Schema {
             }
         }
         let remove = |(database, query): (String, ContinuousQuery)| {
-            let named = self.databases.iter_mut().filter(|it| it.name == database);
-            named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
+            self.omit_queries(OmissionCause::Failed, |name, it| name == database && it.name == query.name);
             format!(
                 "continuous query {} of {database}: points that it reads are missing or unreadable; fix \
                  that and run the same command again, or skip its missed windows with: {}",

@@ -11,7 +11,7 @@ use super::apply::{describe_query, find_query};
 use super::backlog::{Backlog, Entry};
 use super::catch_up::{schedule, time};
 use super::data_flow::{DataFlow, outputs};
-use super::{Outcome, QUERY_DELAY_NS, Schema, location};
+use super::{OmissionCause, Outcome, QUERY_DELAY_NS, Schema, location};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
@@ -73,8 +73,9 @@ impl Schema {
                          run: {}",
                         query.query
                     ));
-                    let named = self.databases.iter_mut().filter(|it| it.name == database.name);
-                    named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
+                    self.omit_queries(OmissionCause::Failed, |name, it| {
+                        name == database.name && it.name == query.name
+                    });
                     let (database, policy) = location(into);
                     unreadable.push(RequiredRange {
                         database: database.into(),

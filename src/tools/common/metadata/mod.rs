@@ -4,6 +4,7 @@
 //! - Every object is compared with the target separately, so a rerun completes an interrupted run.
 //! - An object that the target has is never changed. A difference is reported in a note.
 //! - A failed object does not stop the others. Only an unreachable target is an error.
+//! - A continuous query is not created without the queries whose results it reads.
 //! - An object counts as applied only if it is in the metadata that is read back at the end.
 //!
 //! ```text
@@ -46,6 +47,24 @@ pub(crate) struct Schema {
     /// Whether this is all the metadata of a Tidemark cluster. A continuous query that uses a missing
     /// retention policy is then kept, because the source had it in that state.
     pub is_whole: bool,
+    /// The continuous queries of the source that were removed from `databases`.
+    pub omitted_queries: Vec<OmittedQuery>,
+}
+
+/// A continuous query that is not applied. The queries that read its results are not applied either.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct OmittedQuery {
+    /// Its target has the names under which the remaining queries would read the results.
+    create: CreateContinuousQuery,
+    cause: OmissionCause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OmissionCause {
+    /// The query, or something that it uses, was left out on purpose.
+    Skipped,
+    /// A rerun creates the query once the fault is fixed.
+    Failed,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -118,6 +137,18 @@ impl Outcome {
     pub(crate) fn totals(&self) -> String {
         let (created, existing, failed) = (self.created, self.existing, self.failures.len());
         format!("metadata: {created} objects created, {existing} already existed, {failed} failed")
+    }
+}
+
+impl Schema {
+    /// Moves the continuous queries that `is_omitted` selects to `omitted_queries`.
+    fn omit_queries(&mut self, cause: OmissionCause, is_omitted: impl Fn(&str, &ContinuousQuery) -> bool) {
+        for database in &mut self.databases {
+            let queries = &mut database.continuous_queries;
+            let removed = Vec::from_iter(queries.extract_if(.., |query| is_omitted(&database.name, query)));
+            let valid = removed.iter().filter_map(|query| database.parse(query).ok());
+            self.omitted_queries.extend(valid.map(|create| OmittedQuery { create, cause }));
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! Reduces a [`Schema`] to one database or retention policy, and gives it another name.
 
+use std::collections::HashSet;
+
 use tidemark_influxql::ast::Statement;
 
-use super::{ContinuousQuery, Database, Schema, location, measurements};
+use super::{ContinuousQuery, Database, OmissionCause, OmittedQuery, Schema, location, measurements};
 use crate::Result;
 
 impl Schema {
@@ -13,12 +15,16 @@ impl Schema {
             return;
         }
         self.is_whole = false;
-        self.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
-        if let Some(name) = policy {
-            for database in &mut self.databases {
-                database.policies.retain(|policy| policy.name == name);
-            }
-            self.databases.retain(|database| !database.policies.is_empty());
+        let is_selected = |candidate: &&Database| {
+            database.is_none_or(|name| candidate.name == name)
+                && policy.is_none_or(|name| candidate.has_policy(name))
+        };
+        let selected =
+            HashSet::<_>::from_iter(self.databases.iter().filter(is_selected).map(|it| it.name.clone()));
+        self.omit_queries(OmissionCause::Skipped, |database, _| !selected.contains(database));
+        self.databases.retain(|database| selected.contains(&database.name));
+        for database in &mut self.databases {
+            database.policies.retain(|candidate| policy.is_none_or(|name| candidate.name == name));
         }
         for user in &mut self.users {
             user.hash = None;
@@ -47,7 +53,8 @@ impl Schema {
                 name.clone_into(&mut policy.name);
             }
             if *database != old {
-                detach_copy(&old, database, &mut notes);
+                self.omitted_queries.extend(detach_copy(&old, database, &mut notes));
+                self.omitted_queries.iter_mut().for_each(|query| redirect_target(query, &old, database));
             }
         }
         notes
@@ -55,7 +62,8 @@ impl Schema {
 }
 
 /// Removes the subscriptions of `copy`, and makes its continuous queries use it instead of `original`.
-fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>) {
+/// Returns the queries for which that is impossible.
+fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>) -> Vec<OmittedQuery> {
     for (policy, copied) in original.policies.iter().zip(&mut copy.policies) {
         notes.extend(copied.subscriptions.drain(..).map(|subscription| {
             format!(
@@ -65,13 +73,28 @@ fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>
         }));
     }
     copy.continuous_queries.clear();
+    let mut omitted = Vec::new();
     for query in &original.continuous_queries {
         match rewrite(query, original, copy) {
             Ok(text) => copy.continuous_queries.push(ContinuousQuery { query: text, ..query.clone() }),
             Err(reason) => {
                 notes.push(format!("skipped continuous query {} of {}: {reason}", query.name, original.name));
+                let cause = OmissionCause::Skipped;
+                omitted.extend(original.parse(query).map(|create| OmittedQuery { create, cause }));
             }
         }
+    }
+    omitted
+}
+
+/// If `query` writes to a policy of `original`, makes it write to the same policy of `copy`.
+fn redirect_target(query: &mut OmittedQuery, original: &Database, copy: &Database) {
+    let Some(into) = query.create.select.target.as_mut().map(|target| &mut target.measurement) else {
+        return;
+    };
+    let mut policies = original.policies.iter().zip(&copy.policies);
+    if let Some((_, copied)) = policies.find(|(it, _)| location(into) == (&original.name[..], &it.name[..])) {
+        (into.database, into.retention_policy) = (Some(copy.name.clone()), Some(copied.name.clone()));
     }
 }
 
@@ -134,7 +157,8 @@ mod tests {
             privileges: vec![(database.into(), Privilege::Read)],
         };
         let other = Database { name: "other".into(), ..Database::default() };
-        Schema { databases: vec![database, other], users: vec![user("d"), user("other")], is_whole: true }
+        let (databases, users) = (vec![database, other], vec![user("d"), user("other")]);
+        Schema { databases, users, is_whole: true, ..Schema::default() }
     }
 
     #[test]

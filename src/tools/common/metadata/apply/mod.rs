@@ -1,6 +1,7 @@
 //! Creates the objects of a [`Schema`] that the target lacks.
 
 mod queries;
+mod unfed;
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
@@ -8,6 +9,7 @@ use tidemark_meta::{
     SubscriptionInfo, WriteLimitsChange,
 };
 
+use self::unfed::UnfedQueries;
 use super::backlog::{Backlog, Entry};
 use super::{ContinuousQuery, Database, Outcome, Policy, Schema, User};
 use crate::Result;
@@ -34,6 +36,7 @@ impl Schema {
     /// because the queries start to read it.
     pub(crate) fn create_services(&self, target: &AdminClient, backlog: &mut Backlog) -> Result<Outcome> {
         let mut applier = Applier::new(self, target)?;
+        applier.unfed = applier.find_unfed_queries();
         // A running server schedules a new query from the current time, and then overwrites any recorded
         // progress. The missed windows are therefore computed before the queries are created, and again for
         // those that end meanwhile. The second pass also retries the failures of the first.
@@ -94,6 +97,7 @@ struct Applier<'a> {
     target: &'a AdminClient,
     /// The target's metadata before the first change.
     before: ClusterMeta,
+    unfed: UnfedQueries,
     expected: Vec<Expected<'a>>,
     outcome: Outcome,
 }
@@ -101,7 +105,8 @@ struct Applier<'a> {
 impl<'a> Applier<'a> {
     fn new(schema: &'a Schema, target: &'a AdminClient) -> Result<Self> {
         let before = target.metadata()?;
-        Ok(Self { schema, target, before, expected: Vec::new(), outcome: Outcome::default() })
+        let (unfed, outcome) = (UnfedQueries::default(), Outcome::default());
+        Ok(Self { schema, target, before, unfed, expected: Vec::new(), outcome })
     }
 
     /// Calls `create` unless the target has the object. Returns whether it has the object afterward.

@@ -3,12 +3,13 @@
 use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
 
+use super::unfed::AbsentInput;
 use super::{Applier, describe_query, find_query};
 use crate::Result;
 use crate::common::metadata::backlog::{Backlog, Entry};
 use crate::common::metadata::catch_up::catch_up;
 use crate::common::metadata::data_flow::DataFlow;
-use crate::common::metadata::{ContinuousQuery, Database, location, measurements};
+use crate::common::metadata::{ContinuousQuery, Database, OmissionCause, location, measurements};
 use crate::common::units::now_ns;
 
 /// The time allowed for a `CREATE CONTINUOUS QUERY` to take effect if the tool is killed after sending it.
@@ -20,7 +21,7 @@ impl<'a> Applier<'a> {
     pub(super) fn create_continuous_queries(&mut self, backlog: &mut Backlog) -> Result<()> {
         let schema = self.schema;
         // The data flows and descriptions of the new queries so far.
-        let (mut failed, mut skipped, mut created) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut failed, mut created) = (Vec::new(), Vec::new());
         for (database, query, create) in schema.queries_in_dependency_order() {
             let (description, can_run) = (describe_query(database, query), self.can_run(database, query));
             let flow = DataFlow::new(&create.select);
@@ -44,31 +45,40 @@ impl<'a> Applier<'a> {
                 continue;
             }
             let failed_before = self.outcome.failures.len();
-            if let Some(input) = input_among(&failed).filter(|_| can_run) {
-                self.outcome.failures.push(format!(
-                    "{description}: it may read the results of {input}, which could not be created; fix that \
-                     and run the same command again, or do without that query and run: {}",
-                    query.query
-                ));
+            let failed_input = input_among(&failed)
+                .filter(|_| can_run)
+                .map(|description| AbsentInput { description, cause: OmissionCause::Failed });
+            if let Some(input) = failed_input.or_else(|| self.unfed.absent_input(database, query).cloned()) {
+                self.report_absent_input(&description, query, input);
             } else {
                 if let Some(entry) = backlog.entry(database, query) {
                     entry.claimed_until = now_ns() + CREATE_DELAY_NS;
                     backlog.save()?;
                 }
                 self.create_continuous_query(database, query)?;
-                self.outcome.notes.extend(input_among(&skipped).filter(|_| can_run).map(|input| {
-                    format!("{description} may have incomplete results, because {input} does not run")
-                }));
             }
-            let list = match self.outcome.failures.len() > failed_before {
-                true => &mut failed,
-                false if can_run => &mut created,
-                false => &mut skipped,
-            };
-            list.push((flow, description));
+            if self.outcome.failures.len() > failed_before {
+                failed.push((flow, description));
+            } else if can_run {
+                created.push((flow, description));
+            }
         }
         let mut invalid = schema.queries().filter(|(database, query)| database.parse(query).is_err());
         invalid.try_for_each(|(database, query)| self.create_continuous_query(database, query))
+    }
+
+    fn report_absent_input(&mut self, description: &str, query: &ContinuousQuery, input: AbsentInput) {
+        let (AbsentInput { description: input, cause }, statement) = (input, &query.query);
+        match cause {
+            OmissionCause::Failed => self.outcome.failures.push(format!(
+                "{description}: it may read the results of {input}, which could not be created; fix that and \
+                 run the same command again, or do without that query and run: {statement}"
+            )),
+            OmissionCause::Skipped => self.outcome.notes.push(format!(
+                "skipped {description}, because it may read the results of {input}, which was not applied; \
+                 to create it without that input, run: {statement}"
+            )),
+        }
     }
 
     fn create_continuous_query(&mut self, database: &'a Database, query: &'a ContinuousQuery) -> Result<()> {
@@ -123,8 +133,13 @@ impl<'a> Applier<'a> {
         })
     }
 
-    /// Returns whether a query has its retention policies, and the target has no other query of that name.
+    /// Returns whether a query is runnable and does not lack the results of another one.
     pub(super) fn can_run(&self, database: &Database, query: &ContinuousQuery) -> bool {
+        self.unfed.absent_input(database, query).is_none() && self.is_runnable(database, query)
+    }
+
+    /// Returns whether a query has its retention policies, and the target has no other query of that name.
+    pub(super) fn is_runnable(&self, database: &Database, query: &ContinuousQuery) -> bool {
         let Ok(mut create) = database.parse(query) else { return false };
         let texts = [&query.query, &Statement::CreateContinuousQuery(create.clone()).to_string()];
         find_query(&self.before, database, query).is_none_or(|existing| texts.contains(&&existing.query))
