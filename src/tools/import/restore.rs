@@ -162,6 +162,15 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
     if source.schema.databases.is_empty() {
         return Err(format!("the backup has no {selection}"));
     }
+    // Their missed windows may need the points of other shards.
+    for database in source.schema.databases.iter_mut().filter(|_| args.shard.is_some()) {
+        source.notes.extend(database.continuous_queries.drain(..).map(|query| {
+            format!(
+                "skipped continuous query {} of {}, because -shard restores only some points",
+                query.name, database.name
+            )
+        }));
+    }
     // influxd saves all metadata, even if it backs up the shards of only one database.
     if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
         return Err(format!("the backup has the metadata of {selection}, but none of its shards"));
