@@ -352,6 +352,20 @@ impl WorkDir {
         self.directory.delete("", |file| file.split_once('.').is_some_and(|(task, _)| names.contains(task)))
     }
 
+    /// Durably replaces the list of skipped values of the task `to` with that of `from`, which may have none.
+    pub(crate) fn copy_skipped(&self, from: &str, to: &str) -> Result<()> {
+        let [original, copy] = [from, to].map(|name| self.path().join(format!("{name}.txt")));
+        self.remove_skipped(to)?;
+        let mut input = match File::open(&original) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            result => result.map_err(failed_to("open", &original))?,
+        };
+        File::create(&copy)
+            .and_then(|mut output| std::io::copy(&mut input, &mut output).and_then(|_| output.sync_all()))
+            .and_then(|()| sync_dir(self.path()))
+            .map_err(failed_to("write", &copy))
+    }
+
     /// Deletes a task's list of skipped values.
     pub(crate) fn remove_skipped(&self, name: &str) -> Result<()> {
         let path = self.path().join(format!("{name}.txt"));

@@ -171,9 +171,8 @@ fn upgrade(task: &ImportTask, record: &TaskRecord, earlier: &Completion, work: &
         return Ok(());
     };
     // Another server can have the same checksums, so the original stays until this source is done or reset.
-    if name != task.name() && path.exists() {
-        let copy = work.path().join(format!("{}.txt", task.name()));
-        std::fs::copy(&path, &copy).map_err(failed_to("write", &copy))?;
+    if name != task.name() {
+        work.copy_skipped(&name, &task.name())?;
     }
     work.save_record(&task.name(), record, Some(completion))
 }
