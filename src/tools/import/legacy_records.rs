@@ -53,17 +53,24 @@ pub(super) fn check_renames(
     let servers = HashSet::<_>::from_iter(work.recorded_tasks()?.iter().filter_map(|task| task.server_id));
     let mut notes = BTreeSet::new();
     for (task, group) in elsewhere {
-        // The run that made a copy has pinned the names.
-        if task.server_id.is_none() && servers.iter().any(|id| has_copy(&task, *id, work)) {
+        let is_certain = has_same_files(&task, group, work);
+        // The run that made a copy has pinned the names, unless it was for another source.
+        if !is_certain && task.server_id.is_none() && servers.iter().any(|id| has_copy(&task, *id, work)) {
             continue;
         }
         let Some((database, policy)) = overlapping_policy(&task, group, meta) else { continue };
         let completion = work.load_record(&task.name).ok().flatten().and_then(|(_, it)| it);
         let is_legacy = task.server_id.is_none() || completion.is_some_and(|it| it.is_empty());
-        let is_certain = has_same_files(&task, group, work);
         // If the policy has records under its own name, this one is from another server unless it matches.
         if !is_legacy || !is_certain && unchanged.contains(&(&group.database, &group.policy)) {
             continue;
+        }
+        if is_certain {
+            return Err(format!(
+                "{}.{} was renamed to {database}.{policy} during the import; rename it back and run the same \
+                 command again",
+                group.database, group.policy
+            ));
         }
         let message = format!(
             "an earlier release's record suggests that {}.{} was renamed to {database}.{policy}; if so, \
@@ -72,11 +79,10 @@ pub(super) fn check_renames(
         );
         // `-finish` imports no points, so it may go on if there is data under the source's names.
         let own = meta.retention_policy(&group.database, &group.policy);
-        if is_certain
-            || !args.finish
-            || own.is_none_or(|it| it.groups_in(group.time_range()).next().is_none())
-        {
-            return Err(format!("{message}, so use another -work"));
+        if !args.finish || own.is_none_or(|it| it.groups_in(group.time_range()).next().is_none()) {
+            return Err(format!(
+                "{message}, so use another -work; after a rename, that would bring deleted points back"
+            ));
         }
         if !args.ignore_missing {
             return Err(format!(
