@@ -1,7 +1,8 @@
 //! Upgrades the task records of release 7031218, which lack the source server, sample points and field types.
 //!
-//! A source adopts a record if the fingerprint matches, and gets a copy if only the checksums do. Samples and
-//! types are derived from the source again, and are saved only if the result has the record's checksums.
+//! A source adopts a record if the fingerprint matches, and gets a copy if only the checksums do. A record
+//! that no source has adopted is deleted only after its target group. Samples and types are derived from the
+//! source again, and are saved only if the result has the record's checksums.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -120,7 +121,7 @@ pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
 }
 
 /// Returns whether the server has a completed record of its own for `task`, with the same checksums.
-pub(super) fn has_copy(task: &RecordedTask, server_id: u64, work: &WorkDir) -> bool {
+fn has_copy(task: &RecordedTask, server_id: u64, work: &WorkDir) -> bool {
     let totals = |name: &str| {
         let (record, completion) = work.load_record(name).ok()??;
         completion.map(|_| record.measurements)
@@ -176,7 +177,7 @@ fn upgrade(task: &ImportTask, record: &TaskRecord, earlier: &Completion, work: &
     let Some(completion) = recover_completion(task, work, record, earlier, &decide_types)? else {
         return Ok(());
     };
-    // Another server can have the same checksums, so the original stays until this source is done or reset.
+    // Another server can have the same checksums, so the original stays.
     if name != task.name() {
         work.copy_skipped(&name, &task.name())?;
     }

@@ -10,7 +10,7 @@ use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
 
 use super::convert::ImportTask;
-use super::legacy_records::{has_copy, is_unverified};
+use super::legacy_records::is_unverified;
 use super::lookup::{as_query_text, is_reserved, times_on_target};
 use super::source::{Source, SourceGroup};
 use crate::Result;
@@ -104,11 +104,9 @@ fn may_share_server(task: &RecordedTask, group: &SourceGroup) -> bool {
 /// Marks all tasks of `source` as not completed.
 pub(super) fn reset_tasks(source: &Source, work: &WorkDir, meta: &ClusterMeta) -> Result<()> {
     let Some(SourceGroup { server_id, .. }) = source.groups.first() else { return Ok(()) };
-    let tasks = Vec::from_iter(work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta)));
-    // A record of an unknown server stays unless it matched this source. The new one takes precedence.
-    let copied = tasks.iter().filter(|task| task.server_id.is_none() && has_copy(task, *server_id, work));
-    work.remove_tasks(&copied.map(|task| task.name.clone()).collect())?;
-    tasks.iter().try_for_each(|task| work.reset_task(&task.name_for(*server_id), &task.name))
+    // A record of an unknown server stays, because another source may need it. The new one takes precedence.
+    let mut tasks = work.recorded_tasks()?.into_iter().filter(is_task_of(&source.groups, meta));
+    tasks.try_for_each(|task| work.reset_task(&task.name_for(*server_id), &task.name))
 }
 
 /// Deletes the records whose target group is gone. Also deletes all records of one source server, if its
@@ -126,9 +124,8 @@ pub(super) fn prune_records(
     // Backups of one server share records, so an unfinished import of a larger one needs all of them.
     let has_same_server = |task: &RecordedTask| finished.first().is_some_and(|it| may_share_server(task, it));
     let is_finished = is_task_of(finished, meta);
-    let is_own = |task: &RecordedTask| {
-        task.server_id.is_some() || finished.first().is_some_and(|it| has_copy(task, it.server_id, work))
-    };
+    // Equal checksums do not prove that a record of an unknown server is from this one.
+    let is_own = |task: &RecordedTask| task.server_id.is_some();
     if needed.iter().filter(|task| has_same_server(task)).all(|task| is_own(task) && is_finished(task)) {
         obsolete.extend(needed.extract_if(.., |task| has_same_server(task)));
     }
