@@ -8,13 +8,13 @@ use crate::support::Node;
 use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Repository, Run, path_str, read_tree};
 
-fn portable_backup(node: &Node) -> Repository {
+pub fn portable_backup(node: &Node) -> Repository {
     let backup = Repository::new();
     backup.backup(node, "-portable").succeeds();
     backup
 }
 
-fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
+pub fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
     backup.run(&format!("import-influxdb -host {} {flags}", node.client().address))
 }
 
@@ -148,13 +148,16 @@ fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
         unfinished.backup.path = unfinished.backup.sibling(path);
         unfinished.assert_resume_keeps_deletes();
     }
-    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
-    assert!(!work.exists());
+    // With another path, nothing proves that the records are from this source.
+    import(&unfinished.backup, &unfinished.target, "-finish").succeeds().prints("was kept");
     let unfinished = UnfinishedImport::new();
-    downgrade_records(&unfinished.backup.sibling("tidemark-move-in"));
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
     execute(&unfinished.target, "DROP FIELD k FROM m");
     import(&unfinished.backup, &unfinished.target, "").fails_with("values were gone");
     assert_points(&unfinished.target, "d", &["m v=true 4"]);
+    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
+    assert!(!work.exists());
 }
 
 #[test]
@@ -191,7 +194,22 @@ fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
     let work = unfinished.backup.sibling("tidemark-move-in");
     downgrade_records(&work);
     let twin = portable_backup(&node_with(&UnfinishedImport::LINES));
-    import(&twin, &unfinished.target, &format!("-work {}", work.display())).fails_with("skipped values");
+    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
+    run("").fails_with("skipped values");
+    run("-finish").succeeds();
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
+fn server_with_other_field_names_leaves_the_records_of_an_earlier_release() {
+    let unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    let twin = portable_backup(&node_with(&["m j=1 1", "m j=2 2", "m v=3 3", "m j=1 1001", "m j=2 1002"]));
+    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
+    run("").fails_with("values were gone");
+    run("-reimport").fails_with("skipped values");
+    execute(&unfinished.target, "DROP FIELD j FROM m");
     unfinished.assert_resume_keeps_deletes();
 }
 
@@ -209,7 +227,7 @@ fn finish_needs_a_flag_if_a_record_of_an_earlier_release_suggests_a_rename() {
 }
 
 #[test]
-fn copied_records_neither_stop_another_source_nor_outlast_a_reimport() {
+fn copied_records_stop_neither_another_source_nor_a_reimport() {
     let (mut unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
     let work = unfinished.backup.sibling("tidemark-move-in");
     downgrade_records(&work);
@@ -221,7 +239,7 @@ fn copied_records_neither_stop_another_source_nor_outlast_a_reimport() {
     for step in ["-reimport", "-finish"] {
         import(&unfinished.backup, &unfinished.target, step).succeeds();
     }
-    assert!(!work.exists());
+    assert_points(&unfinished.target, "d", &UnfinishedImport::LINES);
 }
 
 #[test]
@@ -257,9 +275,10 @@ fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
     downgrade_records(&work);
     std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
     execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
-    for path in ["repository", "./repository"] {
+    for (path, is_certain) in [("repository", true), ("./repository", false)] {
         unfinished.backup.path = unfinished.backup.sibling(path);
-        import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
+        let run = import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
+        assert_eq!(run.text.contains("another -work"), !is_certain, "{}", run.text);
     }
     let mut records = read_tree(&work);
     records.retain(|path, _| path_str(path).ends_with(".record"));
@@ -362,40 +381,6 @@ fn finish_reports_a_query_whose_database_or_policy_was_dropped() {
         execute(&node, statement);
         import(&backup, &node, "-finish").fails_with("MISSING: continuous query c");
     }
-}
-
-fn create_query_chain(node: &Node, input: &str) {
-    for (name, source) in [("upstream", input), ("downstream", "upstream")] {
-        let select = format!("SELECT sum(v) AS v INTO {name} FROM {source} GROUP BY time(1h)");
-        execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
-    }
-}
-
-#[test]
-fn chained_queries_keep_their_order_if_the_first_is_created_late() {
-    let (node, policy) =
-        (node_with(&["m v=1 1"]), "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
-    execute(&node, policy);
-    create_query_chain(&node, "r.m");
-    let (backup, queries) = (portable_backup(&node), execute(&node, "SHOW CONTINUOUS QUERIES"));
-    execute(&node, "DROP DATABASE d");
-    import(&backup, &node, "").succeeds();
-    execute(&node, "DROP RETENTION POLICY r ON d");
-    import(&backup, &node, "-finish").fails_with("MISSING: continuous query upstream");
-    execute(&node, policy);
-    import(&backup, &node, "-finish").succeeds();
-    assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
-}
-
-#[test]
-fn restore_notes_a_query_whose_input_is_skipped_or_added_later() {
-    let node = node_with(&["m v=1 1"]);
-    execute(&node, "CREATE DATABASE e");
-    create_query_chain(&node, "e.autogen.m");
-    let backup = portable_backup(&node);
-    execute(&node, "DROP DATABASE d; DROP DATABASE e");
-    backup.restore(&node, "-db d").succeeds().prints("downstream of d may have incomplete results");
-    backup.restore(&node, "").succeeds().prints("upstream of d, but is older");
 }
 
 #[test]

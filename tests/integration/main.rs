@@ -64,6 +64,7 @@ mod reruns;
 mod restart;
 mod restore_influxdb;
 mod restore_merge;
+mod restore_query_chains;
 mod restore_schema_changes;
 mod restore_selection;
 mod runbooks;

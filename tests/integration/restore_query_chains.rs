@@ -1,0 +1,141 @@
+//! Tests restores and imports of continuous queries that read the results of other ones.
+
+use serde_json::Value;
+
+use crate::import_schema_changes::{import, portable_backup};
+use crate::support::Node;
+use crate::support::points::{execute, node_with};
+use crate::support::repository::{Repository, read_tree};
+
+const CREATE_POLICY: &str = "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1";
+
+/// Starts a node with the policies `d.autogen`, `d.r` and `e.autogen`. Each query is given as
+/// `DATABASE NAME TARGET SOURCE`.
+fn node_with_queries(queries: &[&str]) -> Node {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, &format!("{CREATE_POLICY}; CREATE DATABASE e"));
+    queries.iter().for_each(|query| create_query(&node, query));
+    node
+}
+
+fn create_query(node: &Node, query: &str) {
+    let [database, name, into, from] = Vec::from_iter(query.split(' '))[..] else { panic!("{query}") };
+    let select = format!("SELECT sum(v) AS v INTO {into} FROM {from} GROUP BY time(1h)");
+    execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON {database} BEGIN {select} END"));
+}
+
+/// Returns the names of a database's queries, in the order in which they run.
+fn query_names(node: &Node, database: &str) -> String {
+    let shown: Value = serde_json::from_str(&execute(node, "SHOW CONTINUOUS QUERIES")).expect("invalid JSON");
+    let series = shown["results"][0]["series"].as_array().into_iter().flatten();
+    let rows = series.filter(|it| it["name"] == database).filter_map(|it| it["values"].as_array()).flatten();
+    Vec::from_iter(rows.filter_map(|row| row[0].as_str())).join(" ")
+}
+
+/// Returns a backup of `node` in each format.
+fn backups(node: &Node) -> [Repository; 2] {
+    let repository = Repository::new();
+    repository.snapshot(node, "");
+    [repository, portable_backup(node)]
+}
+
+#[test]
+fn partial_restore_skips_the_readers_of_a_skipped_query() {
+    let check = |queries: &[&str], flags: &str, database: &str, expected: &str| {
+        let node = node_with_queries(queries);
+        for backup in backups(&node) {
+            execute(&node, "DROP DATABASE d; DROP DATABASE e; DROP DATABASE copy");
+            let run = backup.restore(&node, flags).succeeds().prints("skipped continuous query b of");
+            assert_eq!(query_names(&node, database), expected, "{queries:?}: {}", run.text);
+            let files = read_tree(&backup.sibling("")).into_keys();
+            assert_eq!(files.filter(|it| it.to_string_lossy().contains("catch-up")).count(), 0);
+        }
+    };
+    let chain = ["d a x r.m", "d b y x", "d c z y", "d other w m"];
+    check(&chain, "-db d -rp autogen", "d", "other");
+    check(&chain, "-db d -rp autogen -newdb copy -newrp s", "copy", "other");
+    check(&["d a x e.autogen.m,z", "d b y x", "d c z y"], "-db d", "d", "");
+    check(&["e a d.autogen.x m", "d b y x", "d other w m"], "-db d", "d", "other");
+    check(&["e a d.autogen.x m", "d b y x", "d other w m"], "-db d -newdb copy", "copy", "other");
+    check(&["d a autogen.:MEASUREMENT r.x", "d b y /^x/", "d other w m"], "-db d -rp autogen", "d", "other");
+}
+
+#[test]
+fn skipped_readers_are_restored_after_their_input() {
+    let node = node_with_queries(&["d a x e.autogen.m", "d b y x"]);
+    for backup in backups(&node) {
+        execute(&node, "DROP DATABASE d; DROP DATABASE e");
+        backup.restore(&node, "-db d").succeeds().prints("CREATE CONTINUOUS QUERY b ON d");
+        backup.restore(&node, "").succeeds();
+        assert_eq!(query_names(&node, "d"), "a b");
+    }
+}
+
+#[test]
+fn reader_is_restored_if_the_server_runs_its_input() {
+    let node = node_with_queries(&["e a d.autogen.x m", "d b y x"]);
+    for backup in backups(&node) {
+        execute(&node, "DROP DATABASE d");
+        backup.restore(&node, "-db d").succeeds();
+        assert_eq!(query_names(&node, "d"), "b");
+        // The server's query does not write to the copy.
+        backup.restore(&node, "-db d -newdb copy").succeeds();
+        assert_eq!(query_names(&node, "copy"), "");
+    }
+}
+
+#[test]
+fn reader_is_skipped_if_the_server_has_redefined_its_input() {
+    let node = node_with_queries(&["d a x m", "d b y x"]);
+    for backup in backups(&node) {
+        for (into, expected) in [("elsewhere", "a"), ("x", "a b")] {
+            execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+            create_query(&node, &format!("d a {into} n"));
+            backup.restore(&node, "").succeeds();
+            assert_eq!(query_names(&node, "d"), expected);
+        }
+    }
+}
+
+#[test]
+fn restore_notes_a_reader_that_is_older_than_its_input() {
+    let node = node_with_queries(&["d a x m", "d b y x"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP CONTINUOUS QUERY a ON d");
+    backup.restore(&node, "").succeeds().prints("query a of d, but is older");
+}
+
+#[test]
+fn finish_skips_the_readers_of_a_query_whose_source_was_dropped() {
+    let node = node_with_queries(&["d a x e.autogen.m", "d b y x", "d other w m"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP DATABASE e");
+    import(&backup, &node, "-finish").succeeds().prints("skipped continuous query b of d");
+    assert_eq!(query_names(&node, "d"), "other");
+}
+
+#[test]
+fn only_the_readers_of_a_failed_query_wait_for_it() {
+    let node = node_with_queries(&["d a autogen.:MEASUREMENT r.x", "d b y x", "d other w m"]);
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d");
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP RETENTION POLICY r ON d");
+    import(&backup, &node, "-finish").fails_with("MISSING: continuous query a");
+    assert_eq!(query_names(&node, "d"), "other");
+    execute(&node, CREATE_POLICY);
+    import(&backup, &node, "-finish").succeeds();
+    assert_eq!(query_names(&node, "d"), "other a b");
+}
+
+#[test]
+fn restore_of_one_shard_creates_no_query() {
+    let node = node_with_queries(&["d a x m"]);
+    for backup in backups(&node) {
+        execute(&node, "DROP DATABASE d");
+        backup.restore(&node, "-shard 1").succeeds();
+        assert_eq!(query_names(&node, "d"), "");
+    }
+}
