@@ -119,6 +119,11 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let time = time_range(start, compiled.end);
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
+                    if start < compiled.start {
+                        let own_range = time_range(compiled.start, compiled.end);
+                        let current = schemas(source, &policy, &measurement.name, own_range, limits).await?;
+                        remove_superseded_types(&mut source_schemas, &current, &yield_budget).await;
+                    }
                     if compiled.zone.is_some() {
                         let groups = source.group_ranges(&policy, time);
                         let ranges = groups.iter().map(|group| (group.start, group.end - 1));
@@ -160,6 +165,26 @@ pub(crate) fn resolve<'a, D: DataSource>(
         }
         Ok(ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? })
     })
+}
+
+/// Removes the field types that occur only before the query's time range, and would hide the values or the
+/// tag that the name has within it. `current` has the schemas of that range, sorted by measurement.
+async fn remove_superseded_types(
+    schemas: &mut [MeasurementSchema],
+    current: &[MeasurementSchema],
+    yield_budget: &YieldBudget,
+) {
+    for schema in schemas {
+        yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
+        let Ok(at) = current.binary_search_by(|other| other.measurement.cmp(&schema.measurement)) else {
+            continue;
+        };
+        schema.fields.retain(|(name, kind)| {
+            let (kind, in_range) =
+                (Type::from(*kind), type_in_schema(&current[at], &String::from_utf8_lossy(name)));
+            in_range == Type::Unknown || in_range.is_number() || kind.promote(in_range) == in_range
+        });
+    }
 }
 
 fn is_wildcard_or_regex(expr: &Expr) -> bool {

@@ -54,6 +54,20 @@ fn extensions_return_the_documented_rows() {
 }
 
 #[test]
+fn earlier_types_do_not_hide_the_values_in_the_time_range() {
+    let source =
+        source("m s=1i,h=\"a\",n=1.5,gone=7 10\nm,h=a s=\"on\",c=5 34560000\nm,h=a c=9,n=2i 34560060", "");
+    let check = |columns: &str, rest: &str, expected: &str| {
+        let query = format!("SELECT {columns} FROM m WHERE time >= 400d AND time < 400d + 2m {rest}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    };
+    let carry = "GROUP BY time(1m) fill(carry)";
+    check("last(s)", carry, r#"[[34560000,"on"],[34560060,"on""#);
+    check("last(n), last(gone)", carry, "[[34560000,1.5,7],[34560060,2,7");
+    check("max(c), increase(c)", "AND h = 'a'", "[[34560000,9,4");
+}
+
+#[test]
 fn unsupported_combinations_are_errors() {
     let source = sample();
     for (query, expected) in [
