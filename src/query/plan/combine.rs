@@ -279,6 +279,7 @@ impl Builder<'_> {
                     .into_iter()
                     .filter(|tag| !self.plan.dimensions.contains(tag)),
             );
+            select.distinct_series_names()?;
             let function = counter_function(&select, call)?;
             match segment_windows(&select) {
                 None => {

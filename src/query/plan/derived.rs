@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use tidemark_influxql::ast::Fill;
 
+use super::join::measurement_names;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
 use crate::error::{QueryError, Result};
 
@@ -69,6 +70,25 @@ impl ResolvedSelect {
         });
         let first = ends.next().unwrap_or(Some(self.compiled.end));
         first.filter(|_| ends.all(|end| end == first))
+    }
+
+    /// Returns the names of the series that the sources return. Fails if two sources share one, because a
+    /// counter function would take their alternating points for resets.
+    pub(super) fn distinct_series_names(&self) -> Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        for source in &self.sources {
+            let of_source = match source {
+                ResolvedSource::Subquery(inner) if inner.compiled.is_raw => inner.distinct_series_names()?,
+                _ => BTreeSet::from_iter(measurement_names(std::slice::from_ref(source))),
+            };
+            if let Some(name) = of_source.into_iter().find_map(|name| names.replace(name)) {
+                return Err(QueryError::statement(format!(
+                    "increase, rate and time_weighted_mean cannot read {name} from several sources; use one \
+                     subquery with the function for each source"
+                )));
+            }
+        }
+        Ok(names)
     }
 
     /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this

@@ -68,6 +68,20 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 }
 
 #[test]
+fn counters_do_not_mix_retention_policies() {
+    let check = |query: &str, expected: &str| {
+        let response = query_json(&two_policies(), query);
+        assert!(response.contains(expected), "{query}: {response}");
+    };
+    check("SELECT increase(v) FROM m, other.m", "several sources");
+    check("SELECT rate(v) FROM (SELECT v FROM m, other.m)", "several sources");
+    check(
+        "SELECT sum(increase) FROM (SELECT increase(v) FROM m), (SELECT increase(v) FROM other.m)",
+        "[[0,16]]",
+    );
+}
+
+#[test]
 fn unsupported_combinations_are_errors() {
     let source = sample();
     for (query, expected) in [
@@ -88,6 +102,7 @@ fn unsupported_combinations_are_errors() {
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
         ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
+        ("increase(v) FROM m, (SELECT v * 2 AS v FROM m)", "cannot read m from several sources"),
         ("sum(m.v) FROM m, n WHERE m.time > 1s", "one time range"),
         ("sum(m.v) / sum(n.w) FROM m", "needs a join"),
         ("sum(m.v), sum(n.w) FROM /^[mn]$/", "needs a join"),
