@@ -273,12 +273,7 @@ impl Builder<'_> {
             }
             PartKind::ByDateParts(reducers)
         } else if is_counter_function(&call.name) {
-            dimensions.extend(
-                select
-                    .tag_keys(&self.plan.dimensions)?
-                    .into_iter()
-                    .filter(|tag| !self.plan.dimensions.contains(tag)),
-            );
+            dimensions = with_stored_tags(&select, dimensions)?;
             select.distinct_series_names()?;
             let function = counter_function(&select, call)?;
             match segment_windows(&select) {
@@ -307,7 +302,8 @@ impl Builder<'_> {
         {
             let mut before = select.clone().into_raw();
             (before.compiled.start, before.compiled.end) = (MIN_TIME, select.compiled.start - 1);
-            earlier = Some(self.add_source(before, vec![last], dimensions.clone()).await?);
+            let per_series = with_stored_tags(&before, dimensions.clone())?;
+            earlier = Some(self.add_source(before, vec![last], per_series).await?);
         }
         let source = self.add_source(select, exprs, dimensions).await?;
         Ok(Part { kind, calls: group.indexes, source, earlier })
@@ -349,6 +345,14 @@ impl Builder<'_> {
         self.plan.push_source(Box::pin(planner.plan_rows(dimensions, count, &[])).await?);
         Ok(self.plan.sources.len() - 1)
     }
+}
+
+/// Appends the tags that tell the stored series of `select` apart to `dimensions`.
+fn with_stored_tags(select: &ResolvedSelect, mut dimensions: Vec<String>) -> Result<Vec<String>> {
+    let mut tags = select.tag_keys(&dimensions)?;
+    dimensions.iter().for_each(|tag| _ = tags.remove(tag));
+    dimensions.extend(tags);
+    Ok(dimensions)
 }
 
 fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunction> {

@@ -68,6 +68,17 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 }
 
 #[test]
+fn carried_value_does_not_depend_on_the_start_of_the_range() {
+    let source = source("m,h=a v=5 10\nm,h=b v=1 10\nm,h=c v=9 10\nm,h=d v=3 10\nm,h=e v=20 5", "");
+    for (start, expected) in [("0m", "[[0,9],[60,9"), ("1m", "[[60,9")] {
+        let query = format!(
+            "SELECT last(v) FROM m WHERE time >= {start} AND time < 2m GROUP BY time(1m) fill(carry)"
+        );
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+}
+
+#[test]
 fn counters_do_not_mix_retention_policies() {
     let check = |query: &str, expected: &str| {
         let response = query_json(&two_policies(), query);

@@ -140,7 +140,7 @@ impl PartReader<'_> {
         let mut previous: Option<Value> = None;
         if let Some(earlier) = self.part.earlier {
             let points = self.read_results(&mut sources[earlier], &[kind]).await?.remove(0);
-            previous = points.times.first().and_then(|_| points.values.get(0));
+            previous = self.last_value(&points).await?;
         }
         let mut results = self.read_results(&mut sources[self.part.source], &[kind, kind]).await?;
         let mut points = results.remove(0);
@@ -162,6 +162,20 @@ impl PartReader<'_> {
             self.context.consume_cpu_budget(ROW_NS).await?;
         }
         self.reverse_if_descending(Points { times: points.times, values, aux: Vec::new() }).await
+    }
+
+    /// Returns the newest value. Among equal timestamps, takes the largest, as `last` does in a window.
+    async fn last_value(&self, Points { times, values, .. }: &Points) -> Result<Option<Value>> {
+        let mut best: Option<usize> = None;
+        for row in (0..times.len()).filter(|row| values.is_present(*row)) {
+            let order =
+                |best: usize| times[row].cmp(&times[best]).then(rows::compare(values, row, values, best));
+            if best.is_none_or(|best| order(best).is_gt()) {
+                best = Some(row);
+            }
+            self.context.consume_cpu_budget(ROW_NS).await?;
+        }
+        Ok(best.and_then(|row| values.get(row)))
     }
 
     async fn reverse_if_descending(&self, points: Points) -> Result<Points> {
