@@ -324,6 +324,14 @@ fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type
         });
     }
     let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
+    for value in case_values(args).filter(|_| result == Type::Unsigned) {
+        if type_of(value, resolve)? == Type::Integer && !matches!(value.unparenthesized(), Expr::Integer(0..))
+        {
+            return Err(QueryError::statement(format!(
+                "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
+            )));
+        }
+    }
     match types.into_iter().map(Type::from).find(|kind| *kind != result && !kind.is_number()) {
         None => Ok(result),
         Some(other) => Err(QueryError::statement(format!(
