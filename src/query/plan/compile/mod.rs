@@ -103,6 +103,7 @@ struct Compiler {
     dimensions: Vec<tidemark_influxql::ast::Dimension>,
     fill: Fill,
     ascending: bool,
+    sorts_by_values: bool,
     limit: u64,
     has_target: bool,
     // The remaining fields describe the select list.
@@ -163,6 +164,7 @@ impl Compiler {
             dimensions,
             fill: statement.fill,
             ascending: statement.ascending(),
+            sorts_by_values: statement.sorts_by_values(),
             limit: statement.limit,
             has_target: statement.target.is_some(),
             field_count: 0,
@@ -262,7 +264,13 @@ impl Compiler {
             && !statement.sorts_by_values()
             && inner.ascending != self.ascending
         {
-            return fail("subqueries must be ordered in the same direction as the query itself");
+            return fail(match self.sorts_by_values {
+                true => {
+                    "a query that sorts by values reads in ascending time order; add a column \
+                         to the subquery's ORDER BY time DESC"
+                }
+                false => "subqueries must be ordered in the same direction as the query itself",
+            });
         }
         inner.ascending = self.ascending || statement.sorts_by_values();
         inner.start = inner.start.max(self.start);
