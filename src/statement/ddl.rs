@@ -212,9 +212,11 @@ pub(crate) async fn create_continuous_query(
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
-    // InfluxDB accepts queries that can never run, so only those that it cannot parse are checked.
-    if create.select.has_extended_clauses() {
-        tidemark_query::plan::compile::compile(&create.select, now)?;
+    // InfluxDB accepts queries that can never run, so only those that use extensions are rejected.
+    match tidemark_query::plan::compile::compile(&create.select, now) {
+        Ok(compiled) => compiled.check_combined_columns()?,
+        Err(error) if create.select.has_extended_clauses() => return Err(error),
+        Err(_) => {}
     }
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;

@@ -283,6 +283,11 @@ fn continuous_queries_are_stored_with_qualified_names() {
             "db0: q CREATE CONTINUOUS QUERY q ON db0 BEGIN SELECT mean(value) INTO db0.autogen.x FROM \
              db0.autogen.cpu GROUP BY time(1m) END",
         ),
+        (
+            "CREATE CONTINUOUS QUERY r ON db0 BEGIN SELECT sum(v) INTO y FROM cpu GROUP BY time(1m) \
+             fill(carry) END",
+            "error: sum(v) is not supported with fill(carry)",
+        ),
         ("DROP CONTINUOUS QUERY nope ON db0", ""),
         ("DROP CONTINUOUS QUERY q ON nope", ""),
         ("DROP CONTINUOUS QUERY q ON db0", ""),

@@ -15,6 +15,7 @@ use tidemark_influxql::duration::SECOND;
 use super::calls::reduce_function;
 use super::case::raw_argument;
 use super::columns::{column_names, expr_text};
+use super::compile::{CompiledSelect, CompiledSource};
 use super::date_part::part_of;
 use super::eval::ColumnExpr;
 use super::operators::{Combination, Operator, Part, PartKind};
@@ -33,12 +34,39 @@ pub(super) const SOURCES_MAX: usize = 128;
 /// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
 const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 
+impl CompiledSelect {
+    fn is_combined(&self, fields: &[Field]) -> bool {
+        !self.date_parts.is_empty()
+            || self.fill == Fill::Carry
+            || fields.iter().any(|field| field.expr.contains_call(&is_counter_function))
+    }
+
+    /// Fails if the query or a subquery has a column that planning would reject whatever the schema is.
+    pub fn check_combined_columns(&self) -> Result<()> {
+        let fields = &self.statement.fields;
+        if self.is_combined(fields) {
+            fields.iter().try_for_each(|field| check_column(self, false, &field.expr))?;
+        }
+        self.sources.iter().try_for_each(|source| match source {
+            CompiledSource::Subquery(inner) => inner.check_combined_columns(),
+            CompiledSource::Measurement(_) => Ok(()),
+        })
+    }
+
+    fn unsupported(&self, is_join: bool, what: impl std::fmt::Display) -> QueryError {
+        let feature = match self.fill {
+            _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
+            Fill::Carry => "fill(carry)",
+            _ if is_join => "math across measurements",
+            _ => "increase(), rate() or time_weighted_mean()",
+        };
+        QueryError::statement(format!("{what} is not supported with {feature}"))
+    }
+}
+
 impl ResolvedSelect {
     pub(super) fn is_combined(&self) -> bool {
-        !self.joined.is_empty()
-            || !self.compiled.date_parts.is_empty()
-            || self.compiled.fill == Fill::Carry
-            || self.fields.iter().any(|field| field.expr.contains_call(&is_counter_function))
+        !self.joined.is_empty() || self.compiled.is_combined(&self.fields)
     }
 
     pub(super) fn reads_subquery(&self) -> bool {
@@ -46,13 +74,7 @@ impl ResolvedSelect {
     }
 
     fn unsupported(&self, what: impl std::fmt::Display) -> QueryError {
-        let feature = match self.compiled.fill {
-            _ if !self.compiled.date_parts.is_empty() => "GROUP BY date_part()",
-            Fill::Carry => "fill(carry)",
-            _ if !self.joined.is_empty() => "math across measurements",
-            _ => "increase(), rate() or time_weighted_mean()",
-        };
-        QueryError::statement(format!("{what} is not supported with {feature}"))
+        self.compiled.unsupported(!self.joined.is_empty(), what)
     }
 }
 
@@ -70,7 +92,7 @@ impl Planner<'_> {
         let mut exprs = Vec::with_capacity(select.fields.len());
         for field in &select.fields {
             select.type_of(&field.expr)?;
-            check_column(select, &field.expr)?;
+            check_column(compiled, !select.joined.is_empty(), &field.expr)?;
             exprs.push(field.expr.clone());
             self.consume_cpu_budget(1).await?;
         }
@@ -165,13 +187,13 @@ impl Planner<'_> {
 }
 
 /// Fails unless a column has one value for each window and group.
-fn check_column(select: &ResolvedSelect, expr: &Expr) -> Result<()> {
+fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) -> Result<()> {
     let (mut refs, mut calls, mut ungrouped) = (Vec::new(), Vec::new(), None);
     collect_refs(expr, &mut refs);
     if let Some(var) = refs.first() {
-        return Err(select.unsupported(format!("selecting {} outside a function", var.name)));
+        return Err(select.unsupported(is_join, format!("selecting {} outside a function", var.name)));
     }
-    let date_parts = &select.compiled.date_parts;
+    let date_parts = &select.date_parts;
     replace_outermost(&mut expr.clone(), &mut |expr| {
         ungrouped =
             ungrouped.or(part_of(expr).filter(|part| !date_parts.is_empty() && !date_parts.contains(part)));
@@ -191,13 +213,13 @@ fn check_column(select: &ResolvedSelect, expr: &Expr) -> Result<()> {
             _ if call.args[0].contains_call(&is_counter_function) => false,
             "mean" | "median" | "mode" | "min" | "max" | "first" | "last" => true,
             "time_weighted_mean" => date_parts.is_empty(),
-            _ if select.compiled.fill == Fill::Carry => false,
+            _ if select.fill == Fill::Carry => false,
             "count" | "sum" | "spread" | "stddev" | "percentile" if !is_nested => true,
             "increase" | "rate" | "integral" | "sum_hll" | "merge_hll" => date_parts.is_empty(),
             _ => is_nested && date_parts.is_empty(),
         };
         if !is_supported {
-            return Err(select.unsupported(expr));
+            return Err(select.unsupported(is_join, expr));
         }
     }
     Ok(())
