@@ -85,14 +85,14 @@ fn reader_is_restored_if_the_server_runs_its_input() {
 }
 
 #[test]
-fn reader_is_skipped_if_the_server_has_redefined_its_input() {
+fn reader_waits_if_the_server_has_redefined_its_input() {
     let node = node_with_queries(&["d a x m", "d b y x"]);
     for backup in backups(&node) {
-        for (into, expected) in [("elsewhere", "a"), ("x", "a b")] {
+        for (into, code, expected) in [("elsewhere", 1, "a"), ("x", 0, "a b")] {
             execute(&node, "DROP DATABASE d; CREATE DATABASE d");
             create_query(&node, &format!("d a {into} n"));
-            backup.restore(&node, "").succeeds();
-            assert_eq!(query_names(&node, "d"), expected);
+            let run = backup.restore(&node, "");
+            assert_eq!((run.code, query_names(&node, "d")), (Some(code), expected.into()), "{}", run.text);
         }
     }
 }
@@ -106,14 +106,41 @@ fn restore_notes_a_reader_that_is_older_than_its_input() {
 }
 
 #[test]
-fn finish_skips_the_readers_of_a_query_whose_source_was_dropped() {
+fn finish_reports_the_readers_of_a_query_whose_source_was_dropped() {
     let node = node_with_queries(&["d a x e.autogen.m", "d b y x", "d other w m"]);
     let backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d; DROP DATABASE e");
     import(&backup, &node, "").succeeds();
     execute(&node, "DROP DATABASE e");
-    import(&backup, &node, "-finish").succeeds().prints("skipped continuous query b of d");
+    import(&backup, &node, "-finish").fails_with("MISSING: continuous query b of d");
     assert_eq!(query_names(&node, "d"), "other");
+    create_query(&node, "d b y x");
+    import(&backup, &node, "-finish").succeeds();
+}
+
+#[test]
+fn query_that_was_broken_in_the_source_holds_back_no_other() {
+    let node = node_with_queries(&["d a x e.autogen.m", "d b r.:MEASUREMENT /.*/"]);
+    execute(&node, "DROP DATABASE e");
+    for backup in backups(&node) {
+        for flags in ["", "-db d"] {
+            execute(&node, "DROP DATABASE d");
+            backup.restore(&node, flags).succeeds();
+            assert!(query_names(&node, "d").ends_with('b'), "{flags}");
+        }
+    }
+}
+
+#[test]
+fn query_of_another_database_does_not_replace_its_namesake() {
+    let node = node_with_queries(&["e a d.autogen.x m", "d b y x"]);
+    execute(&node, "CREATE DATABASE f");
+    create_query(&node, "f a d.autogen.x m");
+    for backup in backups(&node) {
+        execute(&node, "DROP DATABASE d; DROP DATABASE f");
+        backup.restore(&node, "-db d").succeeds().prints("continuous query a of f");
+        assert_eq!(query_names(&node, "d"), "");
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
     let to_query = |query: &influxdb::ContinuousQuery| ContinuousQuery {
         name: query.name.clone(),
         query: query.query.clone(),
+        was_broken: false,
         run: last_run.map(|last_run| ContinuousQueryRun {
             database: DatabaseId(0),
             name: query.name.clone(),
@@ -27,11 +28,13 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         policies: database.policies.iter().map(to_policy).collect(),
         continuous_queries: database.continuous_queries.iter().map(to_query).collect(),
     });
-    Schema {
+    let mut schema = Schema {
         databases: databases.collect(),
         users: metadata.users.iter().map(to_user).collect(),
         ..Schema::default()
-    }
+    };
+    schema.mark_broken_queries();
+    schema
 }
 
 fn to_policy(policy: &influxdb::Policy) -> Policy {

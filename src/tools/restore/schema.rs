@@ -10,7 +10,7 @@ use crate::repository::snapshot::Snapshot;
 /// outside the scopes of the newer ones.
 pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let is_whole = snapshots.iter().any(|it| it.scope.database.is_none() && it.scope.policy.is_none());
-    let mut schema = Schema { is_whole, ..Schema::default() };
+    let mut schema = Schema { is_whole, is_selection: !is_whole, ..Schema::default() };
     for (at, Snapshot { meta, scope, .. }) in snapshots.iter().enumerate() {
         let newer = || snapshots[..at].iter().map(|newer| &newer.scope);
         for info in &meta.databases {
@@ -29,6 +29,9 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
             let is_new = |database: &str| !newer().any(|newer| newer.has_database(database));
             meta.users.iter().for_each(|user| add_user(&mut schema, user, scope.database.is_none(), is_new));
         }
+    }
+    if is_whole {
+        schema.mark_broken_queries();
     }
     schema
 }
@@ -50,7 +53,12 @@ fn convert_database(info: &DatabaseInfo, policies: Vec<Policy>, meta: &ClusterMe
     let queries = info.continuous_queries.iter().map(|query| {
         let run =
             meta.continuous_query_runs.iter().find(|run| run.database == info.id && run.name == query.name);
-        ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: run.cloned() }
+        ContinuousQuery {
+            name: query.name.clone(),
+            query: query.query.clone(),
+            run: run.cloned(),
+            was_broken: false,
+        }
     });
     Database {
         name: info.name.clone(),

@@ -47,6 +47,8 @@ pub(crate) struct Schema {
     /// Whether this is all the metadata of a Tidemark cluster. A continuous query that uses a missing
     /// retention policy is then kept, because the source had it in that state.
     pub is_whole: bool,
+    /// Whether only a part of the source was requested. A query that lacks its input is then not a failure.
+    pub is_selection: bool,
     /// The continuous queries of the source that were removed from `databases`.
     pub omitted_queries: Vec<OmittedQuery>,
 }
@@ -57,6 +59,16 @@ pub(crate) struct OmittedQuery {
     /// Its target has the names under which the remaining queries would read the results.
     create: CreateContinuousQuery,
     cause: OmissionCause,
+    /// The name of the renamed copy of its database, if there is one.
+    copy: Option<String>,
+}
+
+impl OmittedQuery {
+    /// Returns `None` for a query that wrote nothing in the source.
+    fn new(database: &Database, query: &ContinuousQuery, cause: OmissionCause) -> Option<Self> {
+        let create = database.parse(query).ok().filter(|_| !query.was_broken)?;
+        Some(Self { create, cause, copy: None })
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +107,8 @@ pub(crate) struct ContinuousQuery {
     pub query: String,
     /// The progress to resume from. Its database id and name are ignored.
     pub run: Option<ContinuousQueryRun>,
+    /// Whether the source lacked a retention policy that the query uses. No other query then needs it.
+    pub was_broken: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -141,13 +155,28 @@ impl Outcome {
 }
 
 impl Schema {
+    /// Sets `was_broken` for each query. The schema must have all databases and policies of the source.
+    pub(crate) fn mark_broken_queries(&mut self) {
+        let source = self.databases.clone();
+        let exists = |(database, policy): (&str, &str)| {
+            source.iter().any(|it| it.name == database && (policy.is_empty() || it.has_policy(policy)))
+        };
+        for (database, original) in self.databases.iter_mut().zip(&source) {
+            for query in &mut database.continuous_queries {
+                query.was_broken = original.parse(query).is_ok_and(|mut create| {
+                    !measurements(&mut create.select).into_iter().all(|it| exists(location(it)))
+                });
+            }
+        }
+    }
+
     /// Moves the continuous queries that `is_omitted` selects to `omitted_queries`.
     fn omit_queries(&mut self, cause: OmissionCause, is_omitted: impl Fn(&str, &ContinuousQuery) -> bool) {
         for database in &mut self.databases {
             let queries = &mut database.continuous_queries;
             let removed = Vec::from_iter(queries.extract_if(.., |query| is_omitted(&database.name, query)));
-            let valid = removed.iter().filter_map(|query| database.parse(query).ok());
-            self.omitted_queries.extend(valid.map(|create| OmittedQuery { create, cause }));
+            self.omitted_queries
+                .extend(removed.iter().filter_map(|it| OmittedQuery::new(database, it, cause)));
         }
     }
 }

@@ -14,7 +14,7 @@ impl Schema {
         if database.is_none() && policy.is_none() {
             return;
         }
-        self.is_whole = false;
+        (self.is_whole, self.is_selection) = (false, true);
         let is_selected = |candidate: &&Database| {
             database.is_none_or(|name| candidate.name == name)
                 && policy.is_none_or(|name| candidate.has_policy(name))
@@ -79,8 +79,7 @@ fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>
             Ok(text) => copy.continuous_queries.push(ContinuousQuery { query: text, ..query.clone() }),
             Err(reason) => {
                 notes.push(format!("skipped continuous query {} of {}: {reason}", query.name, original.name));
-                let cause = OmissionCause::Skipped;
-                omitted.extend(original.parse(query).map(|create| OmittedQuery { create, cause }));
+                omitted.extend(OmittedQuery::new(original, query, OmissionCause::Skipped));
             }
         }
     }
@@ -89,6 +88,9 @@ fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>
 
 /// If `query` writes to a policy of `original`, makes it write to the same policy of `copy`.
 fn redirect_target(query: &mut OmittedQuery, original: &Database, copy: &Database) {
+    if query.create.database == original.name {
+        query.copy = Some(copy.name.clone());
+    }
     let Some(into) = query.create.select.target.as_mut().map(|target| &mut target.measurement) else {
         return;
     };
@@ -143,7 +145,8 @@ mod tests {
             subscriptions: vec![subscription.clone()],
             ..Policy::default()
         };
-        let query = ContinuousQuery { name: "q".into(), query: statement("d", into, from), run: None };
+        let query =
+            ContinuousQuery { name: "q".into(), query: statement("d", into, from), ..Default::default() };
         let database = Database {
             name: "d".into(),
             default_policy: "a".into(),

@@ -76,7 +76,8 @@ impl<'a> Applier<'a> {
             )),
             OmissionCause::Skipped => self.outcome.notes.push(format!(
                 "skipped {description}, because it may read the results of {input}, which was not applied; \
-                 to create it without that input, run: {statement}"
+                 restore that query and run the same command again, or do without it and the missed windows, \
+                 and run: {statement}"
             )),
         }
     }
