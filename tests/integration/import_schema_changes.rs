@@ -280,6 +280,15 @@ fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
         let run = import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
         assert_eq!(run.text.contains("another -work"), !is_certain, "{}", run.text);
     }
+    // One unchanged archive is enough to prove the rename.
+    unfinished.backup.path = unfinished.backup.sibling("repository");
+    for archive in unfinished.backup.files("gz") {
+        let file = std::fs::File::open(archive).expect("failed to open the archive");
+        let modified = file.metadata().and_then(|it| it.modified()).expect("failed to read the time");
+        file.set_modified(std::time::UNIX_EPOCH).expect("failed to set the time");
+        import(&unfinished.backup, &unfinished.target, "").fails_with("was renamed to e.autogen during");
+        file.set_modified(modified).expect("failed to set the time");
+    }
     let mut records = read_tree(&work);
     records.retain(|path, _| path_str(path).ends_with(".record"));
     records.keys().for_each(|path| std::fs::write(path, "").expect("failed to empty the record"));

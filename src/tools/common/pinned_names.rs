@@ -96,8 +96,8 @@ impl PinnedNames {
     pub(crate) fn check_saved(work: &WorkDir, schema: &Schema, target: &ClusterMeta) -> Result<()> {
         Self::load(work)?.restrict(schema, target).check(target).map_err(|error| {
             format!(
-                "{error}, or delete {} to import under the source's names, which ends this check for every \
-                 source",
+                "{error}, or delete {} to import under the source's names, which brings deleted points \
+                 back and ends this check for every source",
                 work.path().join(NAMES).display()
             )
         })

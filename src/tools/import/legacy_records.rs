@@ -44,7 +44,7 @@ pub(super) fn check_renames(
     meta: &ClusterMeta,
     args: &ImportArgs,
 ) -> Result<()> {
-    let (in_place, elsewhere): (Vec<_>, Vec<_>) =
+    let (in_place, mut elsewhere): (Vec<_>, Vec<_>) =
         candidates(source, work)?.into_iter().partition(|(task, group)| {
             let policy = meta.retention_policy(&group.database, &group.policy);
             policy.is_some_and(|it| it.shard_groups.get(ShardGroupId(task.target_group)).is_some())
@@ -53,6 +53,8 @@ pub(super) fn check_renames(
         HashSet::<_>::from_iter(in_place.iter().map(|(_, group)| (&group.database, &group.policy)));
     let servers = HashSet::<_>::from_iter(work.recorded_tasks()?.iter().filter_map(|task| task.server_id));
     let mut notes = BTreeSet::new();
+    // A certain rename comes first, because the advice for a suspected one would be harmful.
+    elsewhere.sort_by_cached_key(|(task, group)| !has_same_files(task, group, work));
     for (task, group) in elsewhere {
         let is_certain = has_same_files(&task, group, work);
         // The run that made a copy has pinned the names, unless it was for another source.
