@@ -150,14 +150,20 @@ fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
     }
     // With another path, nothing proves that the records are from this source.
     import(&unfinished.backup, &unfinished.target, "-finish").succeeds().prints("was kept");
-    let unfinished = UnfinishedImport::new();
+    let mut unfinished = UnfinishedImport::new();
     let work = unfinished.backup.sibling("tidemark-move-in");
     downgrade_records(&work);
+    for path in ["./repository", "repository"] {
+        unfinished.backup.path = unfinished.backup.sibling(path);
+        unfinished.assert_resume_keeps_deletes();
+    }
+    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
+    assert!(!work.exists());
+    let unfinished = UnfinishedImport::new();
+    downgrade_records(&unfinished.backup.sibling("tidemark-move-in"));
     execute(&unfinished.target, "DROP FIELD k FROM m");
     import(&unfinished.backup, &unfinished.target, "").fails_with("values were gone");
     assert_points(&unfinished.target, "d", &["m v=true 4"]);
-    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
-    assert!(!work.exists());
 }
 
 #[test]
