@@ -316,21 +316,23 @@ fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type
             return Err(QueryError::statement(format!("invalid condition expression: {condition}")));
         }
     }
+    let mut signed = None;
     for value in case_values(args) {
-        types.extend(match type_of(value, resolve)? {
-            _ if matches!(value, Expr::Duration(_) | Expr::Time(_)) => Type::Integer.field_type(),
-            Type::Integer if is_quotient(value) => Type::Float.field_type(),
-            kind => kind.field_type(),
-        });
+        let kind = match type_of(value, resolve)? {
+            _ if matches!(value, Expr::Duration(_) | Expr::Time(_)) => Type::Integer,
+            Type::Integer if is_quotient(value) => Type::Float,
+            kind => kind,
+        };
+        if kind == Type::Integer && !matches!(value.unparenthesized(), Expr::Integer(0..)) {
+            signed = Some(value);
+        }
+        types.extend(kind.field_type());
     }
     let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
-    for value in case_values(args).filter(|_| result == Type::Unsigned) {
-        if type_of(value, resolve)? == Type::Integer && !matches!(value.unparenthesized(), Expr::Integer(0..))
-        {
-            return Err(QueryError::statement(format!(
-                "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
-            )));
-        }
+    if let Some(value) = signed.filter(|_| result == Type::Unsigned) {
+        return Err(QueryError::statement(format!(
+            "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
+        )));
     }
     match types.into_iter().map(Type::from).find(|kind| *kind != result && !kind.is_number()) {
         None => Ok(result),

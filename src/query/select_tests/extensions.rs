@@ -80,6 +80,13 @@ fn carried_value_does_not_depend_on_the_start_of_the_range() {
 }
 
 #[test]
+fn deeply_nested_unsigned_case_is_evaluated() {
+    let nest = |inner: String, _| format!("CASE WHEN v > 0 THEN {inner} ELSE 0 END");
+    let case = (0..40).fold("v::unsigned".to_owned(), nest);
+    assert_eq!(values(&source("m v=3u 10", ""), &format!("SELECT {case} FROM m")), "[[10,3");
+}
+
+#[test]
 fn counters_do_not_mix_retention_policies() {
     let check = |query: &str, expected: &str| {
         let response = query_json(&two_policies(), query);
