@@ -212,6 +212,13 @@ pub(crate) async fn create_continuous_query(
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
+    // The results would depend on how many windows one run happens to compute.
+    if create.select.limits_by_value() {
+        return Err(QueryError::statement(
+            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column; use top() \
+             or bottom() over a subquery",
+        ));
+    }
     // InfluxDB accepts queries that can never run, so only those that use extensions are rejected.
     match tidemark_query::plan::compile::compile(&create.select, now) {
         Ok(compiled) => compiled.check_combined_columns()?,

@@ -59,6 +59,27 @@ fn manual_run_computes_its_window_and_late_points() {
 }
 
 #[test]
+fn ranking_needs_a_function_that_works_per_window() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let points = [("a", 10, 7), ("b", 10, 1), ("a", 11, 1), ("b", 11, 8), ("a", 12, 9), ("b", 12, 1)];
+    let lines = points.map(|(host, minute, value)| format!("m,h={host} v={value} {}", minute * MINUTE));
+    client.write("db=db", &lines.join("\n"));
+    let sums = "SELECT sum(v) AS s FROM m GROUP BY time(1m), h";
+    let create = |column: &str, clauses: &str| {
+        let select = format!("SELECT {column} AS s INTO n FROM ({sums} {clauses}) GROUP BY time(1m)");
+        client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db RESAMPLE FOR 3m BEGIN {select} END"))
+    };
+    for clauses in ["ORDER BY s DESC SLIMIT 1", "HAVING s > 1 LIMIT 1"] {
+        assert!(create("max(s)", clauses).contains("use top() or bottom()"), "{clauses}");
+    }
+    create("top(s, h, 1)", "");
+    run_query_at(&client, "cq", 13 * MINUTE);
+    assert_eq!(windows(&client, "(SELECT s FROM n)"), [(10, 7.0), (11, 8.0), (12, 9.0)]);
+}
+
+#[test]
 fn failed_run_is_reported_and_retried() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
     let client = node.client();

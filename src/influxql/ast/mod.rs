@@ -521,10 +521,25 @@ impl SelectStatement {
             || self.having.is_some()
             || self.sorts_by_values()
             || self.fill == Fill::Carry
-            || self
-                .sources
-                .iter()
-                .any(|source| matches!(source, Source::Subquery(inner) if inner.has_extended_clauses()))
+            || self.subqueries().any(Self::has_extended_clauses)
+    }
+
+    /// Returns whether the statement or a subquery limits rows or series that `ORDER BY` or `HAVING` has
+    /// chosen by value. The result for a window then depends on the other windows in the time range.
+    pub fn limits_by_value(&self) -> bool {
+        let has_limits = (self.limit, self.offset, self.slimit, self.soffset) != (0, 0, 0, 0);
+        (has_limits && self.chooses_by_value()) || self.subqueries().any(Self::limits_by_value)
+    }
+
+    fn chooses_by_value(&self) -> bool {
+        self.having.is_some() || self.sorts_by_values() || self.subqueries().any(Self::chooses_by_value)
+    }
+
+    fn subqueries(&self) -> impl Iterator<Item = &Self> {
+        self.sources.iter().filter_map(|source| match source {
+            Source::Subquery(inner) => Some(&**inner),
+            Source::Measurement(_) => None,
+        })
     }
 
     /// Returns whether the statement groups by months or years.
