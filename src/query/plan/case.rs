@@ -93,6 +93,8 @@ pub(super) fn with_subquery(select: &ResolvedSelect) -> Result<Option<ResolvedSe
     let mut inner = select.without_result_clauses().into_raw();
     inner.fields.clear();
     for (name, expr) in columns {
+        // The outer query would take a column with a type error for a missing one.
+        select.type_of(&expr)?;
         inner.fields.push(Field { expr: raw_argument(&expr, &select.sources)?, alias: Some(name) });
     }
     (outer.sources, outer.compiled.condition) = (vec![ResolvedSource::subquery(inner)], None);

@@ -323,7 +323,9 @@ fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type
             Type::Integer if is_quotient(value) => Type::Float,
             kind => kind,
         };
-        if kind == Type::Integer && !matches!(value.unparenthesized(), Expr::Integer(0..)) {
+        let is_non_negative =
+            matches!(value.unparenthesized(), Expr::Integer(0..) | Expr::Duration(0..) | Expr::Time(0..));
+        if kind == Type::Integer && !is_non_negative {
             signed = Some(value);
         }
         types.extend(kind.field_type());

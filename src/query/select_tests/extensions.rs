@@ -120,6 +120,7 @@ fn unsupported_combinations_are_errors() {
         ("CASE WHEN v > 1 THEN 1 ELSE 'x' END FROM m", "types integer and string"),
         ("CASE WHEN v > 1 THEN v::unsigned ELSE -1 END FROM m", "-1 may be negative"),
         ("min(CASE WHEN v > 1 THEN v::unsigned ELSE v::integer END) FROM m", "may be negative"),
+        ("max(CASE WHEN v > 1 THEN 1 ELSE 'x' END) FROM m", "types integer and string"),
         ("sum(m.v) FROM m, n WHERE n.w > 1", "no function reads it"),
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
