@@ -207,6 +207,23 @@ fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
 }
 
 #[test]
+fn record_of_an_earlier_release_outlasts_a_corrupt_copy() {
+    let mut unfinished = UnfinishedImport::new();
+    let work = unfinished.backup.sibling("tidemark-move-in");
+    downgrade_records(&work);
+    let originals = read_tree(&work);
+    unfinished.backup.path = unfinished.backup.sibling("./repository");
+    unfinished.assert_resume_keeps_deletes();
+    let mut copies = read_tree(&work);
+    copies.retain(|path, _| path_str(path).ends_with(".record") && !originals.contains_key(path));
+    copies.keys().for_each(|path| std::fs::write(path, "").expect("failed to empty the record"));
+    unfinished.backup.path = unfinished.backup.sibling("repository");
+    import(&unfinished.backup, &unfinished.target, "").fails_with("is corrupt");
+    copies.keys().for_each(|path| std::fs::remove_file(path).expect("failed to remove the record"));
+    unfinished.assert_resume_keeps_deletes();
+}
+
+#[test]
 fn server_with_other_field_names_leaves_the_records_of_an_earlier_release() {
     let unfinished = UnfinishedImport::new();
     let work = unfinished.backup.sibling("tidemark-move-in");

@@ -117,7 +117,9 @@ pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
     for (task, group) in candidates(source, work)? {
         if task.server_id.is_none() && has_same_files(&task, group, work) {
             match task.name_for(group.server_id) {
-                own if work.has_record(&own) => work.remove_tasks(&BTreeSet::from([task.name]))?,
+                own if matches!(work.load_record(&own), Ok(Some(_))) => {
+                    work.remove_tasks(&BTreeSet::from([task.name]))?
+                }
                 own => work.rename_task(&task.name, &own)?,
             }
         }
