@@ -215,8 +215,8 @@ pub(crate) async fn create_continuous_query(
     // The results would depend on how many windows one run happens to compute.
     if create.select.limits_by_value() {
         return Err(QueryError::statement(
-            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column; use top() \
-             or bottom() over a subquery",
+            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column or tag; \
+             use top() or bottom() over a subquery",
         ));
     }
     // InfluxDB accepts queries that can never run, so only those that use extensions are rejected.

@@ -71,8 +71,8 @@ impl<'a> Applier<'a> {
         let (AbsentInput { description: input, cause }, statement) = (input, &query.query);
         match cause {
             OmissionCause::Failed => self.outcome.failures.push(format!(
-                "{description}: it may read the results of {input}, which could not be created; fix that and \
-                 run the same command again, or do without that query and run: {statement}"
+                "{description}: it may read the results of {input}, which was not applied; fix that and run \
+                 the same command again, or do without it and the missed windows, and run: {statement}"
             )),
             OmissionCause::Skipped => self.outcome.notes.push(format!(
                 "skipped {description}, because it may read the results of {input}, which was not applied; \
