@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use tidemark_influxql::ast::Fill;
 
-use super::join::measurement_names;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
 use crate::error::{QueryError, Result};
 
@@ -78,8 +77,10 @@ impl ResolvedSelect {
         let mut names = BTreeSet::new();
         for source in &self.sources {
             let of_source = match source {
-                ResolvedSource::Subquery(inner) if inner.compiled.is_raw => inner.distinct_series_names()?,
-                _ => BTreeSet::from_iter(measurement_names(std::slice::from_ref(source))),
+                ResolvedSource::Subquery(inner) => inner.distinct_series_names()?,
+                ResolvedSource::Measurement(source) => {
+                    BTreeSet::from([String::from_utf8_lossy(&source.schema.measurement).into_owned()])
+                }
             };
             if let Some(name) = of_source.into_iter().find_map(|name| names.replace(name)) {
                 return Err(QueryError::statement(format!(
@@ -88,7 +89,7 @@ impl ResolvedSelect {
                 )));
             }
         }
-        Ok(names)
+        Ok(if self.joined.is_empty() { names } else { BTreeSet::from([self.joined.join("_")]) })
     }
 
     /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this

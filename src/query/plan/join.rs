@@ -240,7 +240,7 @@ fn is_named(source: &ResolvedSource, name: &str) -> bool {
     }
 }
 
-pub(super) fn measurement_names(sources: &[ResolvedSource]) -> Vec<String> {
+fn measurement_names(sources: &[ResolvedSource]) -> Vec<String> {
     let names = |source: &ResolvedSource| match source {
         ResolvedSource::Measurement(source) => {
             vec![String::from_utf8_lossy(&source.schema.measurement).into()]

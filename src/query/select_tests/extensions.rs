@@ -94,6 +94,7 @@ fn counters_do_not_mix_retention_policies() {
     };
     check("SELECT increase(v) FROM m, other.m", "several sources");
     check("SELECT rate(v) FROM (SELECT v FROM m, other.m)", "several sources");
+    check("SELECT rate(x) FROM (SELECT last(v) AS x FROM m, other.m GROUP BY time(10s))", "several sources");
     check(
         "SELECT sum(increase) FROM (SELECT increase(v) FROM m), (SELECT increase(v) FROM other.m)",
         "[[0,16]]",
