@@ -3,14 +3,28 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use tidemark_influxql::ast::{BinaryOp, CASE, Expr, Field, Fill, MeasurementName, VarRef};
+use tidemark_influxql::ast::{BinaryOp, CASE, DataType, Expr, Field, Fill, MeasurementName, VarRef};
 
 use super::combine::SOURCES_MAX;
-use super::compile::CompiledSource;
+use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, data_type, is_counter_function};
 use super::walk::{collect_calls, collect_refs};
 use crate::error::{QueryError, Result};
+
+impl CompiledSelect {
+    /// Returns the measurements in FROM, or `None` if it has a regular expression or a subquery.
+    pub(super) fn listed_measurements(&self) -> Option<Vec<String>> {
+        let name = |source: &CompiledSource| match source {
+            CompiledSource::Measurement(measurement) => match &measurement.name {
+                MeasurementName::Name(name) => Some(name.clone()),
+                _ => None,
+            },
+            CompiledSource::Subquery(_) => None,
+        };
+        self.sources.iter().map(name).collect()
+    }
+}
 
 impl ResolvedSelect {
     /// Sets `joined` if the query is a join. Fails if it would be one with other sources or columns.
@@ -23,14 +37,7 @@ impl ResolvedSelect {
         if !has_dot {
             return Ok(());
         }
-        let name = |source: &CompiledSource| match source {
-            CompiledSource::Measurement(measurement) => match &measurement.name {
-                MeasurementName::Name(name) => Some(name.clone()),
-                _ => None,
-            },
-            CompiledSource::Subquery(_) => None,
-        };
-        let listed: Option<Vec<String>> = self.compiled.sources.iter().map(name).collect();
+        let listed = self.compiled.listed_measurements();
         let can_join = listed.as_ref().is_some_and(|names| names.len() <= SOURCES_MAX);
         self.joined = listed.unwrap_or_else(|| measurement_names(&self.sources));
         // Over other sources, a dotted name that is not stored is just a missing field.
@@ -61,7 +68,7 @@ impl ResolvedSelect {
         let is_stored = |name: &str| type_in_sources(&self.sources, &VarRef::new(name)) != Type::Unknown;
         let (mut qualifiers, mut valid_qualifiers, mut has_math) = (HashSet::new(), HashSet::new(), false);
         let (mut valid_name, mut invalid_name) = (None, None);
-        for field in &self.fields {
+        for field in self.fields.iter().filter(|field| !self.has_only_tags(&field.expr)) {
             let (mut column_qualifiers, mut has_missing_field) = (HashSet::new(), false);
             field.expr.walk(&mut |expr| {
                 let Expr::VarRef(var) = expr else { return };
@@ -101,6 +108,18 @@ impl ResolvedSelect {
         }
     }
 
+    /// Returns whether a column has no field. Tags of stored series select no points by themselves.
+    fn has_only_tags(&self, column: &Expr) -> bool {
+        let (mut has_tag, mut has_other) = (false, false);
+        column.walk(&mut |expr| {
+            if let Expr::VarRef(var) = expr {
+                let is_tag = type_in_sources(&self.sources, var) == Type::Tag;
+                (has_tag, has_other) = (has_tag || is_tag, has_other || !is_tag);
+            }
+        });
+        has_tag && !has_other && !self.reads_subquery()
+    }
+
     /// Returns whether one column has fields of several measurements.
     fn combines_measurements(&self) -> bool {
         self.fields.iter().any(|field| self.unqualify(&field.expr).is_err())
@@ -110,8 +129,8 @@ impl ResolvedSelect {
         self.fields.iter().any(|field| matches!(self.unqualify(&field.expr), Ok((None, _))))
     }
 
-    /// Returns the select list if every column has a qualified field and at least one such field exists. Adds
-    /// their types to those references, for outer queries.
+    /// Returns the select list if every column with fields has a qualified one, and at least one of these
+    /// exists. Adds their types to those references, for outer queries.
     fn qualified_fields(&self) -> Option<Vec<Field>> {
         let (mut fields, mut has_field) = (Vec::new(), false);
         for mut field in self.fields.iter().cloned() {
@@ -130,8 +149,8 @@ impl ResolvedSelect {
                 (is_qualified, var.data_type) = (true, data_type(kind));
                 has_field |= kind != Type::Unknown;
             });
-            if (has_reference && !is_qualified) || (has_plain_field && self.has_values_unjoined(&field.expr))
-            {
+            let is_unqualified = has_reference && !is_qualified && !self.has_only_tags(&field.expr);
+            if is_unqualified || (has_plain_field && self.has_values_unjoined(&field.expr)) {
                 return None;
             }
             fields.push(field);
@@ -185,6 +204,25 @@ impl ResolvedSelect {
             )));
         }
         Ok((measurements.pop(), local))
+    }
+
+    /// Returns the names with a dot in a join's WHERE and GROUP BY that are not qualified, not marked as
+    /// tags, and not stored in the time range.
+    pub(super) fn unresolved_dotted_names(&self) -> Vec<String> {
+        if self.joined.is_empty() {
+            return Vec::new();
+        }
+        let (compiled, mut refs) = (&self.compiled, Vec::new());
+        let dimensions = compiled.statement.dimensions.iter().map(|dimension| &dimension.expr);
+        dimensions.chain(compiled.condition.as_deref()).for_each(|expr| collect_refs(expr, &mut refs));
+        refs.retain(|var| var.name.contains('.') && var.data_type != Some(DataType::Tag));
+        refs.sort();
+        refs.dedup();
+        let is_unresolved = |var: &&VarRef| {
+            self.split_qualified(var).is_none()
+                && type_in_sources(&self.sources, &VarRef::new(&var.name)) == Type::Unknown
+        };
+        refs.into_iter().filter(is_unresolved).map(|var| var.name.clone()).collect()
     }
 
     /// Fails if GROUP BY or WHERE has a qualified name that would be ignored.

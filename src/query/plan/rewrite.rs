@@ -163,8 +163,36 @@ pub(crate) fn resolve<'a, D: DataSource>(
                 }
             }
         }
-        Ok(ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? })
+        let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
+        match stray_qualified_names(source, &select, limits).await?.first() {
+            None => Ok(select),
+            Some(name) => Err(QueryError::statement(format!(
+                "cannot find {name}: it does not start with a measurement in FROM, and is not a stored tag \
+                 or field; for a tag that may be absent, add ::tag"
+            ))),
+        }
     })
+}
+
+/// Returns the names in a join's WHERE and GROUP BY that look qualified, and that no joined measurement has
+/// in any retention policy at any time.
+async fn stray_qualified_names<D: DataSource>(
+    source: &D,
+    select: &ResolvedSelect,
+    limits: &Limits,
+) -> Result<Vec<String>> {
+    let mut names = select.unresolved_dotted_names();
+    for listed in &select.compiled.sources {
+        let CompiledSource::Measurement(measurement) = listed else { continue };
+        if names.is_empty() {
+            break;
+        }
+        let policy = resolve_policy(source, measurement)?;
+        let matcher = MeasurementMatcher::new(&measurement.name)?;
+        let stored = database_schemas(source, &policy, &matcher, limits).await?;
+        names.retain(|name| stored.iter().all(|schema| type_in_schema(schema, name) == Type::Unknown));
+    }
+    Ok(names)
 }
 
 /// Removes the field types that occur only before the query's time range, and would hide the values or the

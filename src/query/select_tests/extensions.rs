@@ -69,6 +69,20 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 }
 
 #[test]
+fn join_accepts_a_dotted_tag_that_is_absent_in_the_time_range() {
+    let source = source("m v=1 10\nn w=2 10\nn,k8s.host=a w=9 34560000", "m,k8s.pod=a v=9 10");
+    for clause in [
+        "AND \"k8s.host\" != 'a'",
+        "AND \"k8s.pod\" = ''",
+        "AND \"k8s.node\"::tag = ''",
+        "GROUP BY \"k8s.host\", \"k8s.node\"::tag",
+    ] {
+        let query = format!("SELECT sum(m.v) + sum(n.w) FROM m, n WHERE time < 1m {clause}");
+        assert_eq!(values(&source, &query), "[[0,3", "{query}");
+    }
+}
+
+#[test]
 fn carried_value_does_not_depend_on_the_start_of_the_range() {
     let source = source("m,h=a v=5 10\nm,h=b v=1 10\nm,h=c v=9 10\nm,h=d v=3 10\nm,h=e v=20 5", "");
     for (start, expected) in [("0m", "[[0,9],[60,9"), ("1m", "[[60,9")] {
@@ -124,6 +138,13 @@ fn unsupported_combinations_are_errors() {
         ("max(CASE WHEN v > 1 THEN 1 ELSE 'x' END) FROM m", "types integer and string"),
         ("sum(m.v) FROM m, n WHERE n.w > 1", "no function reads it"),
         ("sum(m.v) FROM m, n GROUP BY m.h", "unqualified tags"),
+        ("sum(m.v) FROM m, n GROUP BY mm.h", "cannot find mm.h"),
+        ("sum(m.v) FROM m, n WHERE mm.v > 1", "cannot find mm.v"),
+        ("sum(m.v) FROM m, n WHERE h = 'a' AND mm.time > 0", "cannot find mm.time"),
+        ("sum(m.v) FROM m, n WHERE dots.x::field > 1", "cannot find dots.x"),
+        ("max(m.v), h FROM m, n", "selecting h outside a function"),
+        ("m.v / n.w, h FROM m", "needs a join"),
+        ("v FROM (SELECT v FROM (SELECT v FROM m ORDER BY time DESC)) ORDER BY v", "add a column"),
         ("v FROM m WHERE CASE WHEN v THEN 1 END = 1", "invalid condition"),
         ("increase(v) FROM (SELECT v FROM m LIMIT 9)", "need GROUP BY *"),
         ("increase(v) FROM m, (SELECT v * 2 AS v FROM m)", "cannot read m from several sources"),

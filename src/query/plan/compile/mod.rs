@@ -103,6 +103,7 @@ struct Compiler {
     dimensions: Vec<tidemark_influxql::ast::Dimension>,
     fill: Fill,
     ascending: bool,
+    /// Whether this query or an outer one sorts by values.
     sorts_by_values: bool,
     limit: u64,
     has_target: bool,
@@ -164,7 +165,7 @@ impl Compiler {
             dimensions,
             fill: statement.fill,
             ascending: statement.ascending(),
-            sorts_by_values: statement.sorts_by_values(),
+            sorts_by_values: statement.sorts_by_values() || outer.is_some_and(|outer| outer.sorts_by_values),
             limit: statement.limit,
             has_target: statement.target.is_some(),
             field_count: 0,
