@@ -18,6 +18,7 @@ pub mod compile;
 pub mod condition;
 mod date_part;
 mod derived;
+mod earlier_types;
 pub(crate) mod eval;
 pub(crate) mod inputs;
 mod join;

@@ -17,6 +17,7 @@ use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
 use super::compile::{CompiledSelect, CompiledSource};
+use super::earlier_types::remove_superseded_types;
 use super::types::{Type, data_type, type_of};
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
@@ -28,7 +29,7 @@ use crate::window::MIN_TIME;
 /// Approximate CPU costs in nanoseconds, used to decide when to yield: looking up a source, handling one
 /// field or tag name, and expanding a wildcard call such as `mean(*)` for one field.
 const SOURCE_NS: u64 = 1_000;
-const NAME_NS: u64 = 150;
+pub(super) const NAME_NS: u64 = 150;
 const EXPAND_CALL_NS: u64 = 400;
 
 /// A SELECT whose sources, wildcards and types are resolved.
@@ -120,9 +121,8 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
                     if start < compiled.start {
-                        let own_range = time_range(compiled.start, compiled.end);
-                        let current = schemas(source, &policy, &measurement.name, own_range, limits).await?;
-                        remove_superseded_types(&mut source_schemas, &current, &yield_budget).await;
+                        let name = (&policy, &measurement.name);
+                        remove_superseded_types(source, name, &compiled, &mut source_schemas, limits).await?;
                     }
                     if compiled.zone.is_some() {
                         let groups = source.group_ranges(&policy, time);
@@ -193,26 +193,6 @@ async fn stray_qualified_names<D: DataSource>(
         names.retain(|name| stored.iter().all(|schema| type_in_schema(schema, name) == Type::Unknown));
     }
     Ok(names)
-}
-
-/// Removes the field types that occur only before the query's time range, and would hide the values or the
-/// tag that the name has within it. `current` has the schemas of that range, sorted by measurement.
-async fn remove_superseded_types(
-    schemas: &mut [MeasurementSchema],
-    current: &[MeasurementSchema],
-    yield_budget: &YieldBudget,
-) {
-    for schema in schemas {
-        yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
-        let Ok(at) = current.binary_search_by(|other| other.measurement.cmp(&schema.measurement)) else {
-            continue;
-        };
-        schema.fields.retain(|(name, kind)| {
-            let (kind, in_range) =
-                (Type::from(*kind), type_in_schema(&current[at], &String::from_utf8_lossy(name)));
-            in_range == Type::Unknown || in_range.is_number() || kind.promote(in_range) == in_range
-        });
-    }
 }
 
 fn is_wildcard_or_regex(expr: &Expr) -> bool {

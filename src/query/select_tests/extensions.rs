@@ -1,5 +1,7 @@
 //! Tests the features that InfluxDB lacks. `scripts/differential-sql` checks their combinations.
 
+use tidemark_engine::model::TimeRange;
+
 use super::limits::values_within_a_mebibyte;
 use super::*;
 use crate::error::QueryError;
@@ -66,6 +68,27 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
     check("last(s)", carry, r#"[[34560000,"on"],[34560060,"on""#);
     check("last(n), last(gone)", carry, "[[34560000,1.5,7],[34560060,2,7");
     check("max(c), increase(c)", "AND h = 'a'", "[[34560000,9,4");
+}
+
+#[test]
+fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
+    let mut source = source(
+        "m s=1i,h=\"x\",b=\"old\",n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\nm w=1 1209610\n\
+         o w=1 10",
+        "",
+    );
+    let week = 7 * tidemark_influxql::duration::DAY;
+    source.shard_groups = Vec::from_iter((0..3).map(|at| TimeRange::new(at * week, (at + 1) * week)));
+    let check = |select: &str, filter: &str, expected: &str| {
+        let query = format!(
+            "SELECT {select} WHERE time >= 30d AND time < 30d + 1m {filter} GROUP BY time(1m) fill(carry)"
+        );
+        assert_eq!(values(&source, &query), format!("[[2592000,{expected}"), "{query}");
+    };
+    check("last(s), last(b), last(n) FROM m", "", r#""on",true,2"#);
+    check("last(/^s/) FROM m", "", r#""on""#);
+    check("last(m.s), last(o.w) FROM m, o", "", r#""on",1"#);
+    check("last(v) FROM m", "AND h = 'a'", "2");
 }
 
 #[test]
@@ -205,7 +228,7 @@ fn counters_and_months_are_reduced_on_the_cores() {
 fn date_parts_in_a_time_zone_are_reduced_without_a_time_range() {
     let lines: String = (0..1_000).map(|at| format!("m v=1 {at}\n")).collect();
     let mut source = source(&lines, "");
-    source.shard_groups = vec![tidemark_engine::model::TimeRange::new(0, tidemark_influxql::duration::DAY)];
+    source.shard_groups = vec![TimeRange::new(0, tidemark_influxql::duration::DAY)];
     for from in ["m", "(SELECT v FROM m)"] {
         let query = format!("SELECT sum(v) FROM {from} GROUP BY date_part('hour', time) tz('Europe/Berlin')");
         assert_eq!(values(&source, &query), "[[0,1000,1");

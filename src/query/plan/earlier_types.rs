@@ -1,0 +1,98 @@
+//! Chooses the type of a field for a query that also reads the last point before its time range.
+//!
+//! InfluxDB prefers one of a field's types by a fixed order. Over all earlier time, that would let a type of
+//! long ago hide the current values, or a tag of the same name. The newest use of the name decides instead.
+
+use hashbrown::HashSet;
+use tidemark_engine::scan::request::MeasurementSchema;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_influxql::ast::{Expr, MeasurementName};
+
+use super::combine::SOURCES_MAX;
+use super::compile::CompiledSelect;
+use super::rewrite::{NAME_NS, schemas, time_range, type_in_schema};
+use super::types::Type;
+use crate::context::Limits;
+use crate::error::Result;
+use crate::source::{DataSource, PolicyName};
+use crate::window::MIN_TIME;
+
+/// Removes from `all_time` the field types that would hide the type or the tag that a name has in the
+/// query's time range, or else in the newest earlier shard group that has the name.
+pub(super) async fn remove_superseded_types<D: DataSource>(
+    source: &D,
+    (policy, measurement): (&PolicyName, &MeasurementName),
+    select: &CompiledSelect,
+    all_time: &mut [MeasurementSchema],
+    limits: &Limits,
+) -> Result<()> {
+    let (used, yield_budget) = (used_names(select), YieldBudget::new());
+    let mut undecided = Vec::new();
+    for schema in all_time {
+        yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
+        let mut names = ambiguous_names(schema);
+        names.retain(|name| used.as_ref().is_none_or(|used| used.contains(name)));
+        if !names.is_empty() {
+            undecided.push((schema, names));
+        }
+    }
+    if undecided.is_empty() {
+        return Ok(());
+    }
+    let earlier = source.group_ranges(policy, time_range(MIN_TIME, select.end.min(select.start - 1)));
+    for time in std::iter::once(time_range(select.start, select.end)).chain(earlier.into_iter().rev()) {
+        let newest = schemas(source, policy, measurement, time, limits).await?;
+        for (schema, names) in &mut undecided {
+            yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
+            let Ok(at) = newest.binary_search_by(|it| it.measurement.cmp(&schema.measurement)) else {
+                continue;
+            };
+            let newest_type = |name: &[u8]| type_in_schema(&newest[at], &String::from_utf8_lossy(name));
+            schema
+                .fields
+                .retain(|(name, kind)| !names.contains(name) || !hides(Type::from(*kind), newest_type(name)));
+            names.retain(|name| newest_type(name) == Type::Unknown);
+        }
+        undecided.retain(|(_, names)| !names.is_empty());
+        if undecided.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a query that knows both types would skip the `newest` one. Numbers are converted instead.
+fn hides(older: Type, newest: Type) -> bool {
+    newest != Type::Unknown && !newest.is_number() && older.promote(newest) != newest
+}
+
+/// Returns the fields that are also tags, or have several types that are not all numbers.
+fn ambiguous_names(schema: &MeasurementSchema) -> HashSet<Vec<u8>> {
+    let by_name = schema.fields.chunk_by(|a, b| a.0 == b.0);
+    let ambiguous = by_name.filter(|types| {
+        schema.tag_keys.binary_search(&types[0].0).is_ok()
+            || (types.len() > 1 && types.iter().any(|(_, kind)| !Type::from(*kind).is_number()))
+    });
+    ambiguous.map(|types| types[0].0.clone()).collect()
+}
+
+/// Returns the names that the query may read, or `None` if a wildcard may stand for any.
+fn used_names(select: &CompiledSelect) -> Option<HashSet<Vec<u8>>> {
+    let (mut names, mut has_wildcard) = (HashSet::new(), false);
+    let columns = || select.statement.fields.iter().map(|field| &field.expr);
+    for column in columns() {
+        column.walk(&mut |expr| has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
+    }
+    let measurements = select.listed_measurements().unwrap_or_default();
+    for expr in columns().chain(&select.statement.having).chain(select.condition.as_deref()) {
+        expr.walk(&mut |expr| {
+            let Expr::VarRef(var) = expr else { return };
+            names.insert(var.name.clone().into_bytes());
+            if var.name.contains('.') && measurements.len() <= SOURCES_MAX {
+                let local = measurements.iter().filter_map(|it| var.name.strip_prefix(it)?.strip_prefix('.'));
+                names.extend(local.map(Vec::from));
+            }
+        });
+    }
+    (!has_wildcard).then_some(names)
+}
