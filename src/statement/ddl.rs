@@ -219,12 +219,7 @@ pub(crate) async fn create_continuous_query(
              use top() or bottom() over a subquery",
         ));
     }
-    // InfluxDB accepts queries that can never run, so only those that use extensions are rejected.
-    match tidemark_query::plan::compile::compile(&create.select, now) {
-        Ok(compiled) => compiled.check_combined_columns()?,
-        Err(error) if create.select.has_extended_clauses() => return Err(error),
-        Err(_) => {}
-    }
+    tidemark_query::plan::check_extensions(&create.select, now)?;
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());

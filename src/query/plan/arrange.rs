@@ -86,9 +86,7 @@ impl Planner<'_> {
         // Without data, a wildcard has no columns and no name is known.
         let has_schema = !self.resolved.sources.is_empty() && !names.is_empty();
         let column = |clause: &str, name: &str| match positions.get(name) {
-            None if has_schema => Err(QueryError::statement(format!(
-                "{name} in {clause} is neither an output column nor a GROUP BY tag"
-            ))),
+            None if has_schema => Err(unknown_column(clause, name)),
             position => Ok(position.copied()),
         };
         refs.iter().try_for_each(|var| column("HAVING", &var.name).map(drop))?;
@@ -128,6 +126,10 @@ impl Planner<'_> {
         plan.push_source(source);
         Ok(plan)
     }
+}
+
+pub(super) fn unknown_column(clause: &str, name: &str) -> QueryError {
+    QueryError::statement(format!("{name} in {clause} is neither an output column nor a GROUP BY tag"))
 }
 
 /// Appends the calls of a condition to `fields`, and replaces them with references to those columns.

@@ -15,7 +15,7 @@ use tidemark_influxql::duration::SECOND;
 use super::calls::reduce_function;
 use super::case::raw_argument;
 use super::columns::{column_names, expr_text};
-use super::compile::{CompiledSelect, CompiledSource};
+use super::compile::CompiledSelect;
 use super::date_part::part_of;
 use super::eval::ColumnExpr;
 use super::operators::{Combination, Operator, Part, PartKind};
@@ -35,22 +35,10 @@ pub(super) const SOURCES_MAX: usize = 128;
 const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 
 impl CompiledSelect {
-    fn is_combined(&self, fields: &[Field]) -> bool {
+    pub(super) fn is_combined<'a>(&self, mut columns: impl Iterator<Item = &'a Expr>) -> bool {
         !self.date_parts.is_empty()
             || self.fill == Fill::Carry
-            || fields.iter().any(|field| field.expr.contains_call(&is_counter_function))
-    }
-
-    /// Fails if the query or a subquery has a column that planning would reject whatever the schema is.
-    pub fn check_combined_columns(&self) -> Result<()> {
-        let fields = &self.statement.fields;
-        if self.is_combined(fields) {
-            fields.iter().try_for_each(|field| check_column(self, false, &field.expr))?;
-        }
-        self.sources.iter().try_for_each(|source| match source {
-            CompiledSource::Subquery(inner) => inner.check_combined_columns(),
-            CompiledSource::Measurement(_) => Ok(()),
-        })
+            || columns.any(|column| column.contains_call(&is_counter_function))
     }
 
     fn unsupported(&self, is_join: bool, what: impl std::fmt::Display) -> QueryError {
@@ -66,7 +54,7 @@ impl CompiledSelect {
 
 impl ResolvedSelect {
     pub(super) fn is_combined(&self) -> bool {
-        !self.joined.is_empty() || self.compiled.is_combined(&self.fields)
+        !self.joined.is_empty() || self.compiled.is_combined(self.fields.iter().map(|field| &field.expr))
     }
 
     pub(super) fn reads_subquery(&self) -> bool {
@@ -187,7 +175,7 @@ impl Planner<'_> {
 }
 
 /// Fails unless a column has one value for each window and group.
-fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) -> Result<()> {
+pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) -> Result<()> {
     let (mut refs, mut calls, mut ungrouped) = (Vec::new(), Vec::new(), None);
     collect_refs(expr, &mut refs);
     if let Some(var) = refs.first() {

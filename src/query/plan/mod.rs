@@ -29,6 +29,7 @@ mod planner;
 pub(crate) mod prune;
 pub(crate) mod pushdown;
 pub(crate) mod rewrite;
+mod static_checks;
 pub(crate) mod subquery_limit;
 pub(crate) mod time_literal;
 mod tree;
@@ -37,6 +38,7 @@ pub(crate) mod walk;
 pub(crate) mod where_clause;
 
 pub(crate) use planner::plan;
+pub use static_checks::check_extensions;
 pub(crate) use tree::{
     CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubquerySource,
 };

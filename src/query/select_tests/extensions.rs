@@ -106,6 +106,39 @@ fn join_accepts_a_dotted_tag_that_is_absent_in_the_time_range() {
 }
 
 #[test]
+fn misused_extensions_are_found_without_a_schema() {
+    let check = |select: &str| {
+        let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(select) else {
+            panic!("not a SELECT: {select}")
+        };
+        crate::plan::check_extensions(&select, 0).err().map(|error| error.to_string()).unwrap_or_default()
+    };
+    for (columns, clauses, expected) in [
+        ("mean(v)", "ORDER BY nope", "nope in ORDER BY"),
+        ("mean(v)", "HAVING nope > 1", "nope in HAVING"),
+        ("mean(v)", "fill(carry) HAVING sum(v) > 1", "not supported with fill(carry)"),
+        ("top(v, 2)", "HAVING rate(v) > 1", "top"),
+        ("increase()", "", "number of arguments"),
+        ("rate(v, 1)", "", "duration"),
+        ("increase(v), v", "", "mixing"),
+        ("mean(v), date_part('dwo', time)", "", "date_part"),
+        ("mean(v) AS x, time AS t", ", h HAVING x > 1 AND h = 'a' ORDER BY h, x, t", ""),
+        ("mean(v)", ", date_part('dow', time) HAVING dow > 1 ORDER BY dow", ""),
+        ("mean(v)", ", * HAVING h = 'a'", ""),
+        ("mean(*)", "HAVING mean_v > 1", ""),
+        ("top(v, h, 2)", "HAVING h = 'a'", ""),
+        ("nope(v)", "", ""),
+    ] {
+        let error = check(&format!("SELECT {columns} INTO o FROM m GROUP BY time(1m) {clauses}"));
+        assert!(error.contains(expected), "{columns} {clauses}: {error}");
+        assert_eq!(error.is_empty(), expected.is_empty(), "{columns} {clauses}: {error}");
+    }
+    let inner = "SELECT v FROM m HAVING h = 'a' ORDER BY other_tag";
+    assert_eq!(check(&format!("SELECT max(v) FROM ({inner}) GROUP BY h")), "");
+    assert!(check(&format!("SELECT max(v) FROM ({inner})")).contains("h in HAVING"));
+}
+
+#[test]
 fn carried_value_does_not_depend_on_the_start_of_the_range() {
     let source = source("m,h=a v=5 10\nm,h=b v=1 10\nm,h=c v=9 10\nm,h=d v=3 10\nm,h=e v=20 5", "");
     for (start, expected) in [("0m", "[[0,9],[60,9"), ("1m", "[[60,9")] {

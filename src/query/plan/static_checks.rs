@@ -1,0 +1,78 @@
+//! Finds the misuses of extensions that planning would reject whatever the schema is, so that a continuous
+//! query with one is refused when it is created.
+
+use hashbrown::HashSet;
+use tidemark_influxql::ast::{CASE, Dimension, Expr, SelectStatement, Source};
+
+use super::arrange::unknown_column;
+use super::combine::check_column;
+use super::compile::{CompiledSelect, CompiledSource, compile};
+use super::date_part::DATE_PART;
+use super::types::is_counter_function;
+use super::walk::{collect_calls, collect_refs};
+use crate::error::Result;
+
+/// Fails if a statement uses an extension and can never run. InfluxDB accepts continuous queries that can
+/// never run, so any other statement passes.
+pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<()> {
+    match compile(statement, now) {
+        Ok(compiled) => check_select(&compiled, &[]),
+        Err(error) if statement.has_extended_clauses() || calls_extension(statement) => Err(error),
+        Err(_) => Ok(()),
+    }
+}
+
+fn calls_extension(statement: &SelectStatement) -> bool {
+    let is_extension = |name: &str| matches!(name, CASE | DATE_PART) || is_counter_function(name);
+    let fields = statement.fields.iter().map(|field| &field.expr);
+    let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
+    fields.chain(dimensions).chain(statement.condition.as_deref()).any(|it| it.contains_call(&is_extension))
+        || statement.sources.iter().any(|it| matches!(it, Source::Subquery(inner) if calls_extension(inner)))
+}
+
+/// `outer` has the GROUP BY clauses of the outer queries.
+fn check_select(select: &CompiledSelect, outer: &[&Dimension]) -> Result<()> {
+    let statement = &select.statement;
+    let mut columns = Vec::from_iter(statement.fields.iter().map(|field| &field.expr));
+    statement.having.iter().for_each(|having| collect_calls(having, &mut columns));
+    if select.is_combined(columns.iter().copied()) {
+        columns.iter().try_for_each(|column| check_column(select, false, column))?;
+    }
+    let dimensions = Vec::from_iter(outer.iter().copied().chain(&statement.dimensions));
+    check_names(select, &dimensions)?;
+    select.sources.iter().try_for_each(|source| match source {
+        CompiledSource::Subquery(inner) => check_select(inner, &dimensions),
+        CompiledSource::Measurement(_) => Ok(()),
+    })
+}
+
+/// Fails if HAVING or ORDER BY has a name that cannot be an output column or a tag.
+fn check_names(select: &CompiledSelect, dimensions: &[&Dimension]) -> Result<()> {
+    let Some(columns) = select.column_names() else { return Ok(()) };
+    let (mut known, mut refs) = (HashSet::<&str>::from_iter(columns.iter().map(String::as_str)), Vec::new());
+    known.extend(select.date_parts.iter().map(|part| part.name()));
+    // INTO writes the tags of these functions without a column.
+    for field in &select.statement.fields {
+        let args = field.expr.arguments_of("top").or(field.expr.arguments_of("bottom")).unwrap_or_default();
+        args.iter().skip(1).for_each(|argument| collect_refs(argument, &mut refs));
+    }
+    known.extend(refs.drain(..).map(|var| var.name.as_str()));
+    for dimension in dimensions {
+        match &dimension.expr {
+            Expr::VarRef(tag) => _ = known.insert(&tag.name),
+            Expr::Wildcard(_) | Expr::Regex(_) => return Ok(()),
+            _ => {}
+        }
+    }
+    select.statement.having.iter().for_each(|having| collect_refs(having, &mut refs));
+    if let Some(var) = refs.iter().find(|var| !known.contains(var.name.as_str())) {
+        return Err(unknown_column("HAVING", &var.name));
+    }
+    known.extend(["time", &select.time_name]);
+    let mut sorted = select.statement.sort_fields.iter().filter_map(|field| field.name.as_deref());
+    // A query without aggregates can be sorted by any tag.
+    match sorted.find(|name| !select.is_raw && !known.contains(name)) {
+        Some(name) => Err(unknown_column("ORDER BY", name)),
+        None => Ok(()),
+    }
+}
