@@ -132,6 +132,32 @@ fn query_that_was_broken_in_the_source_holds_back_no_other() {
 }
 
 #[test]
+fn older_snapshot_does_not_show_that_a_newer_query_was_broken() {
+    let (node, repository) = (node_with_queries(&[]), Repository::new());
+    execute(&node, "DROP DATABASE e");
+    repository.snapshot(&node, "");
+    execute(&node, "CREATE DATABASE e");
+    ["d a x e.autogen.m", "d b y x"].iter().for_each(|query| create_query(&node, query));
+    repository.snapshot(&node, "-db d");
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    repository.restore(&node, "").fails_with("MISSING: continuous query b of d");
+    assert_eq!(query_names(&node, "d"), "a");
+    execute(&node, "CREATE DATABASE e");
+    repository.restore(&node, "").succeeds();
+    assert_eq!(query_names(&node, "d"), "a b");
+}
+
+#[test]
+fn snapshot_of_one_database_shows_which_of_its_policies_were_dropped() {
+    let (node, repository) = (node_with_queries(&["d a x r.m", "d b y x"]), Repository::new());
+    execute(&node, "DROP RETENTION POLICY r ON d");
+    repository.snapshot(&node, "-db d");
+    execute(&node, "DROP DATABASE d");
+    repository.restore(&node, "").succeeds();
+    assert_eq!(query_names(&node, "d"), "b");
+}
+
+#[test]
 fn query_of_another_database_does_not_replace_its_namesake() {
     let node = node_with_queries(&["e a d.autogen.x m", "d b y x"]);
     execute(&node, "CREATE DATABASE f");

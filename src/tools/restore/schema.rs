@@ -30,9 +30,11 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
             meta.users.iter().for_each(|user| add_user(&mut schema, user, scope.database.is_none(), is_new));
         }
     }
-    if is_whole {
-        schema.mark_broken_queries();
-    }
+    // A snapshot that is older than the query's may predate the retention policy.
+    schema.mark_broken_queries(|own, (database, policy)| {
+        let origin = snapshots.iter().position(|it| it.meta.database(own).is_some()).unwrap_or(0);
+        snapshots[..=origin].iter().any(|it| it.scope.has_policy(database, policy))
+    });
     schema
 }
 

@@ -155,8 +155,9 @@ impl Outcome {
 }
 
 impl Schema {
-    /// Sets `was_broken` for each query. The schema must have all databases and policies of the source.
-    pub(crate) fn mark_broken_queries(&mut self) {
+    /// Sets `was_broken` for each query that uses a retention policy that the schema lacks. `is_proven` gets
+    /// the query's database and that policy's location, and returns whether the source lacked it too.
+    pub(crate) fn mark_broken_queries(&mut self, is_proven: impl Fn(&str, (&str, &str)) -> bool) {
         let source = self.databases.clone();
         let exists = |(database, policy): (&str, &str)| {
             source.iter().any(|it| it.name == database && (policy.is_empty() || it.has_policy(policy)))
@@ -164,7 +165,8 @@ impl Schema {
         for (database, original) in self.databases.iter_mut().zip(&source) {
             for query in &mut database.continuous_queries {
                 query.was_broken = original.parse(query).is_ok_and(|mut create| {
-                    !measurements(&mut create.select).into_iter().all(|it| exists(location(it)))
+                    let mut used = measurements(&mut create.select).into_iter().map(|it| location(it));
+                    used.any(|it| !exists(it) && is_proven(&original.name, it))
                 });
             }
         }
