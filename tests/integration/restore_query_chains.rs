@@ -158,6 +158,24 @@ fn snapshot_of_one_database_shows_which_of_its_policies_were_dropped() {
 }
 
 #[test]
+fn finish_keeps_the_points_that_a_missing_query_needs() {
+    let node = node_with_queries(&["d a e.autogen.x r.m"]);
+    execute(&node, "ALTER RETENTION POLICY r ON d DURATION 100d");
+    execute(&node, "CREATE RETENTION POLICY unread ON d DURATION 200d REPLICATION 1");
+    create_query(&node, "e b y x");
+    let backup = portable_backup(&node);
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP RETENTION POLICY autogen ON e");
+    let has_policy = |row: &str| execute(&node, "SHOW RETENTION POLICIES ON d").contains(row);
+    import(&backup, &node, "-finish").fails_with("a missing continuous query reads d.r");
+    assert!(has_policy(r#"["r","0s""#) && has_policy(r#"["unread","4800h"#));
+    execute(&node, "CREATE RETENTION POLICY autogen ON e DURATION INF REPLICATION 1 DEFAULT");
+    import(&backup, &node, "-finish").succeeds();
+    assert!(has_policy(r#"["r","2400h"#));
+}
+
+#[test]
 fn query_of_another_database_does_not_replace_its_namesake() {
     let node = node_with_queries(&["e a d.autogen.x m", "d b y x"]);
     execute(&node, "CREATE DATABASE f");

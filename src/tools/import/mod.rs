@@ -166,7 +166,11 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
         outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
-        outcome.merge(retention.resume()?);
+        let needed = match outcome.failures.is_empty() {
+            true => BTreeSet::new(),
+            false => backlog.pending_inputs(&source.schema, &target.metadata()?),
+        };
+        outcome.merge(retention.resume(&needed)?);
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
         outcome.notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());

@@ -2,7 +2,7 @@
 //! duration until `-finish` runs. Any other policy stays unchanged, because a shorter duration would delete
 //! the target's own data. Also finds the shard groups that retention would delete at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
@@ -83,14 +83,23 @@ impl Retention<'_> {
         })
     }
 
-    /// Gives the paused policies the source's durations.
-    pub(super) fn resume(&self) -> Result<Outcome> {
+    /// Gives the paused policies the source's durations, except for the `needed` ones, whose points a
+    /// continuous query has yet to read.
+    pub(super) fn resume(&self, needed: &BTreeSet<(String, String)>) -> Result<Outcome> {
         let (meta, mut outcome) = (self.target.metadata()?, Outcome::default());
         for (database, policy) in finite_policies(&self.source.schema) {
             let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
             let id = paused_id(&meta, current);
             let is_paused = self.work.paused_policies()?.contains(&id);
             if current.duration == 0 && is_paused {
+                if needed.contains(&(database.to_owned(), policy.name.clone())) {
+                    outcome.notes.push(format!(
+                        "a missing continuous query reads {database}.{}, so its retention starts only when \
+                         -finish completes that query",
+                        policy.name
+                    ));
+                    continue;
+                }
                 let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
                 let (database_name, name) = (database.to_owned(), policy.name.clone());
                 let command = Command::AlterRetentionPolicy { database: database_name, name, change };

@@ -7,6 +7,7 @@
 //! - An entry is saved before any result that it accounts for is written.
 //! - It keeps its starting point until the query exists and all its windows are computed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -15,9 +16,11 @@ use std::path::{Path, PathBuf};
 use tidemark_engine::binary_struct;
 use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::model::{TimeRange, binary};
+use tidemark_meta::ClusterMeta;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{ContinuousQuery, Database, Schema};
+use super::apply::find_query;
+use super::{ContinuousQuery, Database, Schema, location, measurements};
 use crate::common::owned_dir::private_file;
 use crate::common::work_dir::BACKLOG_PREFIX;
 use crate::{Result, failed_to};
@@ -69,6 +72,22 @@ impl Backlog {
 
     pub(super) fn entry(&mut self, database: &Database, query: &ContinuousQuery) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.is_for(database, query))
+    }
+
+    /// Returns the databases and retention policies that are read by the queries of `schema` that the target
+    /// lacks, or whose missed windows are not all computed.
+    pub(crate) fn pending_inputs(&self, schema: &Schema, target: &ClusterMeta) -> BTreeSet<(String, String)> {
+        let mut inputs = BTreeSet::new();
+        for (database, query) in schema.queries().filter(|(_, query)| !query.was_broken) {
+            let is_pending = find_query(target, database, query).is_none()
+                || self.entries.iter().any(|entry| entry.is_for(database, query) && !entry.is_done);
+            if is_pending && let Ok(mut create) = database.parse(query) {
+                create.select.target = None;
+                let read = measurements(&mut create.select).into_iter().map(|it| location(it));
+                inputs.extend(read.map(|(database, policy)| (database.to_owned(), policy.to_owned())));
+            }
+        }
+        inputs
     }
 
     pub(super) fn remove(&mut self, database: &Database, query: &ContinuousQuery) {
