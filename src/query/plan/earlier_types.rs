@@ -6,11 +6,11 @@
 use hashbrown::HashSet;
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ast::{Expr, MeasurementName};
+use tidemark_influxql::ast::{DataType, Expr, MeasurementName};
 
 use super::combine::SOURCES_MAX;
 use super::compile::CompiledSelect;
-use super::rewrite::{NAME_NS, schemas, time_range, type_in_schema};
+use super::rewrite::{NAME_NS, ResolvedSelect, schemas, time_range, type_in_schema, type_in_sources};
 use super::types::Type;
 use crate::context::Limits;
 use crate::error::Result;
@@ -26,12 +26,12 @@ pub(super) async fn remove_superseded_types<D: DataSource>(
     all_time: &mut [MeasurementSchema],
     limits: &Limits,
 ) -> Result<()> {
-    let (used, yield_budget) = (used_names(select), YieldBudget::new());
+    let (used, yield_budget) = (UsedNames::new(select), YieldBudget::new());
     let mut undecided = Vec::new();
     for schema in all_time {
         yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
         let mut names = ambiguous_names(schema);
-        names.retain(|name| used.as_ref().is_none_or(|used| used.contains(name)));
+        names.retain(|name| used.has_wildcard || used.all.contains(name));
         if !names.is_empty() {
             undecided.push((schema, names));
         }
@@ -47,7 +47,11 @@ pub(super) async fn remove_superseded_types<D: DataSource>(
             let Ok(at) = newest.binary_search_by(|it| it.measurement.cmp(&schema.measurement)) else {
                 continue;
             };
-            let newest_type = |name: &[u8]| type_in_schema(&newest[at], &String::from_utf8_lossy(name));
+            let newest_type = |name: &[u8]| match type_in_schema(&newest[at], &String::from_utf8_lossy(name))
+            {
+                Type::Tag if used.as_fields.contains(name) => Type::Unknown,
+                kind => kind,
+            };
             schema
                 .fields
                 .retain(|(name, kind)| !names.contains(name) || !hides(Type::from(*kind), newest_type(name)));
@@ -76,23 +80,49 @@ fn ambiguous_names(schema: &MeasurementSchema) -> HashSet<Vec<u8>> {
     ambiguous.map(|types| types[0].0.clone()).collect()
 }
 
-/// Returns the names that the query may read, or `None` if a wildcard may stand for any.
-fn used_names(select: &CompiledSelect) -> Option<HashSet<Vec<u8>>> {
-    let (mut names, mut has_wildcard) = (HashSet::new(), false);
-    let columns = || select.statement.fields.iter().map(|field| &field.expr);
-    for column in columns() {
-        column.walk(&mut |expr| has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
+/// The names that a query may read.
+#[derive(Default)]
+struct UsedNames {
+    all: HashSet<Vec<u8>>,
+    /// Those with a cast such as `::field` or `::float`, which never mean a tag.
+    as_fields: HashSet<Vec<u8>>,
+    has_wildcard: bool,
+}
+
+impl UsedNames {
+    fn new(select: &CompiledSelect) -> Self {
+        let mut used = Self::default();
+        let columns = || select.statement.fields.iter().map(|field| &field.expr);
+        for column in columns() {
+            column.walk(&mut |expr| used.has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
+        }
+        // Whether the query is a join is not known yet, so `m.v` counts both as itself and as `v`.
+        let joinable = select.listed_measurements().filter(|it| it.len() <= SOURCES_MAX).unwrap_or_default();
+        for expr in columns().chain(&select.statement.having).chain(select.condition.as_deref()) {
+            expr.walk(&mut |expr| {
+                let Expr::VarRef(var) = expr else { return };
+                let local = joinable.iter().filter_map(|it| var.name.strip_prefix(it)?.strip_prefix('.'));
+                for name in local.chain([var.name.as_str()]) {
+                    used.all.insert(name.into());
+                    if var.data_type.is_some_and(|cast| cast != DataType::Tag) {
+                        used.as_fields.insert(name.into());
+                    }
+                }
+            });
+        }
+        used
     }
-    let measurements = select.listed_measurements().unwrap_or_default();
-    for expr in columns().chain(&select.statement.having).chain(select.condition.as_deref()) {
-        expr.walk(&mut |expr| {
-            let Expr::VarRef(var) = expr else { return };
-            names.insert(var.name.clone().into_bytes());
-            if var.name.contains('.') && measurements.len() <= SOURCES_MAX {
-                let local = measurements.iter().filter_map(|it| var.name.strip_prefix(it)?.strip_prefix('.'));
-                names.extend(local.map(Vec::from));
-            }
+}
+
+impl ResolvedSelect {
+    /// Removes the measurements in which `argument` has a type that the query skips. Reading them would find
+    /// a value from before they changed to that type.
+    pub(super) fn remove_sources_of_other_types(&mut self, argument: &Expr) {
+        let Expr::VarRef(var) = argument else { return };
+        let read = type_in_sources(&self.sources, var);
+        self.sources.retain(|source| {
+            let stored = type_in_sources(std::slice::from_ref(source), var);
+            stored == read || (stored.is_number() && read.is_number())
         });
     }
-    (!has_wildcard).then_some(names)
 }

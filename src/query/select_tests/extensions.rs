@@ -74,7 +74,7 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
     let mut source = source(
         "m s=1i,h=\"x\",b=\"old\",n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\nm w=1 1209610\n\
-         o w=1 10",
+         o w=1,s=2.5 10",
         "",
     );
     let week = 7 * tidemark_influxql::duration::DAY;
@@ -89,6 +89,9 @@ fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
     check("last(/^s/) FROM m", "", r#""on""#);
     check("last(m.s), last(o.w) FROM m, o", "", r#""on",1"#);
     check("last(v) FROM m", "AND h = 'a'", "2");
+    check("last(h::field), last(s::integer) FROM m", "", r#""x",1"#);
+    check("last(s::field) FROM m", "", r#""on""#);
+    check("last(s) FROM m, o", "", "2.5");
 }
 
 #[test]
