@@ -284,7 +284,7 @@ impl Builder<'_> {
             PartKind::ByDateParts(reducers)
         } else if is_counter_function(&call.name) {
             dimensions = with_stored_tags(&select, dimensions)?;
-            select.distinct_series_names()?;
+            select.check_single_origin(&[&call.args[0]])?;
             let function = counter_function(&select, call)?;
             match segment_windows(&select) {
                 None => {

@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_influxql::ast::Fill;
+use tidemark_influxql::ast::{Expr, Fill, VarRef};
 
-use super::rewrite::{ResolvedSelect, ResolvedSource};
+use super::columns::field_name;
+use super::join::measurement_names;
+use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
+use super::types::{Type, is_selector};
+use super::walk::collect_calls;
 use crate::error::{QueryError, Result};
 
 impl ResolvedSelect {
@@ -71,25 +75,52 @@ impl ResolvedSelect {
         first.filter(|_| ends.all(|end| end == first))
     }
 
-    /// Returns the names of the series that the sources return. Fails if two sources share one, because a
-    /// counter function would take their alternating points for resets.
-    pub(super) fn distinct_series_names(&self) -> Result<BTreeSet<String>> {
+    /// Fails if the stored values that `arguments` read can come from one measurement in several sources,
+    /// because a counter function would take the alternating points for resets. Follows subqueries that pass
+    /// stored values on, but not those that compute new ones, such as sums.
+    pub(super) fn check_single_origin(&self, arguments: &[&Expr]) -> Result<()> {
         let mut names = BTreeSet::new();
-        for source in &self.sources {
-            let of_source = match source {
-                ResolvedSource::Subquery(inner) => inner.distinct_series_names()?,
-                ResolvedSource::Measurement(source) => {
-                    BTreeSet::from([String::from_utf8_lossy(&source.schema.measurement).into_owned()])
+        for argument in arguments {
+            argument.walk(&mut |expr| {
+                if let Expr::VarRef(var) = expr {
+                    names.insert(self.split_qualified(var).map_or_else(|| var.name.clone(), |it| it.1.name));
                 }
-            };
-            if let Some(name) = of_source.into_iter().find_map(|name| names.replace(name)) {
-                return Err(QueryError::statement(format!(
-                    "increase, rate and time_weighted_mean cannot read {name} from several sources; use one \
-                     subquery with the function for each source"
-                )));
+            });
+        }
+        for var in names.iter().map(VarRef::new) {
+            let mut seen = BTreeSet::new();
+            for source in self.sources.iter().map(std::slice::from_ref) {
+                if matches!(type_in_sources(source, &var), Type::Unknown | Type::Tag) {
+                    continue;
+                }
+                let of_source = BTreeSet::from_iter(measurement_names(source));
+                if let Some(name) = of_source.into_iter().find_map(|name| seen.replace(name)) {
+                    return Err(QueryError::statement(format!(
+                        "increase, rate and time_weighted_mean cannot read {name} from several sources; use \
+                         one subquery with the function for each source"
+                    )));
+                }
             }
         }
-        Ok(if self.joined.is_empty() { names } else { BTreeSet::from([self.joined.join("_")]) })
+        self.sources.iter().try_for_each(|source| match source {
+            ResolvedSource::Subquery(inner) => inner.check_single_origin(&inner.values_passed_on(&names)),
+            ResolvedSource::Measurement(_) => Ok(()),
+        })
+    }
+
+    /// Returns the expressions whose input values the columns with these names return without combining them.
+    fn values_passed_on(&self, names: &BTreeSet<String>) -> Vec<&Expr> {
+        let columns = self.fields.iter().filter(|it| names.contains(&field_name(it))).map(|it| &it.expr);
+        if self.compiled.is_raw {
+            return columns.collect();
+        }
+        let mut calls = Vec::new();
+        columns.for_each(|column| collect_calls(column, &mut calls));
+        let selected = calls.into_iter().filter_map(|expr| match expr {
+            Expr::Call(call) if is_selector(&call.name) => call.args.first(),
+            _ => None,
+        });
+        selected.collect()
     }
 
     /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this

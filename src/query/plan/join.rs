@@ -175,7 +175,7 @@ impl ResolvedSelect {
     }
 
     /// Returns the measurement and the unqualified reference. The longest measurement name wins.
-    fn split_qualified(&self, var: &VarRef) -> Option<(&str, VarRef)> {
+    pub(super) fn split_qualified(&self, var: &VarRef) -> Option<(&str, VarRef)> {
         let splits = self
             .joined
             .iter()
@@ -278,7 +278,7 @@ fn is_named(source: &ResolvedSource, name: &str) -> bool {
     }
 }
 
-fn measurement_names(sources: &[ResolvedSource]) -> Vec<String> {
+pub(super) fn measurement_names(sources: &[ResolvedSource]) -> Vec<String> {
     let names = |source: &ResolvedSource| match source {
         ResolvedSource::Measurement(source) => {
             vec![String::from_utf8_lossy(&source.schema.measurement).into()]

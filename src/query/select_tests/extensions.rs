@@ -169,6 +169,14 @@ fn counters_do_not_mix_retention_policies() {
     check("SELECT rate(v) FROM (SELECT v FROM m, other.m)", "several sources");
     check("SELECT rate(x) FROM (SELECT last(v) AS x FROM m, other.m GROUP BY time(10s))", "several sources");
     check(
+        "SELECT increase(x) FROM (SELECT sum(v) AS x FROM m, other.m WHERE time < 35s GROUP BY time(10s))",
+        "[[0,17]]",
+    );
+    check(
+        "SELECT increase(a), increase(b) FROM (SELECT v AS a FROM m), (SELECT v AS b FROM other.m)",
+        "[[0,2,14]]",
+    );
+    check(
         "SELECT sum(increase) FROM (SELECT increase(v) FROM m), (SELECT increase(v) FROM other.m)",
         "[[0,16]]",
     );
