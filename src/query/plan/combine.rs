@@ -94,6 +94,9 @@ impl Planner<'_> {
             exprs.iter_mut().for_each(|expr| replace_outermost(expr, &mut split_mean));
         }
         let (groups, positions) = self.group_calls(&exprs).await?;
+        select.check_qualifiers(&dimensions, &|name| {
+            groups.iter().any(|group| group.measurement == Some(name))
+        })?;
         let mut builder = Builder {
             planner: self,
             plan: self.empty_plan(dimensions),
@@ -148,7 +151,9 @@ impl Planner<'_> {
             }
             let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };
             if measurement.is_none() && !select.joined.is_empty() {
-                return Err(select.unsupported(format!("the field without a measurement of FROM in {expr}")));
+                return Err(QueryError::statement(format!(
+                    "{expr} has a name without a measurement of FROM; in a join, write measurement.field"
+                )));
             }
             let is_shared = select.compiled.fill != Fill::Carry && !is_counter_function(&call.name);
             match groups
@@ -169,7 +174,6 @@ impl Planner<'_> {
         }
         // Every part reads its own copy of a subquery, so the parts of nested queries multiply.
         self.part_count.set(self.part_count.get() + groups.len());
-        select.check_qualifiers(&|name| groups.iter().any(|group| group.measurement == Some(name)))?;
         Ok((groups, positions))
     }
 }
@@ -179,7 +183,8 @@ pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) 
     let (mut refs, mut calls, mut ungrouped) = (Vec::new(), Vec::new(), None);
     collect_refs(expr, &mut refs);
     if let Some(var) = refs.first() {
-        return Err(select.unsupported(is_join, format!("selecting {} outside a function", var.name)));
+        let error = select.unsupported(is_join, format!("selecting {} outside a function", var.name));
+        return Err(QueryError::statement(format!("{error}; aggregate a field, or group by a tag")));
     }
     let date_parts = &select.date_parts;
     replace_outermost(&mut expr.clone(), &mut |expr| {

@@ -108,7 +108,8 @@ impl ResolvedSelect {
         }
     }
 
-    /// Returns whether a column has no field. Tags of stored series select no points by themselves.
+    /// Returns whether a column refers only to tags of stored series, which select no points by themselves.
+    /// Tags of a subquery do select its rows.
     fn has_only_tags(&self, column: &Expr) -> bool {
         let (mut has_tag, mut has_other) = (false, false);
         column.walk(&mut |expr| {
@@ -225,11 +226,14 @@ impl ResolvedSelect {
         refs.into_iter().filter(is_unresolved).map(|var| var.name.clone()).collect()
     }
 
-    /// Fails if GROUP BY or WHERE has a qualified name that would be ignored.
-    pub(super) fn check_qualifiers(&self, is_read: &dyn Fn(&str) -> bool) -> Result<()> {
-        if let Some(tag) =
-            self.dimensions.iter().find(|tag| self.split_qualified(&VarRef::new(*tag)).is_some())
-        {
+    /// Fails if WHERE or `dimensions`, which include those of outer queries, have a qualified name that would
+    /// be ignored.
+    pub(super) fn check_qualifiers(
+        &self,
+        dimensions: &[String],
+        is_read: &dyn Fn(&str) -> bool,
+    ) -> Result<()> {
+        if let Some(tag) = dimensions.iter().find(|tag| self.split_qualified(&VarRef::new(*tag)).is_some()) {
             return Err(QueryError::statement(format!("GROUP BY {tag}: a join needs unqualified tags")));
         }
         let mut refs = Vec::new();

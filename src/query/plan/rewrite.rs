@@ -12,7 +12,9 @@ use hashbrown::HashMap;
 use tidemark_engine::model::{TagFilter, TimeRange};
 use tidemark_engine::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind};
+use tidemark_influxql::ast::{
+    CASE, Dimension, Expr, Field, Measurement, MeasurementName, VarRef, WildcardKind,
+};
 use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
@@ -112,6 +114,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
             match query_source {
                 CompiledSource::Subquery(inner) => {
                     let inner = resolve(source, limits, CompiledSelect::clone(&inner)).await?;
+                    inner.check_extension_types()?;
                     sources.push(ResolvedSource::subquery(inner));
                 }
                 CompiledSource::Measurement(measurement) => {
@@ -397,6 +400,14 @@ pub(crate) fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
 impl ResolvedSelect {
     pub(crate) fn type_of(&self, expr: &Expr) -> Result<Type> {
         type_of(expr, &|var| type_in_sources(&self.sources, var))
+    }
+
+    /// Fails for a type error in a subquery's join or `CASE`. Any other column with such an error counts as
+    /// missing, as in InfluxDB.
+    fn check_extension_types(&self) -> Result<()> {
+        let is_extension =
+            |it: &&Field| !self.joined.is_empty() || it.expr.contains_call(&|name| name == CASE);
+        self.fields.iter().filter(is_extension).try_for_each(|field| self.type_of(&field.expr).map(drop))
     }
 
     /// Returns the type of a column as the outer query sees it.
