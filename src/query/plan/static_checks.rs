@@ -1,5 +1,5 @@
-//! Finds the misuses of extensions that planning would reject whatever the schema is, so that a continuous
-//! query with one is refused when it is created.
+//! Checks the functions, arguments and column names of a statement with extensions, without a schema. This
+//! refuses most continuous queries that could never run when they are created.
 
 use hashbrown::HashSet;
 use tidemark_influxql::ast::{CASE, Dimension, Expr, SelectStatement, Source};
@@ -12,8 +12,8 @@ use super::types::is_counter_function;
 use super::walk::{collect_calls, collect_refs};
 use crate::error::Result;
 
-/// Fails if a statement uses an extension and can never run. InfluxDB accepts continuous queries that can
-/// never run, so any other statement passes.
+/// Fails if these checks find an error in a statement that uses an extension. InfluxDB accepts continuous
+/// queries that can never run, so any other statement passes.
 pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<()> {
     match compile(statement, now) {
         Ok(compiled) => check_select(&compiled, &[]),
