@@ -1,5 +1,7 @@
 //! Tests restores and imports of continuous queries that read the results of other ones.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use serde_json::Value;
 
 use crate::import_schema_changes::{import, portable_backup};
@@ -132,19 +134,40 @@ fn query_that_was_broken_in_the_source_holds_back_no_other() {
 }
 
 #[test]
-fn older_snapshot_does_not_show_that_a_newer_query_was_broken() {
+fn query_of_a_newer_snapshot_waits_for_a_database_that_the_full_one_lacks() {
     let (node, repository) = (node_with_queries(&[]), Repository::new());
     execute(&node, "DROP DATABASE e");
     repository.snapshot(&node, "");
     execute(&node, "CREATE DATABASE e");
-    ["d a x e.autogen.m", "d b y x"].iter().for_each(|query| create_query(&node, query));
+    for (name, into, from) in [("a", "x", "e.autogen.m"), ("b", "y", "x")] {
+        let select = format!("SELECT sum(v) AS v INTO {into} FROM {from} GROUP BY time(1s)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    }
     repository.snapshot(&node, "-db d");
+    let missed = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is before 1970");
     execute(&node, "DROP DATABASE d; DROP DATABASE e");
-    repository.restore(&node, "").fails_with("MISSING: continuous query b of d");
-    assert_eq!(query_names(&node, "d"), "a");
+    for _ in 0..2 {
+        repository.restore(&node, "").fails_with("MISSING: continuous query a of d: it uses e.autogen");
+        assert_eq!(query_names(&node, "d"), "");
+    }
     execute(&node, "CREATE DATABASE e");
+    node.client().write("db=e", &format!("m v=7 {}", missed.as_nanos()));
+    // The window of that point must have ended.
+    std::thread::sleep(Duration::from_secs(1));
     repository.restore(&node, "").succeeds();
     assert_eq!(query_names(&node, "d"), "a b");
+    assert!(execute(&node, "SELECT v FROM d.autogen.y").contains(",7]"));
+}
+
+#[test]
+fn policy_renamed_after_a_snapshot_does_not_make_its_query_broken() {
+    let (node, repository) = (node_with_queries(&["d a x e.autogen.m", "d b y x"]), Repository::new());
+    repository.snapshot(&node, "-db d");
+    execute(&node, "ALTER RETENTION POLICY autogen ON e RENAME TO s");
+    repository.snapshot(&node, "-db e");
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    repository.restore(&node, "").succeeds().prints("skipped continuous query b of d");
+    assert_eq!(query_names(&node, "d"), "");
 }
 
 #[test]

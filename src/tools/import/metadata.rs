@@ -33,7 +33,8 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         users: metadata.users.iter().map(to_user).collect(),
         ..Schema::default()
     };
-    schema.mark_broken_queries(|_, _| true);
+    // InfluxDB's metadata lists all retention policies.
+    schema.mark_broken_queries(|_, _, _| true);
     schema
 }
 

@@ -30,10 +30,12 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
             meta.users.iter().for_each(|user| add_user(&mut schema, user, scope.database.is_none(), is_new));
         }
     }
-    // A snapshot that is older than the query's may predate the retention policy.
-    schema.mark_broken_queries(|own, (database, policy)| {
-        let origin = snapshots.iter().position(|it| it.meta.database(own).is_some()).unwrap_or(0);
-        snapshots[..=origin].iter().any(|it| it.scope.has_policy(database, policy))
+    // Only a query's own snapshot shows which retention policies existed when it was saved.
+    schema.mark_broken_queries(|own, database, policy| {
+        let origin = snapshots.iter().find(|it| it.meta.database(own).is_some());
+        origin.is_some_and(|it| {
+            it.scope.has_policy(database, policy) && it.meta.retention_policy(database, policy).is_none()
+        })
     });
     schema
 }

@@ -44,8 +44,8 @@ pub(crate) const QUERY_DELAY_NS: i64 = 60_000_000_000;
 pub(crate) struct Schema {
     pub databases: Vec<Database>,
     pub users: Vec<User>,
-    /// Whether this is all the metadata of a Tidemark cluster. A continuous query that uses a missing
-    /// retention policy is then kept, because the source had it in that state.
+    /// Whether this includes a full snapshot of a Tidemark cluster. A continuous query that uses a missing
+    /// retention policy is then kept if it was broken in the source, and is otherwise a failure.
     pub is_whole: bool,
     /// Whether only a part of the source was requested. A query that lacks its input is then not a failure.
     pub is_selection: bool,
@@ -155,18 +155,23 @@ impl Outcome {
 }
 
 impl Schema {
-    /// Sets `was_broken` for each query that uses a retention policy that the schema lacks. `is_proven` gets
-    /// the query's database and that policy's location, and returns whether the source lacked it too.
-    pub(crate) fn mark_broken_queries(&mut self, is_proven: impl Fn(&str, (&str, &str)) -> bool) {
+    /// Sets `was_broken` for each query that uses a retention policy that the schema lacks.
+    /// `was_lacking(own, database, policy)` returns whether the source is known to have lacked it too, when
+    /// the queries of the database `own` were saved.
+    pub(crate) fn mark_broken_queries(&mut self, was_lacking: impl Fn(&str, &str, &str) -> bool) {
         let source = self.databases.clone();
-        let exists = |(database, policy): (&str, &str)| {
-            source.iter().any(|it| it.name == database && (policy.is_empty() || it.has_policy(policy)))
+        let exists = |database: &str, policy: &str| {
+            let has_it =
+                |it: &Database| it.has_policy(if policy.is_empty() { &it.default_policy } else { policy });
+            source.iter().any(|it| it.name == database && has_it(it))
         };
         for (database, original) in self.databases.iter_mut().zip(&source) {
             for query in &mut database.continuous_queries {
                 query.was_broken = original.parse(query).is_ok_and(|mut create| {
                     let mut used = measurements(&mut create.select).into_iter().map(|it| location(it));
-                    used.any(|it| !exists(it) && is_proven(&original.name, it))
+                    used.any(|(database, policy)| {
+                        !exists(database, policy) && was_lacking(&original.name, database, policy)
+                    })
                 });
             }
         }

@@ -71,13 +71,14 @@ impl<'a> Applier<'a> {
         let (AbsentInput { description: input, cause }, statement) = (input, &query.query);
         match cause {
             OmissionCause::Failed => self.outcome.failures.push(format!(
-                "{description}: it may read the results of {input}, which was not applied; fix that and run \
-                 the same command again, or do without it and the missed windows, and run: {statement}"
+                "{description}: it may read the results of {input}, which was not applied; fix that query's \
+                 error and run the same command again, or give up that input and the missed windows with: \
+                 {statement}"
             )),
             OmissionCause::Skipped => self.outcome.notes.push(format!(
                 "skipped {description}, because it may read the results of {input}, which was not applied; \
-                 restore that query and run the same command again, or do without it and the missed windows, \
-                 and run: {statement}"
+                 restore that query and run the same command again, or give up that input and the missed \
+                 windows with: {statement}"
             )),
         }
     }
@@ -102,6 +103,14 @@ impl<'a> Applier<'a> {
             Some(_) => {}
             None => match self.absent_dependency(database, &mut create) {
                 None => {}
+                // Creating it now would lose its missed windows, because a rerun skips existing queries.
+                Some(absent) if self.schema.is_whole && !query.was_broken => {
+                    self.outcome.failures.push(format!(
+                        "{description}: it uses {absent}, which is neither in the snapshots nor on the \
+                         server; restore or create that retention policy, and run the same command again"
+                    ));
+                    return Ok(());
+                }
                 Some(absent) if self.schema.is_whole => {
                     self.outcome.notes.push(format!("{description} cannot run until {absent} exists"));
                     // The statement would be rejected.
