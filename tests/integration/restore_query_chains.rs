@@ -191,7 +191,8 @@ fn finish_keeps_the_points_that_a_missing_query_needs() {
     import(&backup, &node, "").succeeds();
     execute(&node, "DROP RETENTION POLICY autogen ON e");
     let has_policy = |row: &str| execute(&node, "SHOW RETENTION POLICIES ON d").contains(row);
-    import(&backup, &node, "-finish").fails_with("a missing continuous query reads d.r");
+    let run = import(&backup, &node, "-finish").fails_with("d.r keeps an infinite duration, because a cont");
+    assert_eq!(run.text.matches("ALTER RETENTION POLICY r").count(), 1, "{}", run.text);
     assert!(has_policy(r#"["r","0s""#) && has_policy(r#"["unread","4800h"#));
     execute(&node, "CREATE RETENTION POLICY autogen ON e DURATION INF REPLICATION 1 DEFAULT");
     import(&backup, &node, "-finish").succeeds();

@@ -299,7 +299,7 @@ impl WorkDir {
         let legacy = |_| binary::decode_exact(&bytes).map(|record| (record, Some(Completion::default())));
         binary::decode_exact(&bytes).or_else(legacy).map(Some).map_err(|_| {
             format!(
-                "{} is corrupt; delete it to import its shard group again, which brings deleted points back",
+                "{} is corrupt; delete it to import its shard group again, which can undo deletes",
                 path.display()
             )
         })

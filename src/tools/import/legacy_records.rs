@@ -120,6 +120,7 @@ pub(super) fn adopt_records(source: &Source, work: &WorkDir) -> Result<()> {
                 own if matches!(work.load_record(&own), Ok(Some(_))) => {
                     work.remove_tasks(&BTreeSet::from([task.name]))?
                 }
+                // This does nothing if the server's own record exists but is corrupt, so both are kept.
                 own => work.rename_task(&task.name, &own)?,
             }
         }

@@ -86,20 +86,24 @@ impl Retention<'_> {
     /// Gives the paused policies the source's durations, except for the `needed` ones, whose points a
     /// continuous query has yet to read.
     pub(super) fn resume(&self, needed: &BTreeSet<(String, String)>) -> Result<Outcome> {
-        let (meta, mut outcome) = (self.target.metadata()?, Outcome::default());
+        let (meta, mut outcome, mut held) = (self.target.metadata()?, Outcome::default(), Vec::new());
         for (database, policy) in finite_policies(&self.source.schema) {
             let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
             let id = paused_id(&meta, current);
             let is_paused = self.work.paused_policies()?.contains(&id);
-            if current.duration == 0 && is_paused {
-                if needed.contains(&(database.to_owned(), policy.name.clone())) {
-                    outcome.notes.push(format!(
-                        "a missing continuous query reads {database}.{}, so its retention starts only when \
-                         -finish completes that query",
-                        policy.name
-                    ));
-                    continue;
-                }
+            if current.duration == 0 && needed.contains(&(database.to_owned(), policy.name.clone())) {
+                outcome.notes.push(format!(
+                    "retention policy {database}.{} keeps an infinite duration, because a continuous query \
+                     that was not applied reads it. Fix that query and run -finish again. To give up its \
+                     missed windows instead, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
+                    policy.name,
+                    quote_ident(&policy.name),
+                    quote_ident(database),
+                    format_duration_go(policy.duration)
+                ));
+                held.push(id);
+                continue;
+            } else if current.duration == 0 && is_paused {
                 let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
                 let (database_name, name) = (database.to_owned(), policy.name.clone());
                 let command = Command::AlterRetentionPolicy { database: database_name, name, change };
@@ -124,14 +128,15 @@ impl Retention<'_> {
                 self.work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
             }
         }
-        outcome.notes.extend(self.note_still_paused(&meta)?);
+        outcome.notes.extend(self.note_still_paused(&meta, &held)?);
         Ok(outcome)
     }
 
     /// Returns a note for each policy that remains paused, for example because it was renamed or belongs to
-    /// another source. Forgets those that have been given a duration.
-    fn note_still_paused(&self, meta: &ClusterMeta) -> Result<Vec<String>> {
-        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
+    /// another source, unless it is `held` on purpose. Forgets those that have been given a duration.
+    fn note_still_paused(&self, meta: &ClusterMeta, held: &[PausedPolicy]) -> Result<Vec<String>> {
+        let (mut paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
+        paused.retain(|id| !held.contains(id));
         let mut notes = Vec::new();
         for database in &meta.databases {
             for policy in
