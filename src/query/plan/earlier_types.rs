@@ -6,19 +6,22 @@
 use hashbrown::HashSet;
 use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ast::{DataType, Expr, MeasurementName};
+use tidemark_influxql::ast::{DataType, Expr, MeasurementName, VarRef};
 
 use super::combine::SOURCES_MAX;
 use super::compile::CompiledSelect;
-use super::rewrite::{NAME_NS, ResolvedSelect, schemas, time_range, type_in_schema, type_in_sources};
-use super::types::Type;
+use super::rewrite::{
+    NAME_NS, ResolvedSelect, is_expandable, schemas, time_range, type_in_schema, type_in_sources,
+};
+use super::types::{Type, is_scalar_function};
 use crate::context::Limits;
 use crate::error::Result;
 use crate::source::{DataSource, PolicyName};
 use crate::window::MIN_TIME;
 
 /// Removes from `all_time` the field types that would hide the type or the tag that a name has in the
-/// query's time range, or else in the newest earlier shard group that has the name.
+/// query's time range, or else in the newest earlier shard group that has the name. Earlier
+/// numbers stay for a function that needs them, such as `mean`.
 pub(super) async fn remove_superseded_types<D: DataSource>(
     source: &D,
     (policy, measurement): (&PolicyName, &MeasurementName),
@@ -39,23 +42,26 @@ pub(super) async fn remove_superseded_types<D: DataSource>(
     if undecided.is_empty() {
         return Ok(());
     }
+    let empty = MeasurementSchema::default();
     let earlier = source.group_ranges(policy, time_range(MIN_TIME, select.end.min(select.start - 1)));
     for time in std::iter::once(time_range(select.start, select.end)).chain(earlier.into_iter().rev()) {
         let newest = schemas(source, policy, measurement, time, limits).await?;
         for (schema, names) in &mut undecided {
             yield_budget.consume(NAME_NS * schema.fields.len() as u64).await;
-            let Ok(at) = newest.binary_search_by(|it| it.measurement.cmp(&schema.measurement)) else {
-                continue;
-            };
-            let newest_type = |name: &[u8]| match type_in_schema(&newest[at], &String::from_utf8_lossy(name))
-            {
+            let at = newest.binary_search_by(|it| it.measurement.cmp(&schema.measurement));
+            let newest = at.map_or(&empty, |at| &newest[at]);
+            let newest_type = |name: &[u8]| match type_in_schema(newest, &String::from_utf8_lossy(name)) {
                 Type::Tag if used.as_fields.contains(name) => Type::Unknown,
                 kind => kind,
             };
             schema
                 .fields
                 .retain(|(name, kind)| !names.contains(name) || !hides(Type::from(*kind), newest_type(name)));
-            names.retain(|name| newest_type(name) == Type::Unknown);
+            let is_read_as_number = |name: &[u8]| {
+                (used.has_numeric_wildcard || used.as_numbers.contains(name))
+                    && type_in_schema(schema, &String::from_utf8_lossy(name)).is_number()
+            };
+            names.retain(|name| newest_type(name) == Type::Unknown && !is_read_as_number(name));
         }
         undecided.retain(|(_, names)| !names.is_empty());
         if undecided.is_empty() {
@@ -86,7 +92,10 @@ struct UsedNames {
     all: HashSet<Vec<u8>>,
     /// Those with a cast such as `::field` or `::float`, which never mean a tag.
     as_fields: HashSet<Vec<u8>>,
+    /// The arguments of functions that do not accept strings.
+    as_numbers: HashSet<Vec<u8>>,
     has_wildcard: bool,
+    has_numeric_wildcard: bool,
 }
 
 impl UsedNames {
@@ -98,16 +107,28 @@ impl UsedNames {
         }
         // Whether the query is a join is not known yet, so `m.v` counts both as itself and as `v`.
         let joinable = select.listed_measurements().filter(|it| it.len() <= SOURCES_MAX).unwrap_or_default();
+        let meanings = |var: &VarRef| {
+            let local = joinable.iter().filter_map(|it| var.name.strip_prefix(it)?.strip_prefix('.'));
+            Vec::from_iter(local.chain([var.name.as_str()]).map(Vec::<u8>::from))
+        };
         for expr in columns().chain(&select.statement.having).chain(select.condition.as_deref()) {
-            expr.walk(&mut |expr| {
-                let Expr::VarRef(var) = expr else { return };
-                let local = joinable.iter().filter_map(|it| var.name.strip_prefix(it)?.strip_prefix('.'));
-                for name in local.chain([var.name.as_str()]) {
-                    used.all.insert(name.into());
+            expr.walk(&mut |expr| match expr {
+                Expr::VarRef(var) => {
+                    used.all.extend(meanings(var));
                     if var.data_type.is_some_and(|cast| cast != DataType::Tag) {
-                        used.as_fields.insert(name.into());
+                        used.as_fields.extend(meanings(var));
                     }
                 }
+                Expr::Call(call)
+                    if !is_scalar_function(&call.name) && !is_expandable(&call.name, Type::String) =>
+                {
+                    match call.args.first() {
+                        Some(Expr::VarRef(var)) => used.as_numbers.extend(meanings(var)),
+                        Some(Expr::Wildcard(_) | Expr::Regex(_)) => used.has_numeric_wildcard = true,
+                        _ => {}
+                    }
+                }
+                _ => {}
             });
         }
         used

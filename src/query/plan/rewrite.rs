@@ -645,7 +645,7 @@ fn replace_innermost(expr: &mut Expr, replacement: Expr) {
 }
 
 /// Returns whether `function(*)` expands to fields of this type.
-fn is_expandable(function: &str, var_type: Type) -> bool {
+pub(super) fn is_expandable(function: &str, var_type: Type) -> bool {
     match var_type {
         _ if matches!(function, "merge_hll" | "count_hll") => var_type == Type::String,
         Type::String | Type::Boolean if function == "sum_hll" => true,

@@ -91,6 +91,8 @@ fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
     check("last(v) FROM m", "AND h = 'a'", "2");
     check("last(h::field), last(s::integer) FROM m", "", r#""x",1"#);
     check("last(s::field) FROM m", "", r#""on""#);
+    check("mean(s), time_weighted_mean(s) FROM m", "", "1,1");
+    check("mean(/^s/) FROM m", "", "1");
     check("last(s) FROM m, o", "", "2.5");
 }
 
