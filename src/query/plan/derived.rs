@@ -81,16 +81,17 @@ impl ResolvedSelect {
     pub(super) fn check_single_origin(&self, arguments: &[&Expr]) -> Result<()> {
         let mut names = BTreeSet::new();
         for argument in arguments {
+            let (mut refs, mut seen) = (Vec::new(), BTreeSet::new());
             argument.walk(&mut |expr| {
                 if let Expr::VarRef(var) = expr {
-                    names.insert(self.split_qualified(var).map_or_else(|| var.name.clone(), |it| it.1.name));
+                    refs.push(VarRef::new(
+                        self.split_qualified(var).map_or(var.name.clone(), |it| it.1.name),
+                    ));
                 }
             });
-        }
-        for var in names.iter().map(VarRef::new) {
-            let mut seen = BTreeSet::new();
+            names.extend(refs.iter().map(|var| var.name.clone()));
             for source in self.sources.iter().map(std::slice::from_ref) {
-                if matches!(type_in_sources(source, &var), Type::Unknown | Type::Tag) {
+                if refs.iter().all(|var| matches!(type_in_sources(source, var), Type::Unknown | Type::Tag)) {
                     continue;
                 }
                 let of_source = BTreeSet::from_iter(measurement_names(source));
@@ -110,17 +111,23 @@ impl ResolvedSelect {
 
     /// Returns the expressions whose input values the columns with these names return without combining them.
     fn values_passed_on(&self, names: &BTreeSet<String>) -> Vec<&Expr> {
-        let columns = self.fields.iter().filter(|it| names.contains(&field_name(it))).map(|it| &it.expr);
-        if self.compiled.is_raw {
-            return columns.collect();
+        let mut passed = Vec::new();
+        for field in self.fields.iter().filter(|field| names.contains(&field_name(field))) {
+            let mut calls = Vec::new();
+            collect_calls(&field.expr, &mut calls);
+            if calls.is_empty() {
+                passed.push(&field.expr);
+            }
+            passed.extend(calls.into_iter().filter_map(|expr| match expr {
+                Expr::Call(call)
+                    if is_selector(&call.name) || matches!(&*call.name, "distinct" | "mode" | "median") =>
+                {
+                    call.args.first()
+                }
+                _ => None,
+            }));
         }
-        let mut calls = Vec::new();
-        columns.for_each(|column| collect_calls(column, &mut calls));
-        let selected = calls.into_iter().filter_map(|expr| match expr {
-            Expr::Call(call) if is_selector(&call.name) => call.args.first(),
-            _ => None,
-        });
-        selected.collect()
+        passed
     }
 
     /// Returns the tags that tell the series of the sources apart. `grouped` has the GROUP BY tags of this

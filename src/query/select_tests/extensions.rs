@@ -169,6 +169,13 @@ fn counters_do_not_mix_retention_policies() {
     };
     check("SELECT increase(v) FROM m, other.m", "several sources");
     check("SELECT rate(v) FROM (SELECT v FROM m, other.m)", "several sources");
+    check("SELECT rate(x) FROM (SELECT top(v, 9), v AS x FROM m, other.m)", "several sources");
+    check("SELECT rate(x) FROM (SELECT mode(v) AS x FROM m, other.m GROUP BY time(10s))", "several sources");
+    check(
+        "SELECT rate(CASE WHEN a > 0 THEN a ELSE b END) \
+         FROM (SELECT v AS a FROM m), (SELECT v AS b FROM other.m)",
+        "several sources",
+    );
     check("SELECT rate(x) FROM (SELECT last(v) AS x FROM m, other.m GROUP BY time(10s))", "several sources");
     check(
         "SELECT increase(x) FROM (SELECT sum(v) AS x FROM m, other.m WHERE time < 35s GROUP BY time(10s))",
