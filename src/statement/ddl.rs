@@ -207,6 +207,7 @@ pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,
     now: i64,
+    sink: &mut impl ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
     if meta.database(&create.database).is_none() {
@@ -219,12 +220,16 @@ pub(crate) async fn create_continuous_query(
              use top() or bottom() over a subquery",
         ));
     }
-    tidemark_query::plan::check_extensions(&create.select, now)?;
+    let warning = tidemark_query::plan::check_extensions(&create.select, now)?;
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());
     let query = Statement::CreateContinuousQuery(create).to_string();
-    propose(environment, Command::CreateContinuousQueryAt { database, name, query, now }).await
+    propose(environment, Command::CreateContinuousQueryAt { database, name, query, now }).await?;
+    match warning {
+        Some(warning) => sink.message("warning", &warning).await,
+        None => Ok(()),
+    }
 }
 
 /// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.

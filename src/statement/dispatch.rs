@@ -81,7 +81,7 @@ pub(crate) async fn execute(
             ddl::propose_drop(environment, target).await
         }
         Statement::CreateContinuousQuery(create) => {
-            ddl::create_continuous_query(environment, create, context.now).await
+            ddl::create_continuous_query(environment, create, context.now, sink).await
         }
         Statement::DropContinuousQuery { name, database } => {
             ddl::drop_continuous_query(environment, database, name).await

@@ -1,5 +1,5 @@
 //! Checks the functions, arguments and column names of a statement with extensions, without a schema. This
-//! refuses most continuous queries that could never run when they are created.
+//! finds most continuous queries that could never run when they are created.
 
 use hashbrown::HashSet;
 use tidemark_influxql::ast::{CASE, Dimension, Expr, SelectStatement, Source};
@@ -12,22 +12,27 @@ use super::types::is_counter_function;
 use super::walk::{collect_calls, collect_refs};
 use crate::error::Result;
 
-/// Fails if these checks find an error in a statement that uses an extension. InfluxDB accepts continuous
-/// queries that can never run, so any other statement passes.
-pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<()> {
-    match compile(statement, now) {
-        Ok(compiled) => check_select(&compiled, &[]),
-        Err(error) if statement.has_extended_clauses() || calls_extension(statement) => Err(error),
-        Err(_) => Ok(()),
+/// Returns a warning if a statement uses an extension wrongly but has only InfluxDB's syntax, because
+/// InfluxDB accepts such continuous queries. Fails for a misuse in any other statement.
+pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<Option<String>> {
+    let is_new_function = |name: &str| name == DATE_PART || is_counter_function(name);
+    match compile(statement, now).and_then(|compiled| check_select(&compiled, &[])) {
+        Ok(()) => Ok(None),
+        Err(error) if statement.has_extended_clauses() || calls(statement, &|name| name == CASE) => {
+            Err(error)
+        }
+        Err(error) => {
+            Ok(calls(statement, &is_new_function).then(|| format!("this query cannot run: {error}")))
+        }
     }
 }
 
-fn calls_extension(statement: &SelectStatement) -> bool {
-    let is_extension = |name: &str| matches!(name, CASE | DATE_PART) || is_counter_function(name);
+/// Returns whether a statement or a subquery calls a function whose name matches.
+fn calls(statement: &SelectStatement, is_match: &impl Fn(&str) -> bool) -> bool {
     let fields = statement.fields.iter().map(|field| &field.expr);
     let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
-    fields.chain(dimensions).chain(statement.condition.as_deref()).any(|it| it.contains_call(&is_extension))
-        || statement.sources.iter().any(|it| matches!(it, Source::Subquery(inner) if calls_extension(inner)))
+    fields.chain(dimensions).chain(statement.condition.as_deref()).any(|it| it.contains_call(is_match))
+        || statement.sources.iter().any(|it| matches!(it, Source::Subquery(inner) if calls(inner, is_match)))
 }
 
 /// `outer` has the GROUP BY clauses of the outer queries.

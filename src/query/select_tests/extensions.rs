@@ -116,16 +116,21 @@ fn misused_extensions_are_found_without_a_schema() {
         let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(select) else {
             panic!("not a SELECT: {select}")
         };
-        crate::plan::check_extensions(&select, 0).err().map(|error| error.to_string()).unwrap_or_default()
+        match crate::plan::check_extensions(&select, 0) {
+            Ok(warning) => warning.unwrap_or_default(),
+            Err(error) => format!("error: {error}"),
+        }
     };
     for (columns, clauses, expected) in [
-        ("mean(v)", "ORDER BY nope", "nope in ORDER BY"),
-        ("mean(v)", "HAVING nope > 1", "nope in HAVING"),
+        ("mean(v)", "ORDER BY nope", "error: nope in ORDER BY"),
+        ("mean(v)", "HAVING nope > 1", "error: nope in HAVING"),
         ("mean(v)", "fill(carry) HAVING sum(v) > 1", "not supported with fill(carry)"),
         ("top(v, 2)", "HAVING rate(v) > 1", "top"),
-        ("increase()", "", "number of arguments"),
+        ("increase()", "", "cannot run: invalid number of arguments"),
+        ("difference(rate(v))", "", "cannot run"),
+        ("sum(CASE WHEN time > 1 THEN v END)", "", "error: time"),
         ("rate(v, 1)", "", "duration"),
-        ("increase(v), v", "", "mixing"),
+        ("increase(v), v", "", "cannot run: mixing"),
         ("mean(v), date_part('dwo', time)", "", "date_part"),
         ("mean(v) AS x, time AS t", ", h HAVING x > 1 AND h = 'a' ORDER BY h, x, t", ""),
         ("mean(v)", ", date_part('dow', time) HAVING dow > 1 ORDER BY dow", ""),
