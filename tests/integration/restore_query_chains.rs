@@ -171,6 +171,27 @@ fn policy_renamed_after_a_snapshot_does_not_make_its_query_broken() {
 }
 
 #[test]
+fn mixed_snapshots_keep_a_query_whose_input_was_dropped() {
+    for steps in [
+        ["DROP DATABASE e", "", "-db d"],
+        ["DROP RETENTION POLICY r ON d", "", "-db d -rp autogen"],
+        ["", "DROP RETENTION POLICY autogen ON e", "-db e"],
+    ] {
+        let (node, repository) =
+            (node_with_queries(&["d a x e.autogen.m,r.m", "d b y x"]), Repository::new());
+        for step in steps {
+            match step.starts_with("DROP") {
+                true => execute(&node, step),
+                false => repository.snapshot(&node, step),
+            };
+        }
+        execute(&node, "DROP DATABASE d; DROP DATABASE e");
+        repository.restore(&node, "").succeeds().prints("continuous query a of d cannot run until");
+        assert_eq!(query_names(&node, "d"), "a b", "{steps:?}");
+    }
+}
+
+#[test]
 fn snapshot_of_one_database_shows_which_of_its_policies_were_dropped() {
     let (node, repository) = (node_with_queries(&["d a x r.m", "d b y x"]), Repository::new());
     execute(&node, "DROP RETENTION POLICY r ON d");

@@ -34,7 +34,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         ..Schema::default()
     };
     // InfluxDB's metadata lists all retention policies.
-    schema.mark_broken_queries(|_, _, _| true);
+    schema.mark_broken_queries(|_| true);
     schema
 }
 

@@ -111,6 +111,16 @@ pub(crate) struct ContinuousQuery {
     pub was_broken: bool,
 }
 
+/// A continuous query, and a retention policy that it uses.
+#[derive(Clone, Copy)]
+pub(crate) struct Dependency<'a> {
+    pub query_database: &'a str,
+    pub query_name: &'a str,
+    pub database: &'a str,
+    /// Empty for the database's default.
+    pub policy: &'a str,
+}
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct User {
     pub name: String,
@@ -155,10 +165,9 @@ impl Outcome {
 }
 
 impl Schema {
-    /// Sets `was_broken` for each query that uses a retention policy that the schema lacks.
-    /// `was_lacking(own, database, policy)` returns whether the source is known to have lacked it too, when
-    /// the queries of the database `own` were saved.
-    pub(crate) fn mark_broken_queries(&mut self, was_lacking: impl Fn(&str, &str, &str) -> bool) {
+    /// Sets `was_broken` for each query that uses a retention policy that the schema lacks, if `was_absent`
+    /// confirms that the source lacked it too.
+    pub(crate) fn mark_broken_queries(&mut self, was_absent: impl Fn(Dependency<'_>) -> bool) {
         let source = self.databases.clone();
         let exists = |database: &str, policy: &str| {
             let has_it =
@@ -170,7 +179,13 @@ impl Schema {
                 query.was_broken = original.parse(query).is_ok_and(|mut create| {
                     let mut used = measurements(&mut create.select).into_iter().map(|it| location(it));
                     used.any(|(database, policy)| {
-                        !exists(database, policy) && was_lacking(&original.name, database, policy)
+                        !exists(database, policy)
+                            && was_absent(Dependency {
+                                query_database: &original.name,
+                                query_name: &query.name,
+                                database,
+                                policy,
+                            })
                     })
                 });
             }

@@ -71,14 +71,14 @@ impl<'a> Applier<'a> {
         let (AbsentInput { description: input, cause }, statement) = (input, &query.query);
         match cause {
             OmissionCause::Failed => self.outcome.failures.push(format!(
-                "{description}: it may read the results of {input}, which was not applied; fix that query's \
-                 error and run the same command again, or give up that input and the missed windows with: \
-                 {statement}"
+                "{description}: it may read the results of {input}, which was not applied; see the message \
+                 about that query and run the same command again. To create this one now, without its missed \
+                 windows, run: {statement}"
             )),
             OmissionCause::Skipped => self.outcome.notes.push(format!(
                 "skipped {description}, because it may read the results of {input}, which was not applied; \
-                 restore that query and run the same command again, or give up that input and the missed \
-                 windows with: {statement}"
+                 restore that query and run the same command again. To create this one now, without its \
+                 missed windows, run: {statement}"
             )),
         }
     }
