@@ -91,7 +91,8 @@ impl Retention<'_> {
             let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
             let id = paused_id(&meta, current);
             let is_paused = self.work.paused_policies()?.contains(&id);
-            if current.duration == 0 && needed.contains(&(database.to_owned(), policy.name.clone())) {
+            let is_needed = needed.contains(&(database.to_owned(), policy.name.clone()));
+            if current.duration == 0 && is_paused && is_needed {
                 outcome.notes.push(format!(
                     "retention policy {database}.{} keeps an infinite duration, because a continuous query \
                      that was not applied reads it. Fix that query and run -finish again. To give up its \
