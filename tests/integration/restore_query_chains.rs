@@ -192,6 +192,19 @@ fn mixed_snapshots_keep_a_query_whose_input_was_dropped() {
 }
 
 #[test]
+fn query_that_only_gets_a_warning_is_restored() {
+    let node = node_with_queries(&[]);
+    let select = "SELECT rate(mean(v)) INTO x FROM m GROUP BY time(1h)";
+    let response = execute(&node, &format!("CREATE CONTINUOUS QUERY a ON d BEGIN {select} END"));
+    assert!(response.contains("this query cannot run: expected field argument"), "{response}");
+    for backup in backups(&node) {
+        execute(&node, "DROP DATABASE d");
+        backup.restore(&node, "").succeeds();
+        assert_eq!(query_names(&node, "d"), "a");
+    }
+}
+
+#[test]
 fn snapshot_of_one_database_shows_which_of_its_policies_were_dropped() {
     let (node, repository) = (node_with_queries(&["d a x r.m", "d b y x"]), Repository::new());
     execute(&node, "DROP RETENTION POLICY r ON d");
