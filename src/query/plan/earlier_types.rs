@@ -21,7 +21,7 @@ use crate::window::MIN_TIME;
 
 /// Removes from `all_time` the field types that would hide the type or the tag that a name has in the
 /// query's time range, or else in the newest earlier shard group that has the name. Earlier
-/// numbers stay for a function that needs them, such as `mean`.
+/// numbers stay if only functions that need them, such as `mean`, read the name.
 pub(super) async fn remove_superseded_types<D: DataSource>(
     source: &D,
     (policy, measurement): (&PolicyName, &MeasurementName),
@@ -58,8 +58,7 @@ pub(super) async fn remove_superseded_types<D: DataSource>(
                 .fields
                 .retain(|(name, kind)| !names.contains(name) || !hides(Type::from(*kind), newest_type(name)));
             let is_read_as_number = |name: &[u8]| {
-                (used.has_numeric_wildcard || used.as_numbers.contains(name))
-                    && type_in_schema(schema, &String::from_utf8_lossy(name)).is_number()
+                used.needs_number(name) && type_in_schema(schema, &String::from_utf8_lossy(name)).is_number()
             };
             names.retain(|name| newest_type(name) == Type::Unknown && !is_read_as_number(name));
         }
@@ -92,10 +91,17 @@ struct UsedNames {
     all: HashSet<Vec<u8>>,
     /// Those with a cast such as `::field` or `::float`, which never mean a tag.
     as_fields: HashSet<Vec<u8>>,
-    /// The arguments of functions that do not accept strings.
-    as_numbers: HashSet<Vec<u8>>,
     has_wildcard: bool,
-    has_numeric_wildcard: bool,
+    /// The arguments of functions that accept only numbers.
+    numeric: Arguments,
+    /// The arguments of the other functions.
+    any_type: Arguments,
+}
+
+#[derive(Default)]
+struct Arguments {
+    names: HashSet<Vec<u8>>,
+    has_wildcard: bool,
 }
 
 impl UsedNames {
@@ -119,12 +125,14 @@ impl UsedNames {
                         used.as_fields.extend(meanings(var));
                     }
                 }
-                Expr::Call(call)
-                    if !is_scalar_function(&call.name) && !is_expandable(&call.name, Type::String) =>
-                {
+                Expr::Call(call) if !is_scalar_function(&call.name) => {
+                    let arguments = match is_expandable(&call.name, Type::Boolean) {
+                        true => &mut used.any_type,
+                        false => &mut used.numeric,
+                    };
                     match call.args.first() {
-                        Some(Expr::VarRef(var)) => used.as_numbers.extend(meanings(var)),
-                        Some(Expr::Wildcard(_) | Expr::Regex(_)) => used.has_numeric_wildcard = true,
+                        Some(Expr::VarRef(var)) => arguments.names.extend(meanings(var)),
+                        Some(Expr::Wildcard(_) | Expr::Regex(_)) => arguments.has_wildcard = true,
                         _ => {}
                     }
                 }
@@ -132,6 +140,14 @@ impl UsedNames {
             });
         }
         used
+    }
+
+    /// Returns whether only functions that need numbers read a name. A numeric wildcard does not cover a name
+    /// that the query spells out, which may be a tag in WHERE.
+    fn needs_number(&self, name: &[u8]) -> bool {
+        let Self { numeric, any_type, all, .. } = self;
+        (numeric.names.contains(name) || (numeric.has_wildcard && !all.contains(name)))
+            && !(any_type.names.contains(name) || any_type.has_wildcard)
     }
 }
 

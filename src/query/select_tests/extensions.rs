@@ -73,8 +73,8 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 #[test]
 fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
     let mut source = source(
-        "m s=1i,h=\"x\",b=\"old\",n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\nm w=1 1209610\n\
-         o w=1,s=2.5 10",
+        "m s=1i,h=\"x\",b=\"old\",n=1.5,v=1,f=0,g=5 10\n\
+         m,g=a,h=a s=\"on\",b=true,n=2i,v=2,f=true 604810\nm w=1 1209610\no w=1,s=2.5 10",
         "",
     );
     let week = 7 * tidemark_influxql::duration::DAY;
@@ -93,6 +93,10 @@ fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
     check("last(s::field) FROM m", "", r#""on""#);
     check("mean(s), time_weighted_mean(s) FROM m", "", "1,1");
     check("mean(/^s/) FROM m", "", "1");
+    check("last(s), mean(/^v/) FROM m", "", r#""on",2"#);
+    check("last(/^s/), mean(/^v/) FROM m", "", r#""on",2"#);
+    check("mean(/^v/) FROM m", "AND g = 'a'", "2");
+    check("max(f) FROM m", "", "true");
     check("last(s) FROM m, o", "", "2.5");
 }
 
