@@ -171,23 +171,20 @@ fn policy_renamed_after_a_snapshot_does_not_make_its_query_broken() {
 }
 
 #[test]
-fn mixed_snapshots_keep_a_query_whose_input_was_dropped() {
-    for steps in [
-        ["DROP DATABASE e", "", "-db d"],
-        ["DROP RETENTION POLICY r ON d", "", "-db d -rp autogen"],
-        ["", "DROP RETENTION POLICY autogen ON e", "-db e"],
+fn mixed_snapshots_tell_a_dropped_input_from_a_renamed_one() {
+    for (change, flags, code, expected) in [
+        ("DROP RETENTION POLICY autogen ON e", "-db e", 0, "a b"),
+        ("ALTER DATABASE e RENAME TO f", "-db d", 1, ""),
+        ("ALTER RETENTION POLICY autogen ON e RENAME TO s", "-db d", 1, ""),
+        ("ALTER RETENTION POLICY autogen ON e RENAME TO s", "-db e", 1, ""),
     ] {
-        let (node, repository) =
-            (node_with_queries(&["d a x e.autogen.m,r.m", "d b y x"]), Repository::new());
-        for step in steps {
-            match step.starts_with("DROP") {
-                true => execute(&node, step),
-                false => repository.snapshot(&node, step),
-            };
-        }
-        execute(&node, "DROP DATABASE d; DROP DATABASE e");
-        repository.restore(&node, "").succeeds().prints("continuous query a of d cannot run until");
-        assert_eq!(query_names(&node, "d"), "a b", "{steps:?}");
+        let (node, repository) = (node_with_queries(&["d a x e.autogen.m", "d b y x"]), Repository::new());
+        repository.snapshot(&node, "");
+        execute(&node, change);
+        repository.snapshot(&node, flags);
+        execute(&node, "DROP DATABASE d; DROP DATABASE e; DROP DATABASE f");
+        let run = repository.restore(&node, "");
+        assert_eq!((run.code, query_names(&node, "d")), (Some(code), expected.into()), "{}", run.text);
     }
 }
 

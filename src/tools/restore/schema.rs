@@ -1,6 +1,6 @@
 //! Collects the metadata that a restore applies.
 
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, DatabaseInfo, RetentionPolicyInfo, UserInfo};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, UserInfo};
 
 use super::renames::overrides;
 use crate::common::metadata::{ContinuousQuery, Database, Dependency, Policy, Schema, User};
@@ -37,35 +37,21 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
 /// Returns whether `snapshots` show that a query had lost a retention policy in the source. Its absence from
 /// another snapshot than the query's is not enough, because it may have been created or renamed in between.
 fn was_absent(snapshots: &[Snapshot], dependency: Dependency<'_>) -> bool {
-    let Dependency { query_database, database, policy, .. } = dependency;
+    let Dependency { query_database, database, policy } = dependency;
     let Some(at) = snapshots.iter().position(|it| it.meta.database(query_database).is_some()) else {
         return false;
     };
-    let (newer, own, older) = (&snapshots[..at], &snapshots[at], &snapshots[at + 1..]);
     let lacks_it = |it: &Snapshot| {
         it.scope.has_policy(database, policy) && it.meta.retention_policy(database, policy).is_none()
     };
-    if let Some(used) = own.meta.retention_policy(database, policy) {
-        let has_same_id = |it: &Snapshot| {
-            it.meta.databases.iter().flat_map(|it| &it.retention_policies).any(|it| it.id == used.id)
-        };
-        return newer.iter().any(|it| it.scope.policy.is_none() && lacks_it(it) && !has_same_id(it));
-    }
-    // An older snapshot counts if the query has not succeeded since.
-    let is_unchanged = |it: &Snapshot| match (find_run(own, dependency), find_run(it, dependency)) {
-        (Some(now), Some(then)) => now.last_run == then.last_run || !now.error.is_empty(),
-        _ => false,
+    let Some(used) = snapshots[at].meta.retention_policy(database, policy) else {
+        return lacks_it(&snapshots[at]);
     };
-    lacks_it(own) || older.iter().any(|it| lacks_it(it) && is_unchanged(it))
-}
-
-fn find_run<'a>(snapshot: &'a Snapshot, dependency: Dependency<'_>) -> Option<&'a ContinuousQueryRun> {
-    let id = snapshot.meta.database(dependency.query_database)?.id;
-    snapshot
-        .meta
-        .continuous_query_runs
-        .iter()
-        .find(|it| it.database == id && it.name == dependency.query_name)
+    // A renamed policy keeps its id.
+    let has_same_id = |it: &Snapshot| {
+        it.meta.databases.iter().flat_map(|it| &it.retention_policies).any(|it| it.id == used.id)
+    };
+    snapshots[..at].iter().any(|newer| newer.scope.policy.is_none() && lacks_it(newer) && !has_same_id(newer))
 }
 
 /// Adds a user, or completes one that a newer snapshot has only grants for.

@@ -111,11 +111,10 @@ pub(crate) struct ContinuousQuery {
     pub was_broken: bool,
 }
 
-/// A continuous query, and a retention policy that it uses.
+/// A retention policy that a continuous query of `query_database` uses.
 #[derive(Clone, Copy)]
 pub(crate) struct Dependency<'a> {
     pub query_database: &'a str,
-    pub query_name: &'a str,
     pub database: &'a str,
     /// Empty for the database's default.
     pub policy: &'a str,
@@ -180,12 +179,7 @@ impl Schema {
                     let mut used = measurements(&mut create.select).into_iter().map(|it| location(it));
                     used.any(|(database, policy)| {
                         !exists(database, policy)
-                            && was_absent(Dependency {
-                                query_database: &original.name,
-                                query_name: &query.name,
-                                database,
-                                policy,
-                            })
+                            && was_absent(Dependency { query_database: &original.name, database, policy })
                     })
                 });
             }
