@@ -114,10 +114,12 @@ impl Retention<'_> {
                     continue;
                 }
             } else if current.duration == 0 {
+                let condition =
+                    if is_needed { ", first fix the continuous query that reads it. Then" } else { "," };
                 outcome.notes.push(format!(
                     "retention policy {database}.{} keeps an infinite duration, because the work directory \
-                     {} does not list it as created by this import. To delete old data as the source does, \
-                     run: ALTER RETENTION POLICY {} ON {} DURATION {}",
+                     {} does not list it as created by this import. To delete old data as the source \
+                     does{condition} run: ALTER RETENTION POLICY {} ON {} DURATION {}",
                     policy.name,
                     self.work.path().display(),
                     quote_ident(&policy.name),
