@@ -19,7 +19,7 @@ use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
 use super::compile::{CompiledSelect, CompiledSource};
-use super::earlier_types::remove_superseded_types;
+use super::earlier_types::settle_types;
 use super::types::{Type, data_type, type_of};
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
@@ -125,7 +125,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                         schemas(source, &policy, &measurement.name, time, limits).await?;
                     if start < compiled.start {
                         let name = (&policy, &measurement.name);
-                        remove_superseded_types(source, name, &compiled, &mut source_schemas, limits).await?;
+                        settle_types(source, name, &compiled, &mut source_schemas, limits).await?;
                     }
                     if compiled.zone.is_some() {
                         let groups = source.group_ranges(&policy, time);

@@ -68,36 +68,39 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
     check("last(s)", carry, r#"[[34560000,"on"],[34560060,"on""#);
     check("last(n), last(gone)", carry, "[[34560000,1.5,7],[34560060,2,7");
     check("max(c), increase(c)", "AND h = 'a'", "[[34560000,9,4");
+    check("last(h::field)", carry, r#"[[34560000,"a"],[34560060,"a""#);
 }
 
 #[test]
-fn newest_earlier_type_is_carried_into_a_range_without_the_field() {
-    let mut source = source(
-        "m s=1i,h=\"x\",b=\"old\",n=1.5,v=1,f=0,g=5 10\n\
-         m,g=a,h=a s=\"on\",b=true,n=2i,v=2,f=true 604810\nm w=1 1209610\no w=1,s=2.5 10",
+fn ambiguous_earlier_types_need_a_cast() {
+    let source = source(
+        "m s=1i,h=5,b=0,n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\no s=2.5,w=1 10\n\
+         p s=3 10\np s=\"now\" 2592000",
         "",
     );
-    let week = 7 * tidemark_influxql::duration::DAY;
-    source.shard_groups = Vec::from_iter((0..3).map(|at| TimeRange::new(at * week, (at + 1) * week)));
-    let check = |select: &str, filter: &str, expected: &str| {
-        let query = format!(
-            "SELECT {select} WHERE time >= 30d AND time < 30d + 1m {filter} GROUP BY time(1m) fill(carry)"
-        );
-        assert_eq!(values(&source, &query), format!("[[2592000,{expected}"), "{query}");
+    let run = |select: &str, filter: &str| {
+        let range = "time >= 30d + 1m AND time < 30d + 2m";
+        values(&source, &format!("SELECT {select} WHERE {range} {filter} GROUP BY time(1m) fill(carry)"))
     };
-    check("last(s), last(b), last(n) FROM m", "", r#""on",true,2"#);
-    check("last(/^s/) FROM m", "", r#""on""#);
-    check("last(m.s), last(o.w) FROM m, o", "", r#""on",1"#);
-    check("last(v) FROM m", "AND h = 'a'", "2");
-    check("last(h::field), last(s::integer) FROM m", "", r#""x",1"#);
-    check("last(s::field) FROM m", "", r#""on""#);
-    check("mean(s), time_weighted_mean(s) FROM m", "", "1,1");
-    check("mean(/^s/) FROM m", "", "1");
-    check("last(s), mean(/^v/) FROM m", "", r#""on",2"#);
-    check("last(/^s/), mean(/^v/) FROM m", "", r#""on",2"#);
-    check("mean(/^v/) FROM m", "AND g = 'a'", "2");
-    check("max(f) FROM m", "", "true");
-    check("last(s) FROM m, o", "", "2.5");
+    for (select, filter, expected) in [
+        ("last(s) FROM m", "", "write s::integer or s::string"),
+        ("last(s::field) FROM m", "", "field s of m is absent"),
+        ("last(/^s/) FROM m", "", "field s of m is absent"),
+        ("last(m.s), last(o.w) FROM m, o", "", "field s of m is absent"),
+        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "field s of m is absent"),
+        ("max(b) FROM m", "", "write b::float or b::boolean"),
+        ("last(v) FROM m", "AND h = 'a'", "write h::float or h::tag"),
+        ("last(s::string), last(s::integer), max(b::boolean) FROM m", "", r#"[[2592060,"on",1,true"#),
+        ("mean(s), max(s), last(n), last(h), last(/^v/) FROM m", "", "[[2592060,1,1,2,5,2"),
+        ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
+        ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
+        ("last(s) FROM p", "", r#"[[2592060,"now""#),
+    ] {
+        let response = run(select, filter);
+        assert!(response.contains(expected), "{select} {filter}: {response}");
+    }
+    // The query reads the numbers of `o`, which must not bring back the former number of `p`.
+    assert_eq!(run("last(s) FROM o, p", ""), "[[2592060,2.5");
 }
 
 #[test]
