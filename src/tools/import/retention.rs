@@ -114,8 +114,11 @@ impl Retention<'_> {
                     continue;
                 }
             } else if current.duration == 0 {
-                let condition =
-                    if is_needed { ", first fix the continuous query that reads it. Then" } else { "," };
+                let condition = if is_needed {
+                    ", first fix the continuous queries that read it and run -finish again. Then"
+                } else {
+                    ","
+                };
                 outcome.notes.push(format!(
                     "retention policy {database}.{} keeps an infinite duration, because the work directory \
                      {} does not list it as created by this import. To delete old data as the source \
