@@ -176,7 +176,8 @@ fn mixed_snapshots_tell_a_dropped_input_from_a_renamed_one() {
         ("DROP RETENTION POLICY autogen ON e", "-db e", 0, "a b"),
         ("ALTER DATABASE e RENAME TO f", "-db d", 1, ""),
         ("ALTER RETENTION POLICY autogen ON e RENAME TO s", "-db d", 1, ""),
-        ("ALTER RETENTION POLICY autogen ON e RENAME TO s", "-db e", 1, ""),
+        ("ALTER RETENTION POLICY autogen ON e RENAME TO s", "-db e", 0, "a b"),
+        ("DROP DATABASE e", "-db d", 0, "a b"),
     ] {
         let (node, repository) = (node_with_queries(&["d a x e.autogen.m", "d b y x"]), Repository::new());
         repository.snapshot(&node, "");
@@ -185,6 +186,7 @@ fn mixed_snapshots_tell_a_dropped_input_from_a_renamed_one() {
         execute(&node, "DROP DATABASE d; DROP DATABASE e; DROP DATABASE f");
         let run = repository.restore(&node, "");
         assert_eq!((run.code, query_names(&node, "d")), (Some(code), expected.into()), "{}", run.text);
+        assert_eq!(run.text.contains("cannot run until"), change.starts_with("DROP RET"), "{}", run.text);
     }
 }
 
