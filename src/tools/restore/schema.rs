@@ -44,14 +44,11 @@ fn was_absent(snapshots: &[Snapshot], dependency: Dependency<'_>) -> bool {
     let lacks_it = |it: &Snapshot| {
         it.scope.has_policy(database, policy) && it.meta.retention_policy(database, policy).is_none()
     };
-    let Some(used) = snapshots[at].meta.retention_policy(database, policy) else {
-        return lacks_it(&snapshots[at]);
-    };
-    // A renamed policy keeps its id.
-    let has_same_id = |it: &Snapshot| {
-        it.meta.databases.iter().flat_map(|it| &it.retention_policies).any(|it| it.id == used.id)
-    };
-    snapshots[..at].iter().any(|newer| newer.scope.policy.is_none() && lacks_it(newer) && !has_same_id(newer))
+    match snapshots[at].meta.retention_policy(database, policy) {
+        None => lacks_it(&snapshots[at]),
+        // The snapshot already has the names of the newer ones, so this is no rename.
+        Some(_) => snapshots[..at].iter().any(|newer| newer.scope.policy.is_none() && lacks_it(newer)),
+    }
 }
 
 /// Adds a user, or completes one that a newer snapshot has only grants for.
