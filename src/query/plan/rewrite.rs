@@ -123,10 +123,6 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let time = time_range(start, compiled.end);
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
-                    if start < compiled.start {
-                        let name = (&policy, &measurement.name);
-                        settle_types(source, name, &compiled, &mut source_schemas, limits).await?;
-                    }
                     if compiled.zone.is_some() {
                         let groups = source.group_ranges(&policy, time);
                         let ranges = groups.iter().map(|group| (group.start, group.end - 1));
@@ -165,6 +161,9 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     }
                 }
             }
+        }
+        if compiled.reads_earlier_points && compiled.start > MIN_TIME {
+            settle_types(source, &compiled, &mut sources, limits).await?;
         }
         let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         match stray_qualified_names(source, &select, limits).await?.first() {

@@ -75,7 +75,9 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
 fn ambiguous_earlier_types_need_a_cast() {
     let source = source(
         "m s=1i,h=5,b=0,n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\no s=2.5,w=1 10\n\
-         p s=3 10\np s=\"now\" 2592000",
+         p s=3,x=3 10\np s=\"now\",x=true 2592000\n\
+         q,h=a s=\"on\",v=7,x=2.5 2592070\nr t=\"old\",h=5,r.t=42 10\nr t=true 604810\n\
+         u h=5,v=1 10\nu,h=a v=7 2592070",
         "",
     );
     let run = |select: &str, filter: &str| {
@@ -84,23 +86,34 @@ fn ambiguous_earlier_types_need_a_cast() {
     };
     for (select, filter, expected) in [
         ("last(s) FROM m", "", "write s::integer or s::string"),
-        ("last(s::field) FROM m", "", "field s of m is absent"),
-        ("last(/^s/) FROM m", "", "field s of m is absent"),
-        ("last(m.s), last(o.w) FROM m, o", "", "field s of m is absent"),
-        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "field s of m is absent"),
+        ("last(s::field) FROM m", "", "s has had several types"),
+        ("last(/^s/) FROM m", "", "and list the other fields"),
+        ("last(m.s), last(o.w) FROM m, o", "", r#"write \"m.s\"::integer or"#),
+        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has had several types"),
         ("max(b) FROM m", "", "write b::float or b::boolean"),
         ("last(v) FROM m", "AND h = 'a'", "write h::float or h::tag"),
         ("last(s::string), last(s::integer), max(b::boolean) FROM m", "", r#"[[2592060,"on",1,true"#),
         ("mean(s), max(s), last(n), last(h), last(/^v/) FROM m", "", "[[2592060,1,1,2,5,2"),
         ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
         ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
+        ("last(s) FROM o, q", "", "write s::float or s::string"),
+        ("last(v) FROM r, q", "AND h = 'a'", "write h::float or h::tag"),
+        ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
+        ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
+        ("max(t) FROM r", "", "write t::boolean wherever"),
+        ("last(r.t) FROM r", "", "[[2592060,42"),
+        ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
         ("last(s) FROM p", "", r#"[[2592060,"now""#),
     ] {
         let response = run(select, filter);
         assert!(response.contains(expected), "{select} {filter}: {response}");
     }
-    // The query reads the numbers of `o`, which must not bring back the former number of `p`.
-    assert_eq!(run("last(s) FROM o, p", ""), "[[2592060,2.5");
+    // The query reads the numbers of `q`, which must not bring back the former number of `p`.
+    for argument in ["x", "CASE WHEN true THEN x END"] {
+        assert_eq!(run(&format!("last({argument}) FROM p, q"), ""), "[[2592060,2.5", "{argument}");
+    }
+    let beside_counter = "SELECT increase(v), last(s) FROM o, q WHERE time >= 30d";
+    assert!(values(&source, beside_counter).contains("write s::float or s::string"));
 }
 
 #[test]
