@@ -46,7 +46,7 @@ fn was_absent(snapshots: &[Snapshot], dependency: Dependency<'_>) -> bool {
     };
     match snapshots[at].meta.retention_policy(database, policy) {
         None => lacks_it(&snapshots[at]),
-        // The snapshot already has the names of the newer ones, so this is no rename.
+        // This is no rename, because `renames::follow` has applied those.
         Some(_) => snapshots[..at].iter().any(|newer| newer.scope.policy.is_none() && lacks_it(newer)),
     }
 }
