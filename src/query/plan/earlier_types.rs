@@ -17,44 +17,46 @@ use tidemark_influxql::regex::Pattern;
 
 use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{
-    NAME_NS, ResolvedMeasurement, ResolvedSelect, ResolvedSource, is_expandable, resolve_policy, schemas,
-    time_range, type_in_schema, type_in_sources,
+    NAME_NS, ResolvedSelect, SOURCE_NS, is_expandable, resolve_policy, schemas, time_range, type_in_schema,
+    type_in_sources,
 };
 use super::types::{Type, is_counter_function, is_scalar_function};
 use super::walk::collect_refs;
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
-use crate::source::{DataSource, PolicyName};
+use crate::source::DataSource;
+use crate::window::MIN_TIME;
 
-/// Removes from `sources`, which have the schemas of all time, the field types that would hide what a name is
-/// in the query's time range. Fails if a reference remains ambiguous.
-pub(super) async fn settle_types<D: DataSource>(
+/// Returns the schemas of each measurement source of `select`, for all time up to the end of its range. They
+/// lack the field types that would hide what a name is in that range. Fails if a reference remains ambiguous.
+pub(super) async fn settled_schemas<D: DataSource>(
     source: &D,
     select: &CompiledSelect,
-    sources: &mut [ResolvedSource],
     limits: &Limits,
-) -> Result<()> {
+) -> Result<Vec<Vec<MeasurementSchema>>> {
     let yield_budget = YieldBudget::new();
-    let mut measurements = Vec::from_iter(sources.iter_mut().filter_map(|source| match source {
-        ResolvedSource::Measurement(measurement) => Some(measurement),
-        ResolvedSource::Subquery(_) => None,
-    }));
+    let mut by_source = schemas_since(MIN_TIME, source, select, limits).await?;
+    let with_sources = by_source.iter_mut().enumerate();
+    let (origins, mut measurements): (Vec<usize>, Vec<&mut MeasurementSchema>) =
+        with_sources.flat_map(|(origin, schemas)| schemas.iter_mut().map(move |it| (origin, it))).unzip();
     let conflicts = find_conflicts(&measurements, &yield_budget).await;
     if conflicts.is_empty() {
-        return Ok(());
+        return Ok(by_source);
     }
-    let in_range = schemas_in_range(source, select, limits).await?;
+    let in_range = schemas_since(select.start, source, select, limits).await?;
     let references = references(select, &measurements)?;
+    let arguments = || references.iter().filter(|it| it.function.is_some());
+    let is_join = arguments().all(|it| matches!(it.target, Target::Qualified(_))) && arguments().count() > 0;
     for (name, owners) in conflicts {
         yield_budget.consume(NAME_NS * (owners.len() * (1 + references.len())) as u64).await;
         let mut histories = Vec::new();
         for index in owners {
-            let ResolvedMeasurement { policy, schema, .. } = &mut *measurements[index];
-            let current = in_range.get(&(policy.clone(), schema.measurement.clone()));
-            let current = current.map_or(Type::Unknown, |schema| type_in_schema(schema, &name));
-            // A cast such as `::float` must still find a field that has become a tag.
-            let is_cast = |it: &Reference<'_>| it.is_field_cast() && it.matches(&schema.measurement, &name);
-            if current != Type::Tag || !references.iter().any(is_cast) {
+            let (schema, in_range) = (&mut *measurements[index], &in_range[origins[index]]);
+            let position = in_range.binary_search_by(|it| it.measurement.cmp(&schema.measurement));
+            let current = position.map_or(Type::Unknown, |at| type_in_schema(&in_range[at], &name));
+            // A field that has become a tag stays if a reference can only mean the field.
+            let needs_field = |it: &Reference<'_>| it.needs_field() && it.matches(&schema.measurement, &name);
+            if current != Type::Tag || !references.iter().any(needs_field) {
                 let positions = field_positions(schema, &name);
                 schema.fields.extract_if(positions, |it| hides(it.1.into(), current)).for_each(drop);
             }
@@ -66,10 +68,13 @@ pub(super) async fn settle_types<D: DataSource>(
         }
         for reference in &references {
             let read = histories.iter().filter(|it| reference.matches(&it.measurement, &name));
-            reference.check(&name, &Vec::from_iter(read))?;
+            let read = Vec::from_iter(read);
+            // A join reads each measurement on its own.
+            let together = if is_join { 1 } else { read.len().max(1) };
+            read.chunks(together).try_for_each(|histories| reference.check(&name, histories))?;
         }
     }
-    Ok(())
+    Ok(by_source)
 }
 
 /// The types of a name in one measurement.
@@ -105,11 +110,11 @@ fn types(schema: &MeasurementSchema, name: &str) -> Vec<Type> {
 
 /// Returns the names whose types are not all convertible, each with the indexes of its measurements.
 async fn find_conflicts(
-    measurements: &[&mut ResolvedMeasurement],
+    measurements: &[&mut MeasurementSchema],
     yield_budget: &YieldBudget,
 ) -> BTreeMap<String, Vec<usize>> {
     let mut names: HashMap<&[u8], (Type, bool, Vec<usize>)> = HashMap::new();
-    for (index, ResolvedMeasurement { schema, .. }) in measurements.iter().map(|it| &**it).enumerate() {
+    for (index, schema) in measurements.iter().enumerate() {
         let fields = schema.fields.iter().map(|(name, kind)| (name, Type::from(*kind)));
         for (name, kind) in fields.chain(schema.tag_keys.iter().map(|name| (name, Type::Tag))) {
             let (first, has_conflict, owners) = names.entry(name).or_insert((kind, false, Vec::new()));
@@ -124,20 +129,22 @@ async fn find_conflicts(
     conflicts.map(|(name, (_, _, owners))| (String::from_utf8_lossy(name).into_owned(), owners)).collect()
 }
 
-/// Returns the schemas of the query's own time range, by retention policy and measurement.
-async fn schemas_in_range<D: DataSource>(
+/// Returns the sorted schemas of each measurement source, from `start` to the end of the query's time range.
+async fn schemas_since<D: DataSource>(
+    start: i64,
     source: &D,
     select: &CompiledSelect,
     limits: &Limits,
-) -> Result<BTreeMap<(PolicyName, Vec<u8>), MeasurementSchema>> {
-    let (mut found, time) = (BTreeMap::new(), time_range(select.start, select.end));
+) -> Result<Vec<Vec<MeasurementSchema>>> {
+    let (mut by_source, yield_budget) = (Vec::new(), YieldBudget::new());
     for listed in &select.sources {
         let CompiledSource::Measurement(measurement) = listed else { continue };
+        yield_budget.consume_at_least(SOURCE_NS).await;
         let policy = resolve_policy(source, measurement)?;
-        let matching = schemas(source, &policy, &measurement.name, time, limits).await?;
-        found.extend(matching.into_iter().map(|it| ((policy.clone(), it.measurement.clone()), it)));
+        by_source
+            .push(schemas(source, &policy, &measurement.name, time_range(start, select.end), limits).await?);
     }
-    Ok(found)
+    Ok(by_source)
 }
 
 /// A name or a wildcard in WHERE or in a function's argument.
@@ -176,14 +183,18 @@ impl Reference<'_> {
         }
     }
 
-    fn is_field_cast(&self) -> bool {
-        self.var().and_then(|var| var.data_type).is_some_and(|cast| cast != DataType::Tag)
+    /// Returns whether it names a field even if there is a tag of that name.
+    fn needs_field(&self) -> bool {
+        self.var().is_some_and(|var| match var.data_type {
+            Some(cast) => cast != DataType::Tag,
+            None => self.function.is_some() && self.reads_earlier_points,
+        })
     }
 
     /// Returns whether the reference could read values of this type.
     fn accepts(&self, kind: Type) -> bool {
         kind != Type::Unknown
-            && !(kind == Type::Tag && self.is_field_cast())
+            && !(kind == Type::Tag && self.needs_field())
             && self.function.is_none_or(|function| is_expandable(function, kind))
     }
 
@@ -196,37 +207,45 @@ impl Reference<'_> {
         let read = all().fold(Type::Unknown, Type::promote);
         let current = histories.iter().map(|it| it.current).fold(Type::Unknown, Type::promote);
         let is_hidden = |kind: Type| self.accepts(kind) && !are_convertible(kind, read);
-        let is_ambiguous = match self.accepts(current) {
-            true => is_hidden(current),
-            false => self.reads_earlier_points && all().any(is_hidden),
-        };
-        if !is_ambiguous {
-            return Ok(());
+        let has_hidden_past =
+            |it: &&History| !self.accepts(it.current) && it.all.iter().copied().any(is_hidden);
+        match is_hidden(current) || (self.reads_earlier_points && histories.iter().any(has_hidden_past)) {
+            true => Err(self.ambiguity(name, histories)),
+            false => Ok(()),
         }
+    }
+
+    fn ambiguity(&self, name: &str, histories: &[&History]) -> QueryError {
         let written = self.var().map_or(name, |var| &var.name);
-        let mut casts = Vec::new();
-        for kind in all().filter(|kind| self.accepts(*kind)) {
-            let cast = format!("{}::{}", quote_ident(written), kind.name());
-            if !casts.contains(&cast) {
-                casts.push(cast);
+        let (mut kinds, mut examples) = (Vec::new(), Vec::new());
+        for History { measurement, all, .. } in histories {
+            for kind in all {
+                if !kinds.contains(kind) {
+                    kinds.push(*kind);
+                    examples.push(format!("{} in {}", kind.name(), String::from_utf8_lossy(measurement)));
+                }
             }
         }
-        let place =
-            if self.var().is_some() { "wherever it has no cast" } else { "and list the other fields" };
-        Err(QueryError::statement(format!(
-            "{written} has had several types, and the query reads earlier points; write {} {place}",
+        kinds.retain(|kind| self.accepts(*kind));
+        let casts = Vec::from_iter(kinds.iter().map(|it| format!("{}::{}", quote_ident(written), it.name())));
+        let first_step =
+            if self.var().is_none() { "replace the wildcard with field names, and " } else { "" };
+        QueryError::statement(format!(
+            "{written} has several types in the points up to the end of the time range ({}); {first_step}\
+             write {} wherever it has no cast",
+            examples.join(", "),
             casts.join(" or ")
-        )))
+        ))
     }
 }
 
 /// Returns the references in WHERE and in the arguments of functions.
 fn references<'a>(
     select: &'a CompiledSelect,
-    measurements: &[&mut ResolvedMeasurement],
+    measurements: &[&mut MeasurementSchema],
 ) -> Result<Vec<Reference<'a>>> {
-    let schemas = measurements.iter().map(|it| &it.schema);
-    let stored = schemas.flat_map(|it| it.fields.iter().map(|(name, _)| name).chain(&it.tag_keys));
+    let stored =
+        measurements.iter().flat_map(|it| it.fields.iter().map(|(name, _)| name).chain(&it.tag_keys));
     let dotted: HashSet<&[u8]> = stored.filter(|name| name.contains(&b'.')).map(Vec::as_slice).collect();
     let target = |var: &'a VarRef| {
         let may_join =

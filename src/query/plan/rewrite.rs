@@ -19,7 +19,7 @@ use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
 use super::compile::{CompiledSelect, CompiledSource};
-use super::earlier_types::settle_types;
+use super::earlier_types::settled_schemas;
 use super::types::{Type, data_type, type_of};
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
@@ -30,7 +30,7 @@ use crate::window::MIN_TIME;
 
 /// Approximate CPU costs in nanoseconds, used to decide when to yield: looking up a source, handling one
 /// field or tag name, and expanding a wildcard call such as `mean(*)` for one field.
-const SOURCE_NS: u64 = 1_000;
+pub(super) const SOURCE_NS: u64 = 1_000;
 pub(super) const NAME_NS: u64 = 150;
 const EXPAND_CALL_NS: u64 = 400;
 
@@ -109,6 +109,10 @@ pub(crate) fn resolve<'a, D: DataSource>(
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
         let mut stored_range: Option<(i64, i64)> = None;
+        let mut settled = match compiled.reads_earlier_points && compiled.start > MIN_TIME {
+            true => settled_schemas(source, &compiled, limits).await?.into_iter(),
+            false => Vec::new().into_iter(),
+        };
         for query_source in compiled.sources.clone() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -121,8 +125,10 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let policy = resolve_policy(source, &measurement)?;
                     let start = if compiled.reads_earlier_points { MIN_TIME } else { compiled.start };
                     let time = time_range(start, compiled.end);
-                    let mut source_schemas =
-                        schemas(source, &policy, &measurement.name, time, limits).await?;
+                    let mut source_schemas = match settled.next() {
+                        Some(settled) => settled,
+                        None => schemas(source, &policy, &measurement.name, time, limits).await?,
+                    };
                     if compiled.zone.is_some() {
                         let groups = source.group_ranges(&policy, time);
                         let ranges = groups.iter().map(|group| (group.start, group.end - 1));
@@ -161,9 +167,6 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     }
                 }
             }
-        }
-        if compiled.reads_earlier_points && compiled.start > MIN_TIME {
-            settle_types(source, &compiled, &mut sources, limits).await?;
         }
         let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         match stray_qualified_names(source, &select, limits).await?.first() {

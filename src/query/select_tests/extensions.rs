@@ -77,8 +77,8 @@ fn ambiguous_earlier_types_need_a_cast() {
         "m s=1i,h=5,b=0,n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\no s=2.5,w=1 10\n\
          p s=3,x=3 10\np s=\"now\",x=true 2592000\n\
          q,h=a s=\"on\",v=7,x=2.5 2592070\nr t=\"old\",h=5,r.t=42 10\nr t=true 604810\n\
-         u h=5,v=1 10\nu,h=a v=7 2592070",
-        "",
+         w b=3 2592070\nu h=5,v=1 10\nu,h=a v=7 2592070",
+        "o,s=x v=1 10",
     );
     let run = |select: &str, filter: &str| {
         let range = "time >= 30d + 1m AND time < 30d + 2m";
@@ -86,10 +86,10 @@ fn ambiguous_earlier_types_need_a_cast() {
     };
     for (select, filter, expected) in [
         ("last(s) FROM m", "", "write s::integer or s::string"),
-        ("last(s::field) FROM m", "", "s has had several types"),
-        ("last(/^s/) FROM m", "", "and list the other fields"),
+        ("last(s::field) FROM m", "", "s has several types"),
+        ("last(/^s/) FROM m", "", "replace the wildcard"),
         ("last(m.s), last(o.w) FROM m, o", "", r#"write \"m.s\"::integer or"#),
-        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has had several types"),
+        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has several types"),
         ("max(b) FROM m", "", "write b::float or b::boolean"),
         ("last(v) FROM m", "AND h = 'a'", "write h::float or h::tag"),
         ("last(s::string), last(s::integer), max(b::boolean) FROM m", "", r#"[[2592060,"on",1,true"#),
@@ -103,6 +103,10 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("max(t) FROM r", "", "write t::boolean wherever"),
         ("last(r.t) FROM r", "", "[[2592060,42"),
         ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
+        ("last(s) FROM m, o", "", "(integer in m, string in m, float in o)"),
+        ("last(b) FROM m, w", "", "write b::float or b::boolean"),
+        ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
+        ("mean(h) FROM u", "", "[[2592060,5"),
         ("last(s) FROM p", "", r#"[[2592060,"now""#),
     ] {
         let response = run(select, filter);
@@ -112,6 +116,9 @@ fn ambiguous_earlier_types_need_a_cast() {
     for argument in ["x", "CASE WHEN true THEN x END"] {
         assert_eq!(run(&format!("last({argument}) FROM p, q"), ""), "[[2592060,2.5", "{argument}");
     }
+    // A tag in another retention policy hides nothing.
+    let all_tags = "SELECT increase(v) FROM o WHERE time >= 30d AND s > 0 GROUP BY *";
+    assert_eq!(values(&source, all_tags), EMPTY);
     let beside_counter = "SELECT increase(v), last(s) FROM o, q WHERE time >= 30d";
     assert!(values(&source, beside_counter).contains("write s::float or s::string"));
 }
