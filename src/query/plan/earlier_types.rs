@@ -45,8 +45,8 @@ pub(super) async fn settled_schemas<D: DataSource>(
     }
     let in_range = schemas_since(select.start, source, select, limits).await?;
     let references = references(select, &measurements)?;
-    let arguments = || references.iter().filter(|it| it.function.is_some());
-    let is_join = arguments().all(|it| matches!(it.target, Target::Qualified(_))) && arguments().count() > 0;
+    let is_join = references.iter().any(|it| matches!(it.target, Target::Qualified(_)))
+        && !references.iter().any(|it| it.function.is_some() && matches!(it.target, Target::Name(_)));
     for (name, owners) in conflicts {
         yield_budget.consume(NAME_NS * (owners.len() * (1 + references.len())) as u64).await;
         let mut histories = Vec::new();
@@ -55,7 +55,12 @@ pub(super) async fn settled_schemas<D: DataSource>(
             let position = in_range.binary_search_by(|it| it.measurement.cmp(&schema.measurement));
             let current = position.map_or(Type::Unknown, |at| type_in_schema(&in_range[at], &name));
             // A field that has become a tag stays if a reference can only mean the field.
-            let needs_field = |it: &Reference<'_>| it.needs_field() && it.matches(&schema.measurement, &name);
+            let stored = types(schema, &name);
+            let needs_field = |it: &Reference<'_>| {
+                it.needs_field()
+                    && it.matches(&schema.measurement, &name)
+                    && stored.iter().any(|kind| it.accepts(*kind))
+            };
             if current != Type::Tag || !references.iter().any(needs_field) {
                 let positions = field_positions(schema, &name);
                 schema.fields.extract_if(positions, |it| hides(it.1.into(), current)).for_each(drop);
@@ -66,12 +71,13 @@ pub(super) async fn settled_schemas<D: DataSource>(
                 all: types(schema, &name),
             });
         }
+        histories.sort_by(|a, b| a.measurement.cmp(&b.measurement));
         for reference in &references {
             let read = histories.iter().filter(|it| reference.matches(&it.measurement, &name));
             let read = Vec::from_iter(read);
-            // A join reads each measurement on its own.
-            let together = if is_join { 1 } else { read.len().max(1) };
-            read.chunks(together).try_for_each(|histories| reference.check(&name, histories))?;
+            // A join reads each measurement on its own, but all its retention policies together.
+            let mut together = read.chunk_by(|a, b| !is_join || a.measurement == b.measurement);
+            together.try_for_each(|histories| reference.check(&name, histories))?;
         }
     }
     Ok(by_source)
@@ -183,7 +189,7 @@ impl Reference<'_> {
         }
     }
 
-    /// Returns whether it names a field even if there is a tag of that name.
+    /// Returns whether it cannot mean a tag: it has a field's cast, or its function reads earlier values.
     fn needs_field(&self) -> bool {
         self.var().is_some_and(|var| match var.data_type {
             Some(cast) => cast != DataType::Tag,
@@ -209,7 +215,15 @@ impl Reference<'_> {
         let is_hidden = |kind: Type| self.accepts(kind) && !are_convertible(kind, read);
         let has_hidden_past =
             |it: &&History| !self.accepts(it.current) && it.all.iter().copied().any(is_hidden);
-        match is_hidden(current) || (self.reads_earlier_points && histories.iter().any(has_hidden_past)) {
+        // Only a cast shows that the former field is meant, and not the tag that has replaced it.
+        let is_former_field = |it: &&History| {
+            self.var().is_some_and(|var| var.data_type.is_none())
+                && self.needs_field()
+                && it.current == Type::Tag
+                && it.all.iter().any(|kind| self.accepts(*kind))
+        };
+        let has_ambiguous_past = histories.iter().any(|it| has_hidden_past(it) || is_former_field(it));
+        match is_hidden(current) || (self.reads_earlier_points && has_ambiguous_past) {
             true => Err(self.ambiguity(name, histories)),
             false => Ok(()),
         }
@@ -231,8 +245,8 @@ impl Reference<'_> {
         let first_step =
             if self.var().is_none() { "replace the wildcard with field names, and " } else { "" };
         QueryError::statement(format!(
-            "{written} has several types in the points up to the end of the time range ({}); {first_step}\
-             write {} wherever it has no cast",
+            "{written} has several types ({}), and the query also reads points before its time range; \
+             {first_step}write {} wherever it has no cast",
             examples.join(", "),
             casts.join(" or ")
         ))

@@ -78,7 +78,7 @@ fn ambiguous_earlier_types_need_a_cast() {
          p s=3,x=3 10\np s=\"now\",x=true 2592000\n\
          q,h=a s=\"on\",v=7,x=2.5 2592070\nr t=\"old\",h=5,r.t=42 10\nr t=true 604810\n\
          w b=3 2592070\nu h=5,v=1 10\nu,h=a v=7 2592070",
-        "o,s=x v=1 10",
+        "o,s=x v=1 10\nq s=1 10",
     );
     let run = |select: &str, filter: &str| {
         let range = "time >= 30d + 1m AND time < 30d + 2m";
@@ -97,7 +97,7 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
         ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
         ("last(s) FROM o, q", "", "write s::float or s::string"),
-        ("last(v) FROM r, q", "AND h = 'a'", "write h::float or h::tag"),
+        ("last(v) FROM r, q", "AND h = 'a'", "write h::tag or h::float"),
         ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
         ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
         ("max(t) FROM r", "", "write t::boolean wherever"),
@@ -106,7 +106,14 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("last(s) FROM m, o", "", "(integer in m, string in m, float in o)"),
         ("last(b) FROM m, w", "", "write b::float or b::boolean"),
         ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
-        ("mean(h) FROM u", "", "[[2592060,5"),
+        ("mean(h) FROM u", "", "write h::float wherever"),
+        ("mean(h::field) FROM u", "", "[[2592060,5"),
+        ("last(q.s), last(w.b) FROM q, w, other.q", "", "(string in q, float in q)"),
+        (
+            "last(CASE WHEN true THEN u.v END), last(CASE WHEN true THEN r.h END) FROM u, r",
+            "AND h = 'a'",
+            "[[2592060,7,null",
+        ),
         ("last(s) FROM p", "", r#"[[2592060,"now""#),
     ] {
         let response = run(select, filter);
