@@ -15,13 +15,14 @@ use tidemark_influxql::ast::{DataType, Expr, Fill, VarRef};
 use tidemark_influxql::quote_ident;
 use tidemark_influxql::regex::Pattern;
 
+use super::combine::SOURCES_MAX;
 use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{
     NAME_NS, ResolvedSelect, SOURCE_NS, is_expandable, resolve_policy, schemas, time_range, type_in_schema,
     type_in_sources,
 };
 use super::types::{Type, is_counter_function, is_scalar_function};
-use super::walk::collect_refs;
+use super::walk::{collect_calls, collect_refs};
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
 use crate::source::DataSource;
@@ -45,8 +46,7 @@ pub(super) async fn settled_schemas<D: DataSource>(
     }
     let in_range = schemas_since(select.start, source, select, limits).await?;
     let references = references(select, &measurements)?;
-    let is_join = references.iter().any(|it| matches!(it.target, Target::Qualified(_)))
-        && !references.iter().any(|it| it.function.is_some() && matches!(it.target, Target::Name(_)));
+    let is_join = references.iter().any(|it| matches!(it.target, Target::Qualified(_)));
     for (name, owners) in conflicts {
         yield_budget.consume(NAME_NS * (owners.len() * (1 + references.len())) as u64).await;
         let mut histories = Vec::new();
@@ -54,7 +54,7 @@ pub(super) async fn settled_schemas<D: DataSource>(
             let (schema, in_range) = (&mut *measurements[index], &in_range[origins[index]]);
             let position = in_range.binary_search_by(|it| it.measurement.cmp(&schema.measurement));
             let current = position.map_or(Type::Unknown, |at| type_in_schema(&in_range[at], &name));
-            // A field that has become a tag stays if a reference can only mean the field.
+            // A field that has become a tag stays if a reference can only mean the field, and accepts it.
             let stored = types(schema, &name);
             let needs_field = |it: &Reference<'_>| {
                 it.needs_field()
@@ -71,6 +71,7 @@ pub(super) async fn settled_schemas<D: DataSource>(
                 all: types(schema, &name),
             });
         }
+        // The retention policies of a measurement must be adjacent.
         histories.sort_by(|a, b| a.measurement.cmp(&b.measurement));
         for reference in &references {
             let read = histories.iter().filter(|it| reference.matches(&it.measurement, &name));
@@ -163,7 +164,7 @@ struct Reference<'a> {
 
 enum Target<'a> {
     Name(&'a VarRef),
-    /// A name that is not stored, and so may be `measurement.field` in a join.
+    /// `measurement.field` in a join.
     Qualified(&'a VarRef),
     Regex(Pattern),
     Wildcard,
@@ -261,10 +262,22 @@ fn references<'a>(
     let stored =
         measurements.iter().flat_map(|it| it.fields.iter().map(|(name, _)| name).chain(&it.tag_keys));
     let dotted: HashSet<&[u8]> = stored.filter(|name| name.contains(&b'.')).map(Vec::as_slice).collect();
+    let listed =
+        select.listed_measurements().filter(|it| (2..=SOURCES_MAX).contains(&it.len())).unwrap_or_default();
+    let is_qualified = |var: &VarRef| {
+        listed.iter().any(|it| var.name.strip_prefix(it).is_some_and(|rest| rest.starts_with('.')))
+            && !dotted.contains(var.name.as_bytes())
+    };
+    // In a join, every function names its measurement. Dotted names in WHERE make no query a join.
+    let mut functions = Vec::new();
+    select.statement.fields.iter().for_each(|field| collect_calls(&field.expr, &mut functions));
+    let is_join = functions.iter().all(|function| {
+        let mut has_qualifier = false;
+        function.walk(&mut |expr| has_qualifier |= matches!(expr, Expr::VarRef(var) if is_qualified(var)));
+        has_qualifier
+    });
     let target = |var: &'a VarRef| {
-        let may_join =
-            select.sources.len() > 1 && var.name.contains('.') && !dotted.contains(var.name.as_bytes());
-        if may_join { Target::Qualified(var) } else { Target::Name(var) }
+        if is_join && is_qualified(var) { Target::Qualified(var) } else { Target::Name(var) }
     };
     let operands = |expr: &'a Expr, reads_earlier_points: bool| {
         let mut refs = Vec::new();

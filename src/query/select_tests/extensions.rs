@@ -107,6 +107,8 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("last(b) FROM m, w", "", "write b::float or b::boolean"),
         ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
         ("mean(h) FROM u", "", "write h::float wherever"),
+        ("last(*) FROM o, q", "AND k8s.pod = ''", "s has several types"),
+        ("last(CASE WHEN true THEN s END) FROM o, q", "AND o.pod = ''", "s has several types"),
         ("mean(h::field) FROM u", "", "[[2592060,5"),
         ("last(q.s), last(w.b) FROM q, w, other.q", "", "(string in q, float in q)"),
         (
