@@ -317,7 +317,6 @@ impl Builder<'_> {
         {
             let mut before = select.clone().into_raw();
             (before.compiled.start, before.compiled.end) = (MIN_TIME, select.compiled.start - 1);
-            before.remove_sources_of_other_types(&call.args[0]);
             let per_series = with_stored_tags(&before, dimensions.clone())?;
             earlier = Some(self.add_source(before, vec![last], per_series).await?);
         }

@@ -14,7 +14,7 @@ use crate::error::{QueryError, Result};
 
 impl CompiledSelect {
     /// Returns the measurements in FROM, or `None` if it has a regular expression or a subquery.
-    pub(super) fn listed_measurements(&self) -> Option<Vec<String>> {
+    fn listed_measurements(&self) -> Option<Vec<String>> {
         let name = |source: &CompiledSource| match source {
             CompiledSource::Measurement(measurement) => match &measurement.name {
                 MeasurementName::Name(name) => Some(name.clone()),

@@ -9,6 +9,7 @@
 //! - [`subquery_limit`] passes a LIMIT down to subqueries.
 //! - [`pushdown`] decides which work the cores do.
 
+mod ambiguity;
 pub(crate) mod arrange;
 pub(crate) mod calls;
 mod case;

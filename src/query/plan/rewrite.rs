@@ -109,10 +109,11 @@ pub(crate) fn resolve<'a, D: DataSource>(
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
         let mut stored_range: Option<(i64, i64)> = None;
-        let mut settled = match compiled.reads_earlier_points && compiled.start > MIN_TIME {
-            true => settled_schemas(source, &compiled, limits).await?.into_iter(),
-            false => Vec::new().into_iter(),
+        let (settled, conflicts) = match compiled.reads_earlier_points && compiled.start > MIN_TIME {
+            true => settled_schemas(source, &compiled, limits).await?,
+            false => Default::default(),
         };
+        let mut settled = settled.into_iter();
         for query_source in compiled.sources.clone() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -169,6 +170,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
             }
         }
         let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
+        select.reject_ambiguous_names(&conflicts).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),
             Some(name) => Err(QueryError::statement(format!(

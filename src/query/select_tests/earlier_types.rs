@@ -1,0 +1,162 @@
+//! Tests names whose type has changed, in queries that read the last point before their time range.
+
+use super::*;
+
+#[test]
+fn earlier_types_do_not_hide_the_values_in_the_time_range() {
+    let source =
+        source("m s=1i,h=\"a\",n=1.5,gone=7 10\nm,h=a s=\"on\",c=5 34560000\nm,h=a c=9,n=2i 34560060", "");
+    let check = |columns: &str, rest: &str, expected: &str| {
+        let query = format!("SELECT {columns} FROM m WHERE time >= 400d AND time < 400d + 2m {rest}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    };
+    let carry = "GROUP BY time(1m) fill(carry)";
+    check("last(s)", carry, r#"[[34560000,"on"],[34560060,"on""#);
+    check("last(n), last(gone)", carry, "[[34560000,1.5,7],[34560060,2,7");
+    check("max(c), increase(c)", "AND h = 'a'", "[[34560000,9,4");
+    check("last(h::field)", carry, r#"[[34560000,"a"],[34560060,"a""#);
+}
+
+#[test]
+fn ambiguous_earlier_types_need_a_cast() {
+    let source = source(
+        "m s=1i,h=5,b=0,n=1.5,v=1 10\nm,h=a s=\"on\",b=true,n=2i,v=2 604810\no s=2.5,w=1 10\n\
+         p s=3,x=3 10\np s=\"now\",x=true 2592000\n\
+         q,h=a s=\"on\",v=7,x=2.5 2592070\nr t=\"old\",h=5,r.t=42 10\nr t=true 604810\n\
+         w b=3 2592070\nu h=5,v=1 10\nu,h=a v=7 2592070",
+        "o,s=x v=1 10\nq s=1 10",
+    );
+    let run = |select: &str, filter: &str| {
+        let range = "time >= 30d + 1m AND time < 30d + 2m";
+        values(&source, &format!("SELECT {select} WHERE {range} {filter} GROUP BY time(1m) fill(carry)"))
+    };
+    for (select, filter, expected) in [
+        ("last(s) FROM m", "", "write s::integer or s::string"),
+        ("last(s::field) FROM m", "", "s has several types"),
+        ("last(/^s/) FROM m", "", "replace the wildcard"),
+        ("last(m.s), last(o.w) FROM m, o", "", r#"write \"m.s\"::integer or"#),
+        ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has several types"),
+        ("max(b) FROM m", "", "write b::float or b::boolean"),
+        ("last(v) FROM m", "AND h = 'a'", "write h::float or h::tag"),
+        ("last(s::string), last(s::integer), max(b::boolean) FROM m", "", r#"[[2592060,"on",1,true"#),
+        ("mean(s), max(s), last(n), last(h), last(/^v/) FROM m", "", "[[2592060,1,1,2,5,2"),
+        ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
+        ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
+        ("last(s) FROM o, q", "", "write s::float or s::string"),
+        ("last(v) FROM r, q", "AND h = 'a'", "write h::tag or h::float"),
+        ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
+        ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
+        ("max(t) FROM r", "", "write t::boolean wherever"),
+        ("last(r.t) FROM r", "", "[[2592060,42"),
+        ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
+        ("last(s) FROM m, o", "", "(integer in m, string in m, float in o)"),
+        ("last(b) FROM m, w", "", "write b::float or b::boolean"),
+        ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
+        ("mean(h) FROM u", "", "write h::float wherever"),
+        ("last(*) FROM o, q", "AND k8s.pod = ''", "s has several types"),
+        ("last(CASE WHEN true THEN s END) FROM o, q", "AND o.pod = ''", "s has several types"),
+        ("mean(h::field) FROM u", "", "[[2592060,5"),
+        ("last(q.s), last(w.b) FROM q, w, other.q", "", "(string in db.autogen.q, float in db.other.q)"),
+        (
+            "last(CASE WHEN true THEN u.v END), last(CASE WHEN true THEN r.h END) FROM u, r",
+            "AND h = 'a'",
+            "[[2592060,7,null",
+        ),
+        ("last(x) FROM p, q", "", "write x::float or x::boolean"),
+        ("mean(*) FROM p, q", "", "replace the wildcard"),
+        ("last(x::float) FROM p, q", "", "[[2592060,3"),
+        ("last(s) FROM p", "", r#"[[2592060,"now""#),
+    ] {
+        let response = run(select, filter);
+        assert!(response.contains(expected), "{select} {filter}: {response}");
+    }
+    // A tag in another retention policy hides nothing.
+    let all_tags = "SELECT increase(v) FROM o WHERE time >= 30d AND s > 0 GROUP BY *";
+    assert_eq!(values(&source, all_tags), EMPTY);
+    let beside_counter = "SELECT increase(v), last(s) FROM o, q WHERE time >= 30d";
+    assert!(values(&source, beside_counter).contains("write s::float or s::string"));
+    // With a subquery, no earlier point is read, so earlier types do not count.
+    let with_subquery = "SELECT last(s), increase(v) FROM o, (SELECT s, v FROM q) WHERE time >= 30d";
+    assert_eq!(values(&source, with_subquery), r#"[[2592000,"on",null"#);
+}
+
+/// What the name `s` is in one shard.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Stored {
+    Absent,
+    Float,
+    String,
+    Tag,
+}
+
+/// Returns a point with `s`, whose value is `id` in the given type.
+fn point(measurement: &str, stored: Stored, id: usize, time: i64) -> String {
+    match stored {
+        Stored::Absent => String::new(),
+        Stored::Float => format!("{measurement} s={id} {time}\n"),
+        Stored::String => format!("{measurement} s=\"{id}\" {time}\n"),
+        Stored::Tag => format!("{measurement},s={id} other=0 {time}\n"),
+    }
+}
+
+/// Returns the values of the column for `s`, each with the name of its series.
+fn values_of_s(response: &str) -> Vec<(String, serde_json::Value)> {
+    let response: serde_json::Value = serde_json::from_str(response).expect("the response is not JSON");
+    let mut found = Vec::new();
+    for series in response["results"][0]["series"].as_array().into_iter().flatten() {
+        let mut columns = series["columns"].as_array().into_iter().flatten();
+        let Some(at) = columns.position(|name| name != "time" && name != "last_other") else { continue };
+        let cells = series["values"].as_array().into_iter().flatten().map(|row| row[at].clone());
+        let name = series["name"].as_str().expect("the series has no name");
+        found.extend(cells.filter(|cell| !cell.is_null()).map(|cell| (name.to_owned(), cell)));
+    }
+    found
+}
+
+#[test]
+fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
+    const KINDS: [Stored; 4] = [Stored::Absent, Stored::Float, Stored::String, Stored::Tag];
+    // Two earlier shards, and the second of the query's two windows.
+    const SLOTS: [(&str, i64); 5] =
+        [("a", 10), ("a", 604_810), ("a", 2_592_070), ("b", 10), ("b", 2_592_070)];
+    let mut answered = 0;
+    for history in 0..KINDS.len().pow(5) {
+        let stored: [Stored; 5] = std::array::from_fn(|slot| KINDS[(history >> (2 * slot)) % 4]);
+        let lines = |second: &str| {
+            let name = |at: usize| if SLOTS[at].0 == "a" { "a" } else { second };
+            [0, 1, 2, 3, 4].map(|at| point(name(at), stored[at], at + 1, SLOTS[at].1))
+        };
+        let two_measurements = source(&lines("b").concat(), "");
+        let two_policies = source(&lines("a")[..3].concat(), &lines("a")[3..].concat());
+        for (source, select) in [
+            (&two_measurements, "last(s) FROM a, b"),
+            (&two_measurements, "last(*) FROM a, b"),
+            (&two_measurements, "mean(/^s/) FROM a, b"),
+            (&two_measurements, "last(CASE WHEN true THEN s END) FROM a, b"),
+            (&two_policies, "last(a.s) FROM a, other.a, c"),
+        ] {
+            let run = |fill: &str| {
+                let range = "time >= 30d AND time < 30d + 2m";
+                query_json(source, &format!("SELECT {select} WHERE {range} GROUP BY time(1m) fill({fill})"))
+            };
+            let response = run("carry");
+            if response.contains("has several types") {
+                let kinds = KINDS[1..].iter().filter(|kind| stored.contains(kind));
+                assert!(kinds.count() > 1, "{select} {stored:?}: {response}");
+                continue;
+            }
+            let carried = values_of_s(&response);
+            for (_, value) in &carried {
+                let id = value.as_f64().or_else(|| value.as_str()?.parse().ok()).unwrap_or_default() as usize;
+                let current = stored[if id <= 3 { 2 } else { 4 }];
+                let is_current = id == 0 || current == Stored::Absent || current == stored[id - 1];
+                assert!(is_current, "{select} {stored:?}: {response}");
+            }
+            for value in values_of_s(&run("none")) {
+                assert!(carried.contains(&value), "{select} {stored:?} lacks {value:?}: {response}");
+            }
+            answered += usize::from(!carried.is_empty());
+        }
+    }
+    assert!(answered > 1_500, "only {answered} queries returned values");
+}
