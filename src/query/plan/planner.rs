@@ -245,11 +245,15 @@ impl Planner<'_> {
         for call in &calls {
             widen_read_range(&call.node, &mut read_range);
         }
+        // Typing a name visits every source, so it is not repeated for each of them.
+        let condition = compiled.condition.as_deref().map(|it| with_field_types(it, &resolved.sources));
         let mut sources = Vec::with_capacity(resolved.sources.len());
         for source in &resolved.sources {
             match source {
                 ResolvedSource::Measurement(measurement) => {
-                    if let Some(scan) = self.plan_measurement(measurement, &inputs.list).await? {
+                    if let Some(scan) =
+                        self.plan_measurement(measurement, &inputs.list, condition.as_deref()).await?
+                    {
                         sources.push(PlannedSource::Measurement(Box::new(scan)));
                     }
                 }
@@ -374,6 +378,7 @@ impl Planner<'_> {
         &self,
         measurement: &ResolvedMeasurement,
         inputs: &[Input],
+        condition: Option<&Expr>,
     ) -> Result<Option<MeasurementScan>> {
         let mut columns = Vec::new();
         let mut positions = Vec::with_capacity(inputs.len());
@@ -406,12 +411,11 @@ impl Planner<'_> {
         if !has_field {
             return Ok(None);
         }
-        let (series, rows) = match &self.resolved.compiled.condition {
+        let (series, rows) = match condition {
             None => (None, None),
             Some(condition) => {
-                let typed = with_field_types(condition, &self.resolved.sources);
                 self.context.yield_if_due().await?;
-                split_condition(&typed, measurement)?
+                split_condition(condition, measurement)?
             }
         };
         if series == Some(TagFilter::Constant(false)) {
