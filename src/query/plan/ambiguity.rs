@@ -35,13 +35,10 @@ impl ResolvedSelect {
                     continue;
                 }
                 // A join reads each measurement on its own, but all its retention policies together.
-                let ambiguous = histories
+                histories
                     .chunk_by(|a, b| self.joined.is_empty() || a.measurement == b.measurement)
                     .filter(|group| qualified.as_ref().is_none_or(|it| it.0 == group[0].measurement))
-                    .find(|group| reference.is_ambiguous(group));
-                if let Some(group) = ambiguous {
-                    return Err(reference.error(name, group));
-                }
+                    .try_for_each(|group| reference.check(name, group))?;
             }
         }
         Ok(())
@@ -51,9 +48,17 @@ impl ResolvedSelect {
 /// A name or a wildcard in WHERE or in a function's argument.
 struct Reference<'a> {
     target: Target<'a>,
-    /// The function that has it as its whole argument.
-    function: Option<&'a str>,
+    role: Role<'a>,
     reads_earlier_points: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Role<'a> {
+    Condition,
+    /// The whole argument of this function.
+    Argument(&'a str),
+    /// A part of an argument, such as a `CASE`.
+    Operand,
 }
 
 enum Target<'a> {
@@ -76,66 +81,91 @@ impl Reference<'_> {
 
     /// Returns whether the reference could read values of this type.
     fn accepts(&self, kind: Type) -> bool {
-        kind != Type::Unknown
-            && (kind, self.cast()) != (Type::Tag, Some(DataType::AnyField))
-            && self.function.is_none_or(|function| is_expandable(function, kind))
+        match self.role {
+            _ if kind == Type::Tag && self.cast() == Some(DataType::AnyField) => false,
+            Role::Argument(function) => is_expandable(function, kind),
+            Role::Condition | Role::Operand => kind != Type::Unknown,
+        }
     }
 
-    /// Returns whether the one type that the reference gets from `histories` could give a wrong value.
-    fn is_ambiguous(&self, histories: &[History]) -> bool {
-        if self.cast().is_some_and(|cast| cast != DataType::AnyField) {
-            return false;
-        }
-        let read = histories.iter().flat_map(|it| &it.visible).copied().fold(Type::Unknown, Type::promote);
-        let is_skipped = |kind: Type| self.accepts(kind) && !are_convertible(kind, read);
-        let hides_current =
-            is_skipped(histories.iter().map(|it| it.current).fold(Type::Unknown, Type::promote));
-        let hides_earlier =
-            |it: &History| !self.accepts(it.current) && it.visible.iter().copied().any(is_skipped);
-        let reads_replaced = |it: &History| match it.current {
+    /// Returns whether the reference also reads values of type `kind` if it has the type `read`. A condition
+    /// compares each value of a field in its own type.
+    fn reads(&self, kind: Type, read: Type) -> bool {
+        are_convertible(kind, read)
+            || (self.role == Role::Condition && kind != Type::Tag && read != Type::Tag)
+    }
+
+    fn skips(&self, kind: Type, read: Type) -> bool {
+        self.accepts(kind) && !self.reads(kind, read)
+    }
+
+    /// Returns whether the time range has no value to read, and the last earlier one may be skipped, as for
+    /// `last(s)` if `s` has been a float and a string.
+    fn may_skip_earlier_value(&self, history: &History, read: Type) -> bool {
+        !self.accepts(history.current) && history.visible.iter().any(|kind| self.skips(*kind, read))
+    }
+
+    /// Returns whether earlier values may be read although the name now has another type, as when `s` has
+    /// become a string here and is still a float in another measurement.
+    fn may_read_replaced_type(&self, history: &History, read: Type) -> bool {
+        match history.current {
             Type::Unknown => false,
             // Only a cast shows that the former field is meant, and not the tag that has replaced it.
             Type::Tag => {
-                let is_argument = self.var().is_some() && self.function.is_some();
-                let candidates = if is_argument { &it.stored } else { &it.visible };
-                self.cast().is_none()
-                    && candidates.iter().any(|kind| *kind != Type::Tag && self.accepts(*kind))
+                let needs_field = self.var().is_some() && matches!(self.role, Role::Argument(_));
+                let kinds = if needs_field { &history.stored } else { &history.visible };
+                self.cast().is_none() && kinds.iter().any(|kind| *kind != Type::Tag && self.accepts(*kind))
             }
             current => {
                 self.accepts(read)
-                    && !are_convertible(current, read)
-                    && it.stored.iter().any(|kind| are_convertible(*kind, read))
-            }
-        };
-        hides_current
-            || (self.reads_earlier_points
-                && histories.iter().any(|it| hides_earlier(it) || reads_replaced(it)))
-    }
-
-    fn error(&self, name: &str, histories: &[History]) -> QueryError {
-        let written = self.var().map_or(name, |var| &var.name);
-        let has_one_policy = histories.iter().all(|it| it.policy == histories[0].policy);
-        let (mut kinds, mut examples) = (Vec::new(), Vec::new());
-        for History { policy, measurement, stored, .. } in histories {
-            for kind in stored {
-                if kinds.contains(kind) {
-                    continue;
-                }
-                let prefix = match has_one_policy {
-                    true => String::new(),
-                    false => format!("{}.{}.", policy.database, policy.retention_policy),
-                };
-                kinds.push(*kind);
-                examples.push(format!("{} in {prefix}{measurement}", kind.name()));
+                    && !self.reads(current, read)
+                    && history.stored.iter().any(|kind| self.reads(*kind, read))
             }
         }
-        kinds.retain(|kind| self.accepts(*kind));
-        let casts = Vec::from_iter(kinds.iter().map(|it| format!("{}::{}", quote_ident(written), it.name())));
-        let first_step =
-            if self.var().is_none() { "replace the wildcard with field names, and " } else { "" };
+    }
+
+    /// Fails if the one type that the reference gets from `histories` could give a wrong value.
+    fn check(&self, name: &str, histories: &[History]) -> Result<()> {
+        if self.cast().is_some_and(|cast| cast != DataType::AnyField) {
+            return Ok(());
+        }
+        let read = histories.iter().flat_map(|it| &it.visible).copied().fold(Type::Unknown, Type::promote);
+        // The type that it has in a query that reads only the time range.
+        let current = histories.iter().map(|it| it.current).fold(Type::Unknown, Type::promote);
+        let Some(affected) = histories.iter().find(|it| {
+            (it.current == current && self.skips(current, read))
+                || (self.reads_earlier_points
+                    && (self.may_skip_earlier_value(it, read) || self.may_read_replaced_type(it, read)))
+        }) else {
+            return Ok(());
+        };
+        let origin = histories.iter().find(|it| it.visible.contains(&read));
+        Err(self.error(name, affected, origin.filter(|_| !affected.visible.contains(&read))))
+    }
+
+    /// `origin` is the measurement that the type in use comes from, unless that is `affected`.
+    fn error(&self, name: &str, affected: &History, origin: Option<&History>) -> QueryError {
+        let written = self.var().map_or(name, |var| &var.name);
+        let (histories, mut examples) = (Vec::from_iter([affected].into_iter().chain(origin)), Vec::new());
+        for History { policy, measurement, stored, .. } in &histories {
+            let kinds = Vec::from_iter(stored.iter().map(|kind| kind.name())).join(" and ");
+            examples.push(match origin.is_some_and(|it| it.policy != affected.policy) {
+                true => format!("{kinds} in {}.{}.{measurement}", policy.database, policy.retention_policy),
+                false => format!("{kinds} in {measurement}"),
+            });
+        }
+        let casts: Vec<String> =
+            [Type::Float, Type::Integer, Type::Unsigned, Type::String, Type::Boolean, Type::Tag]
+                .into_iter()
+                .filter(|kind| self.accepts(*kind) && histories.iter().any(|it| it.stored.contains(kind)))
+                .map(|kind| format!("{}::{}", quote_ident(written), kind.name()))
+                .collect();
+        let separately = if origin.is_some() { "query these sources separately, or " } else { "" };
+        let first_step = if self.var().is_none() { "replace the wildcard with field names and " } else { "" };
         QueryError::statement(format!(
             "{written} has several types ({}), and the query also reads points before its time range; \
-             {first_step}write {} wherever it has no cast",
+             {separately}{first_step}write {} wherever it lacks a type, which also reads values from before \
+             a change of type",
             examples.join(", "),
             casts.join(" or ")
         ))
@@ -144,14 +174,10 @@ impl Reference<'_> {
 
 /// Returns the references in WHERE and in the arguments of functions.
 fn references<'a>(select: &'a CompiledSelect) -> Result<Vec<Reference<'a>>> {
-    let operands = |expr: &'a Expr, reads_earlier_points: bool| {
+    let operands = |expr: &'a Expr, role: Role<'a>, reads_earlier_points: bool| {
         let mut refs = Vec::new();
         collect_refs(expr, &mut refs);
-        refs.into_iter().map(move |var| Reference {
-            target: Target::Name(var),
-            function: None,
-            reads_earlier_points,
-        })
+        refs.into_iter().map(move |var| Reference { target: Target::Name(var), role, reads_earlier_points })
     };
     let mut calls = Vec::new();
     for column in select.statement.fields.iter().map(|field| &field.expr).chain(&select.statement.having) {
@@ -160,8 +186,9 @@ fn references<'a>(select: &'a CompiledSelect) -> Result<Vec<Reference<'a>>> {
             _ => {}
         });
     }
-    let mut references =
-        Vec::from_iter(select.condition.iter().flat_map(|condition| operands(condition, true)));
+    let mut references = Vec::from_iter(
+        select.condition.iter().flat_map(|condition| operands(condition, Role::Condition, true)),
+    );
     for call in calls {
         let reads_earlier_points = select.fill == Fill::Carry || is_counter_function(&call.name);
         let target = match call.args.first() {
@@ -169,12 +196,15 @@ fn references<'a>(select: &'a CompiledSelect) -> Result<Vec<Reference<'a>>> {
             Some(Expr::Regex(regex)) => Target::Regex(regex.compile().map_err(QueryError::statement)?),
             Some(Expr::Wildcard(_)) => Target::Wildcard,
             other => {
-                references
-                    .extend(other.into_iter().flat_map(|argument| operands(argument, reads_earlier_points)));
+                references.extend(
+                    other
+                        .into_iter()
+                        .flat_map(|argument| operands(argument, Role::Operand, reads_earlier_points)),
+                );
                 continue;
             }
         };
-        references.push(Reference { target, function: Some(&call.name), reads_earlier_points });
+        references.push(Reference { target, role: Role::Argument(&call.name), reads_earlier_points });
     }
     Ok(references)
 }

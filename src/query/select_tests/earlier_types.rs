@@ -43,13 +43,13 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
         ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
         ("last(s) FROM o, q", "", "write s::float or s::string"),
-        ("last(v) FROM r, q", "AND h = 'a'", "write h::tag or h::float"),
+        ("last(v) FROM r, q", "AND h = 'a'", "write h::float or h::tag"),
         ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
         ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
         ("max(t) FROM r", "", "write t::boolean wherever"),
         ("last(r.t) FROM r", "", "[[2592060,42"),
         ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
-        ("last(s) FROM m, o", "", "(integer in m, string in m, float in o)"),
+        ("last(s) FROM m, o", "", "(integer and string in m, float in o)"),
         ("last(b) FROM m, w", "", "write b::float or b::boolean"),
         ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
         ("mean(h) FROM u", "", "write h::float wherever"),
@@ -62,7 +62,11 @@ fn ambiguous_earlier_types_need_a_cast() {
             "AND h = 'a'",
             "[[2592060,7,null",
         ),
-        ("last(x) FROM p, q", "", "write x::float or x::boolean"),
+        ("last(x) FROM p, q", "", "(float and boolean in p, float in q)"),
+        ("mean(x) FROM p, q", "", "separately, or write x::float wherever"),
+        ("last(v) FROM m", "AND s = 'on'", "[[2592060,2"),
+        ("last(s::float) FROM p, q", "AND x = 3", "[[2592060,3"),
+        ("last(u.h::float), last(q.v) FROM u, q", "", "[[2592060,5,7"),
         ("mean(*) FROM p, q", "", "replace the wildcard"),
         ("last(x::float) FROM p, q", "", "[[2592060,3"),
         ("last(s) FROM p", "", r#"[[2592060,"now""#),
@@ -100,15 +104,16 @@ fn point(measurement: &str, stored: Stored, id: usize, time: i64) -> String {
 }
 
 /// Returns the values of the column for `s`, each with the name of its series.
-fn values_of_s(response: &str) -> Vec<(String, serde_json::Value)> {
+fn values_of_s(response: &str) -> Vec<(String, usize)> {
     let response: serde_json::Value = serde_json::from_str(response).expect("the response is not JSON");
     let mut found = Vec::new();
     for series in response["results"][0]["series"].as_array().into_iter().flatten() {
         let mut columns = series["columns"].as_array().into_iter().flatten();
         let Some(at) = columns.position(|name| name != "time" && name != "last_other") else { continue };
-        let cells = series["values"].as_array().into_iter().flatten().map(|row| row[at].clone());
+        let cells = series["values"].as_array().into_iter().flatten().map(|row| &row[at]);
         let name = series["name"].as_str().expect("the series has no name");
-        found.extend(cells.filter(|cell| !cell.is_null()).map(|cell| (name.to_owned(), cell)));
+        let slots = cells.filter_map(|cell| cell.to_string().trim_matches('"').parse().ok());
+        found.extend(slots.map(|slot| (name.to_owned(), slot)));
     }
     found
 }
@@ -124,7 +129,7 @@ fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
         let stored: [Stored; 5] = std::array::from_fn(|slot| KINDS[(history >> (2 * slot)) % 4]);
         let lines = |second: &str| {
             let name = |at: usize| if SLOTS[at].0 == "a" { "a" } else { second };
-            [0, 1, 2, 3, 4].map(|at| point(name(at), stored[at], at + 1, SLOTS[at].1))
+            [0, 1, 2, 3, 4].map(|at| point(name(at), stored[at], at, SLOTS[at].1))
         };
         let two_measurements = source(&lines("b").concat(), "");
         let two_policies = source(&lines("a")[..3].concat(), &lines("a")[3..].concat());
@@ -145,14 +150,29 @@ fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
                 assert!(kinds.count() > 1, "{select} {stored:?}: {response}");
                 continue;
             }
-            let carried = values_of_s(&response);
-            for (_, value) in &carried {
-                let id = value.as_f64().or_else(|| value.as_str()?.parse().ok()).unwrap_or_default() as usize;
-                let current = stored[if id <= 3 { 2 } else { 4 }];
-                let is_current = id == 0 || current == Stored::Absent || current == stored[id - 1];
-                assert!(is_current, "{select} {stored:?}: {response}");
+            let (carried, in_range) = (values_of_s(&response), run("none"));
+            // Tags cannot be the argument of a function.
+            assert!(
+                !response.contains("error") || stored.contains(&Stored::Tag) || in_range.contains("error"),
+                "{select} {stored:?}: {response}"
+            );
+            for (_, slot) in &carried {
+                let current = stored[if *slot < 3 { 2 } else { 4 }];
+                assert!(
+                    [Stored::Absent, stored[*slot]].contains(&current),
+                    "{select} {stored:?}: {response}"
+                );
             }
-            for value in values_of_s(&run("none")) {
+            let mut expected = values_of_s(&in_range);
+            if matches!(select, "last(s) FROM a, b" | "last(*) FROM a, b") {
+                for (name, slots) in [("a", 0..3), ("b", 3..5)] {
+                    let latest = slots.rev().find(|slot| stored[*slot] != Stored::Absent);
+                    let earlier =
+                        latest.filter(|slot| ![2, 4].contains(slot) && stored[*slot] != Stored::Tag);
+                    expected.extend(earlier.map(|slot| (name.to_owned(), slot)));
+                }
+            }
+            for value in expected {
                 assert!(carried.contains(&value), "{select} {stored:?} lacks {value:?}: {response}");
             }
             answered += usize::from(!carried.is_empty());
