@@ -18,6 +18,10 @@ pub(crate) async fn prune_sources<D: DataSource>(
     resolved: &mut ResolvedSelect,
     context: &QueryContext,
 ) -> Result<()> {
+    // The parts of such a query have their own conditions and time ranges, so its type errors always count.
+    if resolved.is_combined() {
+        return Ok(());
+    }
     let compiled = &resolved.compiled;
     let condition =
         compiled.condition.as_deref().map(|condition| with_field_types(condition, &resolved.sources));

@@ -103,7 +103,7 @@ fn point(measurement: &str, stored: Stored, id: usize, time: i64) -> String {
     }
 }
 
-/// Returns the values of the column for `s`, each with the name of its series.
+/// Returns the numbers in the column for `s`, each with the name of its series.
 fn values_of_s(response: &str) -> Vec<(String, usize)> {
     let response: serde_json::Value = serde_json::from_str(response).expect("the response is not JSON");
     let mut found = Vec::new();

@@ -71,6 +71,19 @@ fn join_accepts_a_dotted_tag_that_is_absent_in_the_time_range() {
 }
 
 #[test]
+fn tag_condition_does_not_hide_a_type_error() {
+    let source = source("m,h=a s=\"on\",v=1 10\nn,h=a w=2 10", "");
+    let carry = "h = 'a' AND time >= 30d AND time < 31d GROUP BY time(1d) fill(carry)";
+    let queries = [
+        format!("SELECT mean(s), last(v) FROM m WHERE {carry}"),
+        format!("SELECT * FROM (SELECT mean(s), last(v) FROM m WHERE {carry})"),
+        "SELECT mean(m.s), mean(n.w) FROM m, n WHERE m.h = 'a'".to_owned(),
+    ];
+    let responses = queries.map(|query| values(&source, &query));
+    assert!(responses.iter().all(|it| it.contains("unsupported mean")), "{responses:#?}");
+}
+
+#[test]
 fn misused_extensions_are_found_without_a_schema() {
     let check = |select: &str| {
         let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(select) else {

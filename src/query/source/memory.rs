@@ -193,11 +193,8 @@ impl DataSource for MemorySource {
             SchemaQueryKind::Schema => SchemaQueryReply::Schema(schemas),
             // Returning more series than requested is allowed.
             SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
-                let is_selected = |key: &[u8]| {
-                    let requested = request.measurements.as_ref();
-                    requested
-                        .is_none_or(|names| names.iter().any(|name| *name == *series_key::measurement(key)))
-                };
+                let is_selected =
+                    |key: &[u8]| schemas.iter().any(|it| *it.measurement == *series_key::measurement(key));
                 let keys = self.rows.get(policy).into_iter().flatten().map(|(key, _)| key);
                 let is_match =
                     |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| matches_filter(filter, key));
