@@ -36,21 +36,47 @@ pub(super) struct History {
     pub visible: Vec<Type>,
 }
 
-/// Returns the schemas of each measurement source of `select`, for all time up to the end of its range. They
-/// lack the field types that would hide what a name is in that range.
+/// The schemas of each source of a query, which has no subquery. Empty if it reads no earlier points.
+#[derive(Default)]
+pub(super) struct SettledSchemas {
+    /// For all time up to the end of the range, without the field types that would hide what a name is in it.
+    pub by_source: Vec<Vec<MeasurementSchema>>,
+    pub conflicts: TypeConflicts,
+    /// For the time range alone. Looked up only if the difference can matter.
+    in_range: Vec<Vec<MeasurementSchema>>,
+}
+
+impl SettledSchemas {
+    /// Returns the sorted fields that a measurement of this source has only before the time range.
+    pub(super) fn earlier_fields(&self, source: usize, schema: &MeasurementSchema) -> Vec<Vec<u8>> {
+        let Some(in_range) = self.in_range.get(source) else { return Vec::new() };
+        let current = find_measurement(in_range, schema).map_or(&[][..], |it| &it.fields);
+        let names = schema.fields.iter().map(|(name, _)| name);
+        names.filter(|name| current.binary_search_by(|it| it.0.cmp(name)).is_err()).cloned().collect()
+    }
+}
+
+fn find_measurement<'a>(
+    sorted: &'a [MeasurementSchema],
+    like: &MeasurementSchema,
+) -> Option<&'a MeasurementSchema> {
+    sorted.binary_search_by(|it| it.measurement.cmp(&like.measurement)).ok().map(|at| &sorted[at])
+}
+
 pub(super) async fn settled_schemas<D: DataSource>(
     source: &D,
     select: &CompiledSelect,
     limits: &Limits,
-) -> Result<(Vec<Vec<MeasurementSchema>>, TypeConflicts)> {
+) -> Result<SettledSchemas> {
     let yield_budget = YieldBudget::new();
     let (policies, mut by_source) = schemas_since(MIN_TIME, source, select, limits).await?;
     let with_sources = by_source.iter_mut().enumerate();
     let (origins, mut measurements): (Vec<usize>, Vec<&mut MeasurementSchema>) =
         with_sources.flat_map(|(origin, schemas)| schemas.iter_mut().map(move |it| (origin, it))).unzip();
     let (names, mut conflicts) = (find_conflicts(&measurements, &yield_budget).await, TypeConflicts::new());
-    if names.is_empty() {
-        return Ok((by_source, conflicts));
+    let shares_condition = select.condition.is_some() && measurements.len() > 1;
+    if names.is_empty() && !shares_condition {
+        return Ok(SettledSchemas { by_source, ..Default::default() });
     }
     let (_, in_range) = schemas_since(select.start, source, select, limits).await?;
     let cast = names_cast_to_fields(select);
@@ -59,8 +85,8 @@ pub(super) async fn settled_schemas<D: DataSource>(
         for index in owners {
             yield_budget.consume(SOURCE_NS).await;
             let (schema, origin) = (&mut *measurements[index], origins[index]);
-            let position = in_range[origin].binary_search_by(|it| it.measurement.cmp(&schema.measurement));
-            let current = position.map_or(Type::Unknown, |at| type_in_schema(&in_range[origin][at], &name));
+            let current = find_measurement(&in_range[origin], schema)
+                .map_or(Type::Unknown, |it| type_in_schema(it, &name));
             let measurement = String::from_utf8_lossy(&schema.measurement).into_owned();
             let stored = types(schema, &name);
             // A cast can still read a field that has become a tag, also in a join.
@@ -75,7 +101,7 @@ pub(super) async fn settled_schemas<D: DataSource>(
         histories.sort_by(|a, b| a.measurement.cmp(&b.measurement));
         conflicts.insert(name, histories);
     }
-    Ok((by_source, conflicts))
+    Ok(SettledSchemas { by_source, conflicts, in_range })
 }
 
 /// Returns the names that have a cast other than `::tag` anywhere in the query.

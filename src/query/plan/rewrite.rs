@@ -85,6 +85,9 @@ pub(crate) struct ResolvedMeasurement {
     /// Names in the WHERE clause that are missing from `schema`, but are fields of this measurement in
     /// another retention policy or time range.
     pub database_wide_fields: Vec<String>,
+    /// The sorted fields in `schema` that exist only before the time range. They must not change how WHERE
+    /// treats other measurements.
+    pub earlier_fields: Vec<Vec<u8>>,
 }
 
 /// Converts inclusive bounds to a half-open range.
@@ -109,12 +112,11 @@ pub(crate) fn resolve<'a, D: DataSource>(
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
         let mut stored_range: Option<(i64, i64)> = None;
-        let (settled, conflicts) = match compiled.reads_earlier_points && compiled.start > MIN_TIME {
+        let mut settled = match compiled.reads_earlier_points && compiled.start > MIN_TIME {
             true => settled_schemas(source, &compiled, limits).await?,
             false => Default::default(),
         };
-        let mut settled = settled.into_iter();
-        for query_source in compiled.sources.clone() {
+        for (index, query_source) in compiled.sources.clone().into_iter().enumerate() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
                 CompiledSource::Subquery(inner) => {
@@ -126,8 +128,8 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let policy = resolve_policy(source, &measurement)?;
                     let start = if compiled.reads_earlier_points { MIN_TIME } else { compiled.start };
                     let time = time_range(start, compiled.end);
-                    let mut source_schemas = match settled.next() {
-                        Some(settled) => settled,
+                    let mut source_schemas = match settled.by_source.get_mut(index) {
+                        Some(settled) => std::mem::take(settled),
                         None => schemas(source, &policy, &measurement.name, time, limits).await?,
                     };
                     if compiled.zone.is_some() {
@@ -162,6 +164,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                         let policy = policy.clone();
                         sources.push(ResolvedSource::Measurement(ResolvedMeasurement {
                             policy,
+                            earlier_fields: settled.earlier_fields(index, &schema),
                             schema,
                             database_wide_fields,
                         }));
@@ -170,7 +173,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
             }
         }
         let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
-        select.reject_ambiguous_names(&conflicts).await?;
+        select.reject_ambiguous_names(&settled.conflicts).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),
             Some(name) => Err(QueryError::statement(format!(

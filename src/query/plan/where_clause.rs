@@ -12,10 +12,18 @@ use super::types::{Type, data_type};
 use crate::error::Result;
 use crate::tag_filter::regex_filter;
 
-/// If a name is a field in any source, adds the field's type to it, so that all sources treat it as a field.
+/// If a name is a field in any source within the time range, adds the field's type to it, so that all sources
+/// treat it as a field.
 pub(crate) fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
     let missing_field_type = |var: &VarRef| {
-        let kind = type_in_sources(sources, var);
+        let in_range = sources.iter().filter(|source| match source {
+            ResolvedSource::Measurement(it) => {
+                it.earlier_fields.binary_search_by(|name| name.as_slice().cmp(var.name.as_bytes())).is_err()
+            }
+            ResolvedSource::Subquery(_) => true,
+        });
+        let kinds = in_range.map(|source| type_in_sources(std::slice::from_ref(source), var));
+        let kind = kinds.fold(Type::Unknown, Type::promote);
         (var.data_type.is_none() && !var.is_time() && kind != Type::Tag).then(|| data_type(kind))?
     };
     let mut is_fully_typed = true;
@@ -213,7 +221,7 @@ mod tests {
             tag_keys: vec![b"a".to_vec(), b"b".to_vec()],
         };
         let policy = PolicyName { database: "db".to_owned(), retention_policy: "autogen".to_owned() };
-        ResolvedMeasurement { policy, schema, database_wide_fields: Vec::new() }
+        ResolvedMeasurement { policy, schema, database_wide_fields: Vec::new(), earlier_fields: Vec::new() }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests names whose type has changed, in queries that read the last point before their time range.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 #[test]
@@ -93,90 +95,111 @@ enum Stored {
     Tag,
 }
 
-/// Returns a point with `s`, whose value is `id` in the given type.
-fn point(measurement: &str, stored: Stored, id: usize, time: i64) -> String {
-    match stored {
-        Stored::Absent => String::new(),
-        Stored::Float => format!("{measurement} s={id} {time}\n"),
-        Stored::String => format!("{measurement} s=\"{id}\" {time}\n"),
-        Stored::Tag => format!("{measurement},s={id} other=0 {time}\n"),
-    }
+/// The measurement and time of each point: earlier shards, and the second of the query's two windows.
+const SLOTS: [(&str, i64); 5] = [("a", 10), ("a", 604_810), ("a", 2_592_070), ("b", 10), ("b", 2_592_070)];
+const IN_RANGE: [usize; 2] = [2, 4];
+
+fn all_histories() -> impl Iterator<Item = [Stored; 5]> {
+    const KINDS: [Stored; 4] = [Stored::Absent, Stored::Float, Stored::String, Stored::Tag];
+    (0..KINDS.len().pow(5)).map(|index| std::array::from_fn(|slot| KINDS[(index >> (2 * slot)) % 4]))
 }
 
-/// Returns the numbers in the column for `s`, each with the name of its series.
-fn values_of_s(response: &str) -> Vec<(String, usize)> {
-    let response: serde_json::Value = serde_json::from_str(response).expect("the response is not JSON");
-    let mut found = Vec::new();
+/// Returns a point for each slot, in which `s` and `v` have the number of the slot. `b` is named `second`.
+fn points(history: [Stored; 5], second: &str) -> [String; 5] {
+    std::array::from_fn(|slot| {
+        let (name, time) = (if SLOTS[slot].0 == "a" { "a" } else { second }, SLOTS[slot].1);
+        match history[slot] {
+            Stored::Absent => format!("{name} v={slot} {time}\n"),
+            Stored::Float => format!("{name} s={slot},v={slot} {time}\n"),
+            Stored::String => format!("{name} s=\"{slot}\",v={slot} {time}\n"),
+            Stored::Tag => format!("{name},s={slot} v={slot} {time}\n"),
+        }
+    })
+}
+
+/// Runs a query that ends in `WHERE` or `AND`. Returns the slots of its values, except those of `last_v`.
+fn slots_read(source: &MemorySource, select: &str, fill: &str) -> Result<BTreeSet<usize>, String> {
+    let query = format!("SELECT {select} time >= 30d AND time < 30d + 2m GROUP BY time(1m) fill({fill})");
+    let response: serde_json::Value =
+        serde_json::from_str(&query_json(source, &query)).expect("the response is not JSON");
+    if let Some(error) = response["results"][0]["error"].as_str() {
+        return Err(error.to_owned());
+    }
+    let mut slots = BTreeSet::new();
     for series in response["results"][0]["series"].as_array().into_iter().flatten() {
         let mut columns = series["columns"].as_array().into_iter().flatten();
-        let Some(at) = columns.position(|name| name != "time" && name != "last_other") else { continue };
+        let Some(at) = columns.position(|name| name != "time" && name != "last_v") else { continue };
         let cells = series["values"].as_array().into_iter().flatten().map(|row| &row[at]);
-        let name = series["name"].as_str().expect("the series has no name");
-        let slots = cells.filter_map(|cell| cell.to_string().trim_matches('"').parse().ok());
-        found.extend(slots.map(|slot| (name.to_owned(), slot)));
+        let texts = cells.filter(|cell| !cell.is_null()).map(ToString::to_string);
+        slots.extend(texts.map(|text| text.trim_matches('"').parse::<usize>().expect("not a stored value")));
     }
-    found
+    Ok(slots)
+}
+
+fn asks_for_cast(error: &str, history: [Stored; 5]) -> bool {
+    let kinds = [Stored::Float, Stored::String, Stored::Tag].into_iter().filter(|it| history.contains(it));
+    error.contains("has several types") && kinds.count() > 1
 }
 
 #[test]
 fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
-    const KINDS: [Stored; 4] = [Stored::Absent, Stored::Float, Stored::String, Stored::Tag];
-    // Two earlier shards, and the second of the query's two windows.
-    const SLOTS: [(&str, i64); 5] =
-        [("a", 10), ("a", 604_810), ("a", 2_592_070), ("b", 10), ("b", 2_592_070)];
     let mut answered = 0;
-    for history in 0..KINDS.len().pow(5) {
-        let stored: [Stored; 5] = std::array::from_fn(|slot| KINDS[(history >> (2 * slot)) % 4]);
-        let lines = |second: &str| {
-            let name = |at: usize| if SLOTS[at].0 == "a" { "a" } else { second };
-            [0, 1, 2, 3, 4].map(|at| point(name(at), stored[at], at, SLOTS[at].1))
-        };
-        let two_measurements = source(&lines("b").concat(), "");
-        let two_policies = source(&lines("a")[..3].concat(), &lines("a")[3..].concat());
+    for history in all_histories() {
+        let two_measurements = source(&points(history, "b").concat(), "");
+        let two_policies = source(&points(history, "a")[..3].concat(), &points(history, "a")[3..].concat());
         for (source, select) in [
-            (&two_measurements, "last(s) FROM a, b"),
-            (&two_measurements, "last(*) FROM a, b"),
-            (&two_measurements, "mean(/^s/) FROM a, b"),
-            (&two_measurements, "last(CASE WHEN true THEN s END) FROM a, b"),
-            (&two_policies, "last(a.s) FROM a, other.a, c"),
+            (&two_measurements, "last(s) FROM a, b WHERE"),
+            (&two_measurements, "last(*) FROM a, b WHERE"),
+            (&two_measurements, "mean(/^s/) FROM a, b WHERE"),
+            (&two_measurements, "last(CASE WHEN true THEN s END) FROM a, b WHERE"),
+            (&two_policies, "last(a.s) FROM a, other.a, c WHERE"),
         ] {
-            let run = |fill: &str| {
-                let range = "time >= 30d AND time < 30d + 2m";
-                query_json(source, &format!("SELECT {select} WHERE {range} GROUP BY time(1m) fill({fill})"))
+            let in_range = slots_read(source, select, "none");
+            let carried = match slots_read(source, select, "carry") {
+                Ok(carried) => carried,
+                Err(error) => {
+                    let is_expected = asks_for_cast(&error, history)
+                        || in_range.is_err()
+                        || error.contains("CASE in a function must use");
+                    assert!(is_expected, "{select} {history:?}: {error}");
+                    continue;
+                }
             };
-            let response = run("carry");
-            if response.contains("has several types") {
-                let kinds = KINDS[1..].iter().filter(|kind| stored.contains(kind));
-                assert!(kinds.count() > 1, "{select} {stored:?}: {response}");
-                continue;
+            for slot in &carried {
+                let current = history[IN_RANGE[slot / 3]];
+                assert!([Stored::Absent, history[*slot]].contains(&current), "{select} {history:?}: {slot}");
             }
-            let (carried, in_range) = (values_of_s(&response), run("none"));
-            // Tags cannot be the argument of a function.
-            assert!(
-                !response.contains("error") || stored.contains(&Stored::Tag) || in_range.contains("error"),
-                "{select} {stored:?}: {response}"
-            );
-            for (_, slot) in &carried {
-                let current = stored[if *slot < 3 { 2 } else { 4 }];
-                assert!(
-                    [Stored::Absent, stored[*slot]].contains(&current),
-                    "{select} {stored:?}: {response}"
-                );
-            }
-            let mut expected = values_of_s(&in_range);
-            if matches!(select, "last(s) FROM a, b" | "last(*) FROM a, b") {
-                for (name, slots) in [("a", 0..3), ("b", 3..5)] {
-                    let latest = slots.rev().find(|slot| stored[*slot] != Stored::Absent);
-                    let earlier =
-                        latest.filter(|slot| ![2, 4].contains(slot) && stored[*slot] != Stored::Tag);
-                    expected.extend(earlier.map(|slot| (name.to_owned(), slot)));
+            let mut expected = in_range.unwrap_or_default();
+            if select.starts_with("last(s)") || select.starts_with("last(*)") {
+                for slots in [0..3, 3..5] {
+                    let latest = slots.rev().find(|slot| history[*slot] != Stored::Absent);
+                    expected
+                        .extend(latest.filter(|it| !IN_RANGE.contains(it) && history[*it] != Stored::Tag));
                 }
             }
-            for value in expected {
-                assert!(carried.contains(&value), "{select} {stored:?} lacks {value:?}: {response}");
-            }
+            assert!(expected.is_subset(&carried), "{select} {history:?}: {expected:?}, {carried:?}");
             answered += usize::from(!carried.is_empty());
         }
     }
     assert!(answered > 1_500, "only {answered} queries returned values");
+}
+
+#[test]
+fn no_history_of_types_changes_what_a_condition_selects_in_the_time_range() {
+    for history in all_histories() {
+        let source = source(&points(history, "b").concat(), "");
+        for condition in ["s != 'x'", "s = ''", "(s = '2' OR s > 0)"] {
+            let select = format!("last(v) FROM a, b WHERE {condition} AND");
+            match slots_read(&source, &select, "carry") {
+                Ok(mut slots) => {
+                    slots.retain(|slot| IN_RANGE.contains(slot));
+                    assert_eq!(Ok(slots), slots_read(&source, &select, "none"), "{condition} {history:?}");
+                }
+                Err(error) => assert!(
+                    asks_for_cast(&error, history) && history.contains(&Stored::Tag),
+                    "{condition} {history:?}: {error}"
+                ),
+            }
+        }
+    }
 }
