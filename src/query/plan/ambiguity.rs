@@ -139,36 +139,53 @@ impl Reference<'_> {
         }) else {
             return Ok(());
         };
-        let origin = histories.iter().find(|it| it.visible.contains(&read));
-        Err(self.error(name, affected, origin.filter(|_| !affected.visible.contains(&read))))
+        // The message shows the affected source, the one that `read` comes from, and any with further types.
+        let mut shown = vec![affected];
+        if !affected.visible.contains(&read) {
+            shown.extend(histories.iter().find(|it| it.visible.contains(&read)));
+        }
+        for history in histories {
+            if history.stored.iter().any(|kind| shown.iter().all(|it| !it.stored.contains(kind))) {
+                shown.push(history);
+            }
+        }
+        Err(self.error(name, &shown))
     }
 
-    /// `origin` is the measurement that the type in use comes from, unless that is `affected`.
-    fn error(&self, name: &str, affected: &History, origin: Option<&History>) -> QueryError {
+    fn error(&self, name: &str, histories: &[&History]) -> QueryError {
         let written = self.var().map_or(name, |var| &var.name);
-        let (histories, mut examples) = (Vec::from_iter([affected].into_iter().chain(origin)), Vec::new());
-        for History { policy, measurement, stored, .. } in &histories {
-            let kinds = Vec::from_iter(stored.iter().map(|kind| kind.name())).join(" and ");
-            examples.push(match origin.is_some_and(|it| it.policy != affected.policy) {
-                true => format!("{kinds} in {}.{}.{measurement}", policy.database, policy.retention_policy),
-                false => format!("{kinds} in {measurement}"),
-            });
-        }
+        let has_one_policy = histories.iter().all(|it| it.policy == histories[0].policy);
+        let examples =
+            Vec::from_iter(histories.iter().map(|History { policy, measurement, stored, .. }| {
+                let kinds = Vec::from_iter(stored.iter().map(|kind| kind.name())).join(" and ");
+                match has_one_policy {
+                    true => format!("{kinds} in {measurement}"),
+                    false => {
+                        format!("{kinds} in {}.{}.{measurement}", policy.database, policy.retention_policy)
+                    }
+                }
+            }));
         let casts: Vec<String> =
             [Type::Float, Type::Integer, Type::Unsigned, Type::String, Type::Boolean, Type::Tag]
                 .into_iter()
                 .filter(|kind| self.accepts(*kind) && histories.iter().any(|it| it.stored.contains(kind)))
                 .map(|kind| format!("{}::{}", quote_ident(written), kind.name()))
                 .collect();
-        let separately = if origin.is_some() { "query these sources separately, or " } else { "" };
-        let first_step = if self.var().is_none() { "replace the wildcard with field names and " } else { "" };
-        QueryError::statement(format!(
-            "{written} has several types ({}), and the query also reads points before its time range; \
-             {separately}{first_step}write {} wherever it lacks a type, which also reads values from before \
-             a change of type",
-            examples.join(", "),
-            casts.join(" or ")
-        ))
+        let mut message = format!(
+            "{written} has several types ({}), and the query also reads points before its time range; ",
+            examples.join(", ")
+        );
+        if histories.len() > 1 {
+            message += "remove one of these sources from FROM, or ";
+        }
+        if self.var().is_none() {
+            message += "replace the wildcard with field names and ";
+        }
+        message += &format!("write {} wherever it lacks a type", casts.join(" or "));
+        if self.role != Role::Condition && histories.iter().any(|it| it.stored.len() > 1) {
+            message += "; a cast also reads the values from before a change of type";
+        }
+        QueryError::statement(message)
     }
 }
 
