@@ -105,6 +105,15 @@ impl Reference<'_> {
         !self.accepts(history.current) && history.visible.iter().any(|kind| self.skips(*kind, read))
     }
 
+    /// Returns whether a condition or a `CASE` would misjudge some points, by looking for a tag where they have
+    /// a field, or the reverse.
+    fn may_misjudge_points(&self, history: &History) -> bool {
+        !matches!(self.role, Role::Argument(_))
+            && self.cast().is_none()
+            && history.stored.len() > 1
+            && history.stored.contains(&Type::Tag)
+    }
+
     /// Returns whether earlier values may be read although the name now has another type, as when `s` has
     /// become a string here and is still a float in another measurement.
     fn may_read_replaced_type(&self, history: &History, read: Type) -> bool {
@@ -112,8 +121,7 @@ impl Reference<'_> {
             Type::Unknown => false,
             // Only a cast shows that the former field is meant, and not the tag that has replaced it.
             Type::Tag => {
-                let needs_field = self.var().is_some() && matches!(self.role, Role::Argument(_));
-                let kinds = if needs_field { &history.stored } else { &history.visible };
+                let kinds = if self.var().is_some() { &history.stored } else { &history.visible };
                 self.cast().is_none() && kinds.iter().any(|kind| *kind != Type::Tag && self.accepts(*kind))
             }
             current => {
@@ -132,10 +140,17 @@ impl Reference<'_> {
         let read = histories.iter().flat_map(|it| &it.visible).copied().fold(Type::Unknown, Type::promote);
         // The type that it has in a query that reads only the time range.
         let current = histories.iter().map(|it| it.current).fold(Type::Unknown, Type::promote);
+        // A name in a condition is a field in all sources only if it is one in the time range.
+        if self.role == Role::Condition && histories.len() > 1 && matches!(current, Type::Unknown | Type::Tag)
+        {
+            return histories.chunks(1).try_for_each(|history| self.check(name, history));
+        }
         let Some(affected) = histories.iter().find(|it| {
             (it.current == current && self.skips(current, read))
                 || (self.reads_earlier_points
-                    && (self.may_skip_earlier_value(it, read) || self.may_read_replaced_type(it, read)))
+                    && (self.may_misjudge_points(it)
+                        || self.may_skip_earlier_value(it, read)
+                        || self.may_read_replaced_type(it, read)))
         }) else {
             return Ok(());
         };
@@ -145,7 +160,9 @@ impl Reference<'_> {
             shown.extend(histories.iter().find(|it| it.visible.contains(&read)));
         }
         for history in histories {
-            if history.stored.iter().any(|kind| shown.iter().all(|it| !it.stored.contains(kind))) {
+            let is_new =
+                |kind: &Type| self.accepts(*kind) && shown.iter().all(|it| !it.stored.contains(kind));
+            if history.stored.iter().any(is_new) {
                 shown.push(history);
             }
         }
@@ -175,9 +192,6 @@ impl Reference<'_> {
             "{written} has several types ({}), and the query also reads points before its time range; ",
             examples.join(", ")
         );
-        if histories.len() > 1 {
-            message += "remove one of these sources from FROM, or ";
-        }
         if self.var().is_none() {
             message += "replace the wildcard with field names and ";
         }

@@ -36,7 +36,7 @@ pub(super) struct History {
     pub visible: Vec<Type>,
 }
 
-/// The schemas of each source of a query, which has no subquery. Empty if it reads no earlier points.
+/// The schemas of each source in FROM. Empty unless the query reads earlier points, and so has no subquery.
 #[derive(Default)]
 pub(super) struct SettledSchemas {
     /// For all time up to the end of the range, without the field types that would hide what a name is in it.

@@ -15,7 +15,7 @@ fn earlier_types_do_not_hide_the_values_in_the_time_range() {
     let carry = "GROUP BY time(1m) fill(carry)";
     check("last(s)", carry, r#"[[34560000,"on"],[34560060,"on""#);
     check("last(n), last(gone)", carry, "[[34560000,1.5,7],[34560060,2,7");
-    check("max(c), increase(c)", "AND h = 'a'", "[[34560000,9,4");
+    check("max(c), increase(c)", "AND h::tag = 'a'", "[[34560000,9,4");
     check("last(h::field)", carry, r#"[[34560000,"a"],[34560060,"a""#);
 }
 
@@ -45,16 +45,17 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("mean(/^[sv]/) FROM m", "AND h::tag = 'a'", "[[2592060,null,2"),
         ("mean(m.s), last(o.s) FROM m, o", "", "[[2592060,1,2.5"),
         ("last(s) FROM o, q", "", "write s::float or s::string"),
-        ("last(v) FROM r, q", "AND h = 'a'", "write h::float or h::tag"),
+        ("last(v) FROM r, q", "AND h = 'a'", "[[2592060,7"),
         ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
         ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
         ("max(t) FROM r", "", "write t::boolean wherever"),
         ("last(r.t) FROM r", "", "[[2592060,42"),
         ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
         ("last(s) FROM m, o", "", "(integer and string in m, float in o)"),
-        ("last(s) FROM m, other.o", "", "db.autogen.m, tag in db.other.o)"),
+        ("last(s) FROM m, other.o", "", "(integer and string in m)"),
+        ("last(s) FROM m, other.q", "", "db.autogen.m, float in db.other.q)"),
         ("last(b) FROM m, w", "", "write b::float or b::boolean"),
-        ("last(u.v), last(r.r.t) FROM u, r", "AND h = 'a'", "[[2592060,7,null"),
+        ("last(u.v), last(r.r.t) FROM u, r", "AND h::tag = 'a'", "[[2592060,7,null"),
         ("mean(h) FROM u", "", "write h::float wherever"),
         ("last(*) FROM o, q", "AND k8s.pod = ''", "s has several types"),
         ("last(CASE WHEN true THEN s END) FROM o, q", "AND o.pod = ''", "s has several types"),
@@ -62,11 +63,11 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("last(q.s), last(w.b) FROM q, w, other.q", "", "(string in db.autogen.q, float in db.other.q)"),
         (
             "last(CASE WHEN true THEN u.v END), last(CASE WHEN true THEN r.h END) FROM u, r",
-            "AND h = 'a'",
+            "AND h::tag = 'a'",
             "[[2592060,7,null",
         ),
         ("last(x) FROM p, q", "", "(float and boolean in p, float in q)"),
-        ("mean(x) FROM p, q", "", "from FROM, or write x::float wherever"),
+        ("mean(x) FROM p, q", "", "range; write x::float wherever"),
         ("last(v) FROM m", "AND s = 'on'", "[[2592060,2"),
         ("last(s::float) FROM p, q", "AND x = 3", "[[2592060,3"),
         ("last(u.h::float), last(q.v) FROM u, q", "", "[[2592060,5,7"),
@@ -186,21 +187,41 @@ fn no_history_of_types_carries_a_replaced_type_or_hides_a_current_value() {
 }
 
 #[test]
-fn no_history_of_types_changes_what_a_condition_selects_in_the_time_range() {
+fn conditions_judge_earlier_points_by_their_own_types() {
     for history in all_histories() {
         let source = source(&points(history, "b").concat(), "");
-        for condition in ["s != 'x'", "s = ''", "(s = '2' OR s > 0)"] {
+        let is_field = |kind: &Stored| matches!(kind, Stored::Float | Stored::String);
+        let is_mixed = |kinds: &[Stored]| kinds.contains(&Stored::Tag) && kinds.iter().any(is_field);
+        // As in InfluxDB, a field in the time range makes the name a field in every measurement.
+        let is_field_everywhere = IN_RANGE.iter().any(|slot| is_field(&history[*slot]));
+        for condition in ["s != 'x'", "s = ''", "s IN ('0', '1', '2', '3')", "s >= 0"] {
             let select = format!("last(v) FROM a, b WHERE {condition} AND");
-            match slots_read(&source, &select, "carry") {
-                Ok(mut slots) => {
-                    slots.retain(|slot| IN_RANGE.contains(slot));
-                    assert_eq!(Ok(slots), slots_read(&source, &select, "none"), "{condition} {history:?}");
+            let carried = match slots_read(&source, &select, "carry") {
+                Ok(carried) => carried,
+                Err(error) => {
+                    let is_ambiguous = match is_field_everywhere {
+                        true => is_mixed(&history),
+                        false => is_mixed(&history[..3]) || is_mixed(&history[3..]),
+                    };
+                    assert!(
+                        is_ambiguous && asks_for_cast(&error, history),
+                        "{condition} {history:?}: {error}"
+                    );
+                    continue;
                 }
-                Err(error) => assert!(
-                    asks_for_cast(&error, history) && history.contains(&Stored::Tag),
-                    "{condition} {history:?}: {error}"
-                ),
+            };
+            let mut expected = slots_read(&source, &select, "none").expect("the ordinary query failed");
+            for (all, earlier) in [(0..3, 0..2), (3..5, 3..4)] {
+                let is_tag = !is_field_everywhere && !history[all].iter().any(is_field);
+                let is_selected = |slot: &usize| match history[*slot] {
+                    Stored::Absent => is_tag && matches!(condition, "s != 'x'" | "s = ''"),
+                    Stored::Float => condition == "s >= 0",
+                    Stored::Tag if !is_tag => false,
+                    Stored::String | Stored::Tag => !matches!(condition, "s >= 0" | "s = ''"),
+                };
+                expected.extend(earlier.rev().find(is_selected));
             }
+            assert_eq!(carried, expected, "{condition} {history:?}");
         }
     }
 }
