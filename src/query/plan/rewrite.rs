@@ -141,7 +141,9 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
-                    if has_shards && has_wildcard(&compiled) {
+                    if has_shards
+                        && (has_wildcard(&compiled) || case_has_unknown_name(&compiled, &source_schemas))
+                    {
                         add_database_wide_tags(
                             source,
                             &policy,
@@ -216,6 +218,23 @@ fn has_wildcard(compiled: &CompiledSelect) -> bool {
         field.expr.walk(&mut |expr| has_wildcard |= is_wildcard_or_regex(expr));
     }
     has_wildcard
+}
+
+/// Returns whether a `CASE` has a name that one of `schemas` lacks. If that is a tag at another time, it must
+/// be the empty string, as it is in a longer time range.
+fn case_has_unknown_name(compiled: &CompiledSelect, schemas: &[MeasurementSchema]) -> bool {
+    let mut names = BTreeSet::new();
+    let columns = compiled.statement.fields.iter().map(|field| &field.expr).chain(&compiled.statement.having);
+    for column in columns.filter(|column| column.contains_call(&|name| name == CASE)) {
+        column.walk(&mut |expr| {
+            if let Expr::VarRef(var) = expr {
+                names.insert(&var.name);
+            }
+        });
+    }
+    names
+        .iter()
+        .any(|name| schemas.is_empty() || schemas.iter().any(|it| type_in_schema(it, name) == Type::Unknown))
 }
 
 /// Adds the tag keys and matching measurements from the whole database to `schemas`.

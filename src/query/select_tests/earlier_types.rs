@@ -225,3 +225,17 @@ fn conditions_judge_earlier_points_by_their_own_types() {
         }
     }
 }
+
+#[test]
+fn tag_that_the_time_range_lacks_is_empty_in_a_case() {
+    let source = source("m,s=on v=1 10\nm v=2 2592070\nn v=3 2592070", "");
+    for (select, expected) in [
+        ("sum(CASE WHEN s != 'x' THEN v ELSE 0 END) FROM m", "[[2592000,2"),
+        ("sum(CASE WHEN s != 'x' THEN v ELSE 0 END), increase(v) FROM m", "[[2592000,2,null"),
+        ("sum(CASE WHEN m.s = '' THEN m.v END) + sum(n.v) FROM m, n", "[[2592000,5"),
+        ("CASE WHEN s = '' THEN v END FROM m", "[[2592070,2"),
+        ("sum(CASE WHEN s::tag = '' THEN v ELSE 0 END) FROM n", "[[2592000,3"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {select} WHERE time >= 30d")), expected, "{select}");
+    }
+}
