@@ -10,9 +10,10 @@ use tidemark_influxql::regex::Pattern;
 
 use super::compile::CompiledSelect;
 use super::earlier_types::{History, TypeConflicts, are_convertible};
-use super::rewrite::{NAME_NS, ResolvedSelect, is_expandable};
+use super::rewrite::{NAME_NS, ResolvedSelect};
 use super::types::{Type, is_counter_function, is_scalar_function};
 use super::walk::collect_refs;
+use super::wildcards::is_expandable;
 use crate::error::{QueryError, Result};
 
 impl ResolvedSelect {
@@ -105,8 +106,8 @@ impl Reference<'_> {
         !self.accepts(history.current) && history.visible.iter().any(|kind| self.skips(*kind, read))
     }
 
-    /// Returns whether a condition or a `CASE` would misjudge some points, by looking for a tag where they have
-    /// a field, or the reverse.
+    /// Returns whether a condition or a `CASE` would misjudge some points, by looking for a tag where they
+    /// have a field, or the reverse.
     fn may_misjudge_points(&self, history: &History) -> bool {
         !matches!(self.role, Role::Argument(_))
             && self.cast().is_none()

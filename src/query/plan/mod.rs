@@ -3,7 +3,7 @@
 //!
 //! Planning has five stages:
 //! - [`compile`] runs the semantic checks and finds the time range ([`condition`]) and the windows.
-//! - [`rewrite`] resolves sources, wildcards and [`types`].
+//! - [`rewrite`] resolves sources, [`wildcards`] and [`types`].
 //! - [`plan`] builds the scans ([`inputs`], [`where_clause`]), the [`calls`] and the output columns
 //!   ([`columns`], [`eval`]). [`combine`] and [`arrange`] build plans that read other plans.
 //! - [`subquery_limit`] passes a LIMIT down to subqueries.
@@ -37,6 +37,7 @@ mod tree;
 pub(crate) mod types;
 pub(crate) mod walk;
 pub(crate) mod where_clause;
+mod wildcards;
 
 pub(crate) use planner::plan;
 pub use static_checks::check_extensions;
