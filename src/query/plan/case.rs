@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_influxql::ast::{BinaryOp, CASE, Call, Expr, Field, VarRef};
+use tidemark_influxql::ast::{BinaryOp, CASE, Call, DataType, Expr, Field, VarRef};
 
 use super::columns::expr_text;
-use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
+use super::rewrite::{ResolvedSelect, ResolvedSource, is_named, type_in_sources};
 use super::types::{Type, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
 use crate::error::{QueryError, Result};
@@ -23,12 +23,59 @@ fn is_present(var: &VarRef) -> Expr {
 pub(super) fn with_empty_tags(expr: &Expr, sources: &[ResolvedSource]) -> Option<Expr> {
     let mut expr = expr.contains_call(&|name| name == CASE).then(|| expr.clone())?;
     replace_outermost(&mut expr, &mut |expr| match expr {
-        Expr::VarRef(var) if type_in_sources(sources, var) == Type::Tag => {
+        Expr::VarRef(var)
+            if var.data_type != Some(DataType::AnyField) && type_in_sources(sources, var) == Type::Tag =>
+        {
             Some(Expr::call(CASE, vec![is_present(var), expr.clone(), Expr::String(String::new())]))
         }
         _ => None,
     });
     Some(expr)
+}
+
+/// Decides whether a name is a tag. In a join, it also receives the measurement that the name is read from.
+type IsTag<'a> = dyn FnMut(Option<&str>, &str) -> bool + 'a;
+
+impl ResolvedSelect {
+    /// Adds `::tag` to the names in `CASE` expressions that have no type and satisfy `is_tag`.
+    pub(super) fn cast_unknown_names_in_cases(&mut self, is_tag: &mut IsTag<'_>) {
+        let (mut fields, mut having) =
+            (std::mem::take(&mut self.fields), self.compiled.statement.having.take());
+        for field in &mut fields {
+            replace_outermost(&mut field.expr, &mut |expr| self.with_tag_casts(expr, is_tag));
+        }
+        // Outside its functions, HAVING refers to output columns.
+        for expr in fields.iter_mut().map(|field| &mut field.expr).chain(&mut having) {
+            expr.walk_mut(&mut |expr| {
+                if has_case_argument(expr)
+                    && let Expr::Call(call) = expr
+                    && let Some(typed) = self.with_tag_casts(&call.args[0], is_tag)
+                {
+                    call.args[0] = typed;
+                }
+            });
+        }
+        (self.fields, self.compiled.statement.having) = (fields, having);
+    }
+
+    /// Returns `None` unless `case` is a `CASE`. Skips the arguments of functions such as `mean`.
+    fn with_tag_casts(&self, case: &Expr, is_tag: &mut IsTag<'_>) -> Option<Expr> {
+        case.arguments_of(CASE)?;
+        let measurement = self.unqualify(case).ok()?.0;
+        let mut typed = case.clone();
+        replace_outermost(&mut typed, &mut |expr| {
+            let Expr::VarRef(var) = expr else { return None };
+            let local = self.split_qualified(var).map_or_else(|| var.clone(), |it| it.1);
+            let mut read =
+                self.sources.iter().filter(|source| measurement.is_none_or(|it| is_named(source, it)));
+            let is_unknown = var.data_type.is_none()
+                && !var.is_time()
+                && read.all(|source| type_in_sources(std::slice::from_ref(source), &local) == Type::Unknown);
+            (is_unknown && is_tag(measurement, &local.name))
+                .then(|| Expr::VarRef(VarRef { name: var.name.clone(), data_type: Some(DataType::Tag) }))
+        });
+        Some(typed)
+    }
 }
 
 /// Returns an expression for a raw query that yields the input of a function. A `CASE` becomes null in rows

@@ -7,7 +7,7 @@ use tidemark_influxql::ast::{BinaryOp, CASE, DataType, Expr, Field, Fill, Measur
 
 use super::combine::SOURCES_MAX;
 use super::compile::{CompiledSelect, CompiledSource};
-use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
+use super::rewrite::{ResolvedSelect, ResolvedSource, is_named, type_in_sources};
 use super::types::{Type, data_type, is_counter_function};
 use super::walk::{collect_calls, collect_refs};
 use crate::error::{QueryError, Result};
@@ -271,14 +271,6 @@ impl ResolvedSelect {
         }
         let (named, local) = self.unqualify(condition)?;
         Ok(named.is_none_or(|name| name == measurement).then_some(local))
-    }
-}
-
-/// Returns whether a source reads the measurement, directly or in a subquery.
-fn is_named(source: &ResolvedSource, name: &str) -> bool {
-    match source {
-        ResolvedSource::Measurement(source) => source.schema.measurement == name.as_bytes(),
-        ResolvedSource::Subquery(inner) => inner.sources.iter().any(|source| is_named(source, name)),
     }
 }
 

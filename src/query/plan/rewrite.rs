@@ -2,7 +2,7 @@
 //! determines types.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -139,9 +139,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
-                    if has_shards
-                        && (has_wildcard(&compiled) || case_has_unknown_name(&compiled, &source_schemas))
-                    {
+                    if has_shards && has_wildcard(&compiled) {
                         add_database_wide_tags(
                             source,
                             &policy,
@@ -172,8 +170,9 @@ pub(crate) fn resolve<'a, D: DataSource>(
                 }
             }
         }
-        let select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
+        let mut select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         select.reject_ambiguous_names(&settled.conflicts).await?;
+        cast_absent_tags(source, &mut select, limits).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),
             Some(name) => Err(QueryError::statement(format!(
@@ -205,21 +204,40 @@ async fn stray_qualified_names<D: DataSource>(
     Ok(names)
 }
 
-/// Returns whether a `CASE` has a name that one of `schemas` lacks. If that is a tag at another time, it must
-/// be the empty string, as it is in a longer time range.
-fn case_has_unknown_name(compiled: &CompiledSelect, schemas: &[MeasurementSchema]) -> bool {
-    let mut names = BTreeSet::new();
-    let columns = compiled.statement.fields.iter().map(|field| &field.expr).chain(&compiled.statement.having);
-    for column in columns.filter(|column| column.contains_call(&|name| name == CASE)) {
-        column.walk(&mut |expr| {
-            if let Expr::VarRef(var) = expr {
-                names.insert(&var.name);
-            }
-        });
+/// Adds `::tag` to each name in a `CASE` that the time range lacks, if it is a tag at other times and never a
+/// field. It is then the empty string, as it is in a longer time range.
+async fn cast_absent_tags<D: DataSource>(
+    source: &D,
+    select: &mut ResolvedSelect,
+    limits: &Limits,
+) -> Result<()> {
+    let (mut kinds, yield_budget) = (BTreeMap::new(), YieldBudget::new());
+    select.cast_unknown_names_in_cases(&mut |measurement, name| {
+        kinds.insert((measurement.map(str::to_owned), name.to_owned()), Type::Unknown);
+        false
+    });
+    if kinds.is_empty() {
+        return Ok(());
     }
-    names
-        .iter()
-        .any(|name| schemas.is_empty() || schemas.iter().any(|it| type_in_schema(it, name) == Type::Unknown))
+    for listed in &select.compiled.sources {
+        let CompiledSource::Measurement(listed) = listed else { continue };
+        let (policy, matcher) = (resolve_policy(source, listed)?, MeasurementMatcher::new(&listed.name)?);
+        for schema in database_schemas(source, &policy, &matcher, limits).await? {
+            yield_budget.consume(NAME_NS * kinds.len() as u64).await;
+            if !matcher.matches(&schema) {
+                continue;
+            }
+            for ((measurement, name), kind) in &mut kinds {
+                if measurement.as_ref().is_none_or(|it| it.as_bytes() == schema.measurement) {
+                    *kind = kind.promote(type_in_schema(&schema, name));
+                }
+            }
+        }
+    }
+    select.cast_unknown_names_in_cases(&mut |measurement, name| {
+        kinds.get(&(measurement.map(str::to_owned), name.to_owned())) == Some(&Type::Tag)
+    });
+    Ok(())
 }
 
 /// Adds the tag keys and matching measurements from the whole database to `schemas`.
@@ -372,6 +390,14 @@ pub(crate) async fn schemas<D: DataSource>(
     };
     matching_schemas.retain(|schema| matcher.matches(schema));
     Ok(matching_schemas)
+}
+
+/// Returns whether a source reads the measurement, directly or in a subquery.
+pub(super) fn is_named(source: &ResolvedSource, name: &str) -> bool {
+    match source {
+        ResolvedSource::Measurement(source) => source.schema.measurement == name.as_bytes(),
+        ResolvedSource::Subquery(inner) => inner.sources.iter().any(|source| is_named(source, name)),
+    }
 }
 
 /// Returns the type of a reference across all `sources`.

@@ -239,3 +239,29 @@ fn tag_that_the_time_range_lacks_is_empty_in_a_case() {
         assert_eq!(values(&source, &format!("SELECT {select} WHERE time >= 30d")), expected, "{select}");
     }
 }
+
+#[test]
+fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
+    let source = source(
+        "m,s=on,t=5,n.v=x,k=a,x=a v=1 10\nm s=\"on\",t=5 604810\nm v=2 2592070\nn,h=a v=3 2592070\nn x=1 10",
+        "m,h=a,other=a v=1 10",
+    );
+    for (select, filter, expected) in [
+        ("sum(CASE WHEN other = '' THEN v END) FROM m", "", "[[2592000,2"),
+        ("sum(CASE WHEN t > 1 THEN t ELSE v END) FROM m", "", "[[2592000,2"),
+        ("CASE WHEN max(k) > 1 THEN max(k) ELSE max(v) END FROM m", "", "[[2592000,2"),
+        ("v, k * 2, CASE WHEN k = '' THEN v END FROM m", "", "[[2592070,2,null,2"),
+        ("sum(v), sum(CASE WHEN k = '' THEN v END) FROM m", "AND s != 'x'", EMPTY),
+        ("sum(CASE WHEN k::field != 'x' THEN v ELSE 0 END) FROM m", "", "[[2592000,0"),
+        ("sum(CASE WHEN h::field != 'x' THEN v ELSE 0 END) FROM n", "", "[[2592000,0"),
+        ("sum(n.v) + sum(CASE WHEN m.x = '' AND h = '' THEN m.v END) FROM m, n", "", "[[2592000,5"),
+        ("sum(v) FROM m", "HAVING sum(CASE WHEN k = '' THEN v END) > 1", "[[2592000,2"),
+        ("sum(v) AS k FROM m", "HAVING CASE WHEN k > 1 THEN 1 END = 1", "[[2592000,2"),
+    ] {
+        assert_eq!(
+            values(&source, &format!("SELECT {select} WHERE time >= 30d {filter}")),
+            expected,
+            "{select}"
+        );
+    }
+}
