@@ -198,9 +198,6 @@ impl Reference<'_> {
         }
         let place = if self.cast().is_some() { "in place of ::field" } else { "wherever it lacks a type" };
         message += &format!("write {} {place}", casts.join(" or "));
-        if self.may_misjudge_points(histories[0]) {
-            message += "; to test both the tag and the field, join two comparisons with OR";
-        }
         if self.role != Role::Condition && histories.iter().any(|it| it.stored.len() > 1) {
             message += "; a cast also reads the values from before a change of type";
         }
