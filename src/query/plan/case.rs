@@ -19,13 +19,15 @@ fn is_present(var: &VarRef) -> Expr {
     Expr::binary(BinaryOp::Equal, Expr::VarRef(var.clone()), Expr::VarRef(var.clone()))
 }
 
+fn is_tag(sources: &[ResolvedSource], var: &VarRef) -> bool {
+    var.data_type != Some(DataType::AnyField) && type_in_sources(sources, var) == Type::Tag
+}
+
 /// Makes a missing tag the empty string, as it is in WHERE, if the expression contains a `CASE`.
 pub(super) fn with_empty_tags(expr: &Expr, sources: &[ResolvedSource]) -> Option<Expr> {
     let mut expr = expr.contains_call(&|name| name == CASE).then(|| expr.clone())?;
     replace_outermost(&mut expr, &mut |expr| match expr {
-        Expr::VarRef(var)
-            if var.data_type != Some(DataType::AnyField) && type_in_sources(sources, var) == Type::Tag =>
-        {
+        Expr::VarRef(var) if is_tag(sources, var) => {
             Some(Expr::call(CASE, vec![is_present(var), expr.clone(), Expr::String(String::new())]))
         }
         _ => None,
@@ -86,7 +88,7 @@ pub(super) fn raw_argument(argument: &Expr, sources: &[ResolvedSource]) -> Resul
     }
     let mut fields = Vec::new();
     collect_refs(argument, &mut fields);
-    fields.retain(|var| type_in_sources(sources, var) != Type::Tag);
+    fields.retain(|var| !is_tag(sources, var));
     fields.sort();
     fields.dedup();
     let conditions = fields.iter().take(FIELDS_MAX).map(|var| is_present(var));

@@ -147,7 +147,11 @@ impl ResolvedSelect {
                 let sources = self.sources.iter().filter(|source| is_named(source, measurement));
                 let kinds = sources.map(|source| type_in_sources(std::slice::from_ref(source), &local));
                 let kind = kinds.fold(Type::Unknown, Type::promote);
-                (is_qualified, var.data_type) = (true, data_type(kind));
+                is_qualified = true;
+                // `::field` never means a tag.
+                if var.data_type != Some(DataType::AnyField) || !matches!(kind, Type::Unknown | Type::Tag) {
+                    var.data_type = data_type(kind);
+                }
                 has_field |= kind != Type::Unknown;
             });
             let is_unqualified = has_reference && !is_qualified && !self.has_only_tags(&field.expr);

@@ -204,16 +204,21 @@ async fn stray_qualified_names<D: DataSource>(
     Ok(names)
 }
 
-/// Adds `::tag` to each name in a `CASE` that the time range lacks, if it is a tag at other times and never a
-/// field. It is then the empty string, as it is in a longer time range.
+/// Adds `::tag` to each name in a `CASE` that the time range lacks, if it is a tag at other times. It is then
+/// the empty string, as it is in a longer time range. Fails if it has also been a field.
 async fn cast_absent_tags<D: DataSource>(
     source: &D,
     select: &mut ResolvedSelect,
     limits: &Limits,
 ) -> Result<()> {
+    #[derive(Default)]
+    struct Stored {
+        as_tag: bool,
+        as_field: bool,
+    }
     let (mut kinds, yield_budget) = (BTreeMap::new(), YieldBudget::new());
     select.cast_unknown_names_in_cases(&mut |measurement, name| {
-        kinds.insert((measurement.map(str::to_owned), name.to_owned()), Type::Unknown);
+        kinds.insert((measurement.map(str::to_owned), name.to_owned()), Stored::default());
         false
     });
     if kinds.is_empty() {
@@ -229,13 +234,21 @@ async fn cast_absent_tags<D: DataSource>(
             }
             for ((measurement, name), kind) in &mut kinds {
                 if measurement.as_ref().is_none_or(|it| it.as_bytes() == schema.measurement) {
-                    *kind = kind.promote(type_in_schema(&schema, name));
+                    kind.as_tag |=
+                        schema.tag_keys.binary_search_by(|it| it.as_slice().cmp(name.as_bytes())).is_ok();
+                    kind.as_field |= !matches!(type_in_schema(&schema, name), Type::Unknown | Type::Tag);
                 }
             }
         }
     }
+    if let Some(((_, name), _)) = kinds.iter().find(|(_, kind)| kind.as_tag && kind.as_field) {
+        return Err(QueryError::statement(format!(
+            "{name} in CASE is absent from the time range, and has been both a tag and a field; add ::tag or \
+             ::field to it"
+        )));
+    }
     select.cast_unknown_names_in_cases(&mut |measurement, name| {
-        kinds.get(&(measurement.map(str::to_owned), name.to_owned())) == Some(&Type::Tag)
+        kinds.get(&(measurement.map(str::to_owned), name.to_owned())).is_some_and(|kind| kind.as_tag)
     });
     Ok(())
 }

@@ -34,7 +34,7 @@ fn ambiguous_earlier_types_need_a_cast() {
     };
     for (select, filter, expected) in [
         ("last(s) FROM m", "", "write s::integer or s::string"),
-        ("last(s::field) FROM m", "", "s has several types"),
+        ("last(s::field) FROM m", "", "s::string in place of ::field"),
         ("last(/^s/) FROM m", "", "replace the wildcard"),
         ("last(m.s), last(o.w) FROM m, o", "", r#"write \"m.s\"::integer or"#),
         ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has several types"),
@@ -243,12 +243,13 @@ fn tag_that_the_time_range_lacks_is_empty_in_a_case() {
 #[test]
 fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
     let source = source(
-        "m,s=on,t=5,n.v=x,k=a,x=a v=1 10\nm s=\"on\",t=5 604810\nm v=2 2592070\nn,h=a v=3 2592070\nn x=1 10",
-        "m,h=a,other=a v=1 10",
+        "m,s=on,t=5,n.v=x,k=a,x=a,j=a v=1 10\nm s=\"on\",t=5 604810\n\
+         m v=2 2592070\nn,h=a v=3 2592070\nn x=1 10",
+        "m,h=a,other=a v=1 10\nm j=1 10",
     );
     for (select, filter, expected) in [
         ("sum(CASE WHEN other = '' THEN v END) FROM m", "", "[[2592000,2"),
-        ("sum(CASE WHEN t > 1 THEN t ELSE v END) FROM m", "", "[[2592000,2"),
+        ("sum(CASE WHEN t::field > 1 THEN t::field ELSE v END) FROM m", "", "[[2592000,2"),
         ("CASE WHEN max(k) > 1 THEN max(k) ELSE max(v) END FROM m", "", "[[2592000,2"),
         ("v, k * 2, CASE WHEN k = '' THEN v END FROM m", "", "[[2592070,2,null,2"),
         ("sum(v), sum(CASE WHEN k = '' THEN v END) FROM m", "AND s != 'x'", EMPTY),
@@ -256,6 +257,9 @@ fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
         ("sum(CASE WHEN h::field != 'x' THEN v ELSE 0 END) FROM n", "", "[[2592000,0"),
         ("sum(n.v) + sum(CASE WHEN m.x = '' AND h = '' THEN m.v END) FROM m, n", "", "[[2592000,5"),
         ("sum(v) FROM m", "HAVING sum(CASE WHEN k = '' THEN v END) > 1", "[[2592000,2"),
+        ("sum(CASE WHEN h::tag = 'a' OR h::field = 'a' THEN 1 END) FROM n", "", EMPTY),
+        ("sum(CASE WHEN m.s::field != 'x' THEN 9 ELSE m.v END) FROM m, n", "", "[[2592000,2"),
+        ("sum(CASE WHEN n.h::field != 'x' THEN 9 ELSE n.v END) FROM m, n", "", "[[2592000,3"),
         ("sum(v) AS k FROM m", "HAVING CASE WHEN k > 1 THEN 1 END = 1", "[[2592000,2"),
     ] {
         assert_eq!(
@@ -263,5 +267,21 @@ fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
             expected,
             "{select}"
         );
+    }
+    for (name, from) in [("t", "m"), ("j", "m"), ("x", "m, n")] {
+        let query = format!("SELECT sum(CASE WHEN {name} = '' THEN v END) FROM {from} WHERE time >= 30d");
+        assert!(values(&source, &query).contains("both a tag and a field"), "{query}");
+    }
+}
+
+#[test]
+fn documented_conditions_test_both_a_tag_and_a_field() {
+    let source = source("m,s=on v=1 10\nm,s=off v=2 20\nm s=\"on\",v=3 2592010\nm s=\"off\",v=4 2592070", "");
+    for (condition, expected) in [
+        ("(s::tag = 'on' OR s::field = 'on')", "[[2591940,1],[2592000,3],[2592060,3"),
+        ("(s::tag NOT IN ('', 'on') OR s::field != 'on')", "[[2591940,2],[2592000,2],[2592060,4"),
+    ] {
+        let rest = "time >= 30d - 1m AND time < 30d + 2m GROUP BY time(1m) fill(carry)";
+        assert_eq!(values(&source, &format!("SELECT last(v) FROM m WHERE {condition} AND {rest}")), expected);
     }
 }
