@@ -308,6 +308,11 @@ pub(super) fn check_cases(condition: &Expr, resolve: &dyn Fn(&VarRef) -> Type) -
 }
 
 fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
+    // `::field` never means a tag. Outside a `CASE`, the type check follows InfluxDB in overlooking this.
+    let resolve = &|var: &VarRef| match resolve(var) {
+        Type::Tag if var.data_type == Some(DataType::AnyField) => Type::Unknown,
+        kind => kind,
+    };
     let mut types = Vec::new();
     for [condition, _] in args.as_chunks().0 {
         let is_condition =

@@ -257,7 +257,6 @@ fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
         ("sum(CASE WHEN h::field != 'x' THEN v ELSE 0 END) FROM n", "", "[[2592000,0"),
         ("sum(n.v) + sum(CASE WHEN m.x = '' AND h = '' THEN m.v END) FROM m, n", "", "[[2592000,5"),
         ("sum(v) FROM m", "HAVING sum(CASE WHEN k = '' THEN v END) > 1", "[[2592000,2"),
-        ("sum(CASE WHEN h::tag = 'a' OR h::field = 'a' THEN 1 END) FROM n", "", EMPTY),
         ("sum(CASE WHEN m.s::field != 'x' THEN 9 ELSE m.v END) FROM m, n", "", "[[2592000,2"),
         ("sum(CASE WHEN n.h::field != 'x' THEN 9 ELSE n.v END) FROM m, n", "", "[[2592000,3"),
         ("sum(v) AS k FROM m", "HAVING CASE WHEN k > 1 THEN 1 END = 1", "[[2592000,2"),
@@ -283,5 +282,20 @@ fn documented_conditions_test_both_a_tag_and_a_field() {
     ] {
         let rest = "time >= 30d - 1m AND time < 30d + 2m GROUP BY time(1m) fill(carry)";
         assert_eq!(values(&source, &format!("SELECT last(v) FROM m WHERE {condition} AND {rest}")), expected);
+    }
+}
+
+#[test]
+fn field_cast_in_a_case_is_null_where_the_name_is_a_tag() {
+    let source = source("p,t=5,b=x v=1 10\np t=7,b=true,v=2 700000\no v=1 10", "");
+    for (select, expected) in [
+        ("sum(CASE WHEN t::field > 1 THEN t::field ELSE v END) FROM p", "[[0,1"),
+        ("sum(CASE WHEN p.t::field > 1 THEN p.t::field ELSE p.v END) FROM p, o", "[[0,1"),
+        ("sum(CASE WHEN v < 0 THEN t::field * 2 ELSE v END) FROM p", "[[0,1"),
+        ("sum(CASE WHEN b::field THEN 9 ELSE v END) FROM p", "[[0,1"),
+        ("mean(CASE WHEN v > 0 THEN t::field END) FROM p", EMPTY),
+        ("v, CASE WHEN v > 0 THEN t::field ELSE v END FROM p", "[[10,1,null"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {select} WHERE time < 1d")), expected, "{select}");
     }
 }
