@@ -211,10 +211,11 @@ async fn cast_absent_tags<D: DataSource>(
     select: &mut ResolvedSelect,
     limits: &Limits,
 ) -> Result<()> {
+    /// A measurement that has the name as a tag, and one that has it as a field.
     #[derive(Default)]
     struct Stored {
-        as_tag: bool,
-        as_field: bool,
+        as_tag: Option<String>,
+        as_field: Option<String>,
     }
     let (mut kinds, yield_budget) = (BTreeMap::new(), YieldBudget::new());
     select.cast_unknown_names_in_cases(&mut |measurement, name| {
@@ -234,21 +235,29 @@ async fn cast_absent_tags<D: DataSource>(
             }
             for ((measurement, name), kind) in &mut kinds {
                 if measurement.as_ref().is_none_or(|it| it.as_bytes() == schema.measurement) {
-                    kind.as_tag |=
-                        schema.tag_keys.binary_search_by(|it| it.as_slice().cmp(name.as_bytes())).is_ok();
-                    kind.as_field |= !matches!(type_in_schema(&schema, name), Type::Unknown | Type::Tag);
+                    let place = || String::from_utf8_lossy(&schema.measurement).into_owned();
+                    if schema.tag_keys.binary_search_by(|it| it.as_slice().cmp(name.as_bytes())).is_ok() {
+                        kind.as_tag.get_or_insert_with(place);
+                    }
+                    if !matches!(type_in_schema(&schema, name), Type::Unknown | Type::Tag) {
+                        kind.as_field.get_or_insert_with(place);
+                    }
                 }
             }
         }
     }
-    if let Some(((_, name), _)) = kinds.iter().find(|(_, kind)| kind.as_tag && kind.as_field) {
-        return Err(QueryError::statement(format!(
-            "{name} in CASE is absent from the time range, and has been both a tag and a field; add ::tag or \
-             ::field to it"
-        )));
+    for ((_, name), kind) in &kinds {
+        if let Stored { as_tag: Some(as_tag), as_field: Some(as_field) } = kind {
+            return Err(QueryError::statement(format!(
+                "{name} in CASE is absent from the time range; across all retention policies, it is a tag in \
+                 {as_tag} and a field in {as_field}, so add ::tag or ::field to it"
+            )));
+        }
     }
     select.cast_unknown_names_in_cases(&mut |measurement, name| {
-        kinds.get(&(measurement.map(str::to_owned), name.to_owned())).is_some_and(|kind| kind.as_tag)
+        kinds
+            .get(&(measurement.map(str::to_owned), name.to_owned()))
+            .is_some_and(|kind| kind.as_tag.is_some())
     });
     Ok(())
 }

@@ -269,7 +269,7 @@ fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
     }
     for (name, from) in [("t", "m"), ("j", "m"), ("x", "m, n")] {
         let query = format!("SELECT sum(CASE WHEN {name} = '' THEN v END) FROM {from} WHERE time >= 30d");
-        assert!(values(&source, &query).contains("both a tag and a field"), "{query}");
+        assert!(values(&source, &query).contains("add ::tag or ::field"), "{query}");
     }
 }
 
@@ -315,4 +315,11 @@ fn case_argument_that_tests_a_tag_and_its_field_needs_another_field() {
             assert_eq!(count(&format!("AND {prefix}v = {prefix}v")), expected, "{from} {filter}");
         }
     }
+}
+
+#[test]
+fn absent_name_error_shows_where_it_was_a_field() {
+    let source = source("m,z=a v=1 10\nm v=2 2592070\nn v=3 2592070", "n z=1 10");
+    let query = "SELECT sum(CASE WHEN z = '' THEN v END) FROM m, n WHERE time >= 30d";
+    assert!(values(&source, query).contains("a tag in m and a field in n"), "{}", values(&source, query));
 }
