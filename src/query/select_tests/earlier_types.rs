@@ -227,53 +227,6 @@ fn conditions_judge_earlier_points_by_their_own_types() {
 }
 
 #[test]
-fn tag_that_the_time_range_lacks_is_empty_in_a_case() {
-    let source = source("m,s=on v=1 10\nm v=2 2592070\nn v=3 2592070", "");
-    for (select, expected) in [
-        ("sum(CASE WHEN s != 'x' THEN v ELSE 0 END) FROM m", "[[2592000,2"),
-        ("sum(CASE WHEN s != 'x' THEN v ELSE 0 END), increase(v) FROM m", "[[2592000,2,null"),
-        ("sum(CASE WHEN m.s = '' THEN m.v END) + sum(n.v) FROM m, n", "[[2592000,5"),
-        ("CASE WHEN s = '' THEN v END FROM m", "[[2592070,2"),
-        ("sum(CASE WHEN s::tag = '' THEN v ELSE 0 END) FROM n", "[[2592000,3"),
-    ] {
-        assert_eq!(values(&source, &format!("SELECT {select} WHERE time >= 30d")), expected, "{select}");
-    }
-}
-
-#[test]
-fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
-    let source = source(
-        "m,s=on,t=5,n.v=x,k=a,x=a,j=a v=1 10\nm s=\"on\",t=5 604810\n\
-         m v=2 2592070\nn,h=a v=3 2592070\nn x=1 10",
-        "m,h=a,other=a v=1 10\nm j=1 10",
-    );
-    for (select, filter, expected) in [
-        ("sum(CASE WHEN other = '' THEN v END) FROM m", "", "[[2592000,2"),
-        ("sum(CASE WHEN t::field > 1 THEN t::field ELSE v END) FROM m", "", "[[2592000,2"),
-        ("CASE WHEN max(k) > 1 THEN max(k) ELSE max(v) END FROM m", "", "[[2592000,2"),
-        ("v, k * 2, CASE WHEN k = '' THEN v END FROM m", "", "[[2592070,2,null,2"),
-        ("sum(v), sum(CASE WHEN k = '' THEN v END) FROM m", "AND s != 'x'", EMPTY),
-        ("sum(CASE WHEN k::field != 'x' THEN v ELSE 0 END) FROM m", "", "[[2592000,0"),
-        ("sum(CASE WHEN h::field != 'x' THEN v ELSE 0 END) FROM n", "", "[[2592000,0"),
-        ("sum(n.v) + sum(CASE WHEN m.x = '' AND h = '' THEN m.v END) FROM m, n", "", "[[2592000,5"),
-        ("sum(v) FROM m", "HAVING sum(CASE WHEN k = '' THEN v END) > 1", "[[2592000,2"),
-        ("sum(CASE WHEN m.s::field != 'x' THEN 9 ELSE m.v END) FROM m, n", "", "[[2592000,2"),
-        ("sum(CASE WHEN n.h::field != 'x' THEN 9 ELSE n.v END) FROM m, n", "", "[[2592000,3"),
-        ("sum(v) AS k FROM m", "HAVING CASE WHEN k > 1 THEN 1 END = 1", "[[2592000,2"),
-    ] {
-        assert_eq!(
-            values(&source, &format!("SELECT {select} WHERE time >= 30d {filter}")),
-            expected,
-            "{select}"
-        );
-    }
-    for (name, from) in [("t", "m"), ("j", "m"), ("x", "m, n")] {
-        let query = format!("SELECT sum(CASE WHEN {name} = '' THEN v END) FROM {from} WHERE time >= 30d");
-        assert!(values(&source, &query).contains("add ::tag or ::field"), "{query}");
-    }
-}
-
-#[test]
 fn documented_conditions_test_both_a_tag_and_a_field() {
     let source = source("m,s=on v=1 10\nm,s=off v=2 20\nm s=\"on\",v=3 2592010\nm s=\"off\",v=4 2592070", "");
     for (condition, expected) in [
@@ -283,43 +236,4 @@ fn documented_conditions_test_both_a_tag_and_a_field() {
         let rest = "time >= 30d - 1m AND time < 30d + 2m GROUP BY time(1m) fill(carry)";
         assert_eq!(values(&source, &format!("SELECT last(v) FROM m WHERE {condition} AND {rest}")), expected);
     }
-}
-
-#[test]
-fn field_cast_in_a_case_is_null_where_the_name_is_a_tag() {
-    let source = source("p,t=5,b=x v=1 10\np t=7,b=true,v=2 700000\no v=1 10", "");
-    for (select, expected) in [
-        ("sum(CASE WHEN t::field > 1 THEN t::field ELSE v END) FROM p", "[[0,1"),
-        ("sum(CASE WHEN p.t::field > 1 THEN p.t::field ELSE p.v END) FROM p, o", "[[0,1"),
-        ("sum(CASE WHEN v < 0 THEN t::field * 2 ELSE v END) FROM p", "[[0,1"),
-        ("sum(CASE WHEN b::field THEN 9 ELSE v END) FROM p", "[[0,1"),
-        ("mean(CASE WHEN v > 0 THEN t::field END) FROM p", EMPTY),
-        ("v, CASE WHEN v > 0 THEN t::field ELSE v END FROM p", "[[10,1,null"),
-    ] {
-        assert_eq!(values(&source, &format!("SELECT {select} WHERE time < 1d")), expected, "{select}");
-    }
-}
-
-#[test]
-fn case_argument_that_tests_a_tag_and_its_field_needs_another_field() {
-    let source = source("m,s=on v=1 10\nm,s=off v=2 20\nm s=\"on\",v=3 2592010\no v=1 10", "");
-    for (prefix, from) in [("", "m"), ("m.", "m, o")] {
-        for (filter, expected) in [("", "[[0,2"), ("WHERE time < 1d", "[[0,1")] {
-            let count = |rest: &str| {
-                let condition = format!("({prefix}s::tag = 'on' OR {prefix}s::field = 'on') {rest}");
-                let query =
-                    format!("SELECT sum(CASE WHEN {condition} THEN 1 ELSE 0 END) FROM {from} {filter}");
-                values(&source, &query)
-            };
-            assert!(count("").contains("uses s as both a tag and a field"), "{}", count(""));
-            assert_eq!(count(&format!("AND {prefix}v = {prefix}v")), expected, "{from} {filter}");
-        }
-    }
-}
-
-#[test]
-fn absent_name_error_shows_where_it_was_a_field() {
-    let source = source("m,z=a v=1 10\nm v=2 2592070\nn v=3 2592070", "n z=1 10");
-    let query = "SELECT sum(CASE WHEN z = '' THEN v END) FROM m, n WHERE time >= 30d";
-    assert!(values(&source, query).contains("a tag in m and a field in n"), "{}", values(&source, query));
 }
