@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_influxql::ast::{BinaryOp, CASE, Call, DataType, Expr, Field, VarRef};
 
-use super::columns::expr_text;
+use super::columns::{expr_text, field_name, output_fields};
+use super::compile::CompiledSource;
 use super::rewrite::{ResolvedSelect, ResolvedSource, is_named, type_in_sources};
 use super::types::{Type, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
+use super::wildcards::has_wildcard;
 use crate::error::{QueryError, Result};
 
 /// Bounds the depth of the condition that [`raw_argument`] adds.
@@ -58,6 +60,42 @@ impl ResolvedSelect {
             });
         }
         (self.fields, self.compiled.statement.having) = (fields, having);
+    }
+
+    /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because this query groups by
+    /// them. Fails for a name that no source can supply, which would be null in every row.
+    pub(super) fn cast_grouped_tags_in_cases(&mut self) -> Result<()> {
+        if !self.reads_subquery() {
+            return Ok(());
+        }
+        let (grouped, columns) = (BTreeSet::from_iter(self.dimensions.clone()), self.subquery_columns());
+        let mut missing = None;
+        self.cast_unknown_names_in_cases(&mut |_, name| {
+            if !grouped.contains(name) && columns.as_ref().is_some_and(|columns| !columns.contains(name)) {
+                missing.get_or_insert_with(|| name.to_owned());
+            }
+            grouped.contains(name)
+        });
+        missing.map_or(Ok(()), |name| {
+            Err(QueryError::statement(format!(
+                "{name} in CASE is not returned by a subquery; select it there, or add it to the GROUP BY of \
+                 the query with the CASE if it is a tag"
+            )))
+        })
+    }
+
+    /// Returns the columns of all sources, or `None` if they depend on the stored data.
+    fn subquery_columns(&self) -> Option<BTreeSet<String>> {
+        let mut columns = BTreeSet::new();
+        for source in &self.compiled.sources {
+            match source {
+                CompiledSource::Subquery(inner) if !has_wildcard(inner) => {
+                    columns.extend(output_fields(&inner.statement).iter().map(field_name));
+                }
+                _ => return None,
+            }
+        }
+        Some(columns)
     }
 
     /// Returns `None` unless `case` is a `CASE`. Skips the arguments of functions such as `mean`.

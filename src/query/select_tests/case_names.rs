@@ -87,3 +87,43 @@ fn absent_name_error_shows_where_it_was_a_field() {
     let query = "SELECT sum(CASE WHEN z = '' THEN v END) FROM m, n WHERE time >= 30d";
     assert!(values(&source, query).contains("a tag in m and a field in n"), "{}", values(&source, query));
 }
+
+#[test]
+fn case_over_a_subquery_sees_the_tags_that_it_groups_by() {
+    let source = source("a,host=x v=5,c=2 10\na,host=x v=5,c=4 20", "");
+    let sum = "sum(CASE WHEN host = 'x' THEN v ELSE 0 END)";
+    for (select, from, expected) in [
+        (sum, "(SELECT v FROM a)", "[[0,10"),
+        (sum, "(SELECT sum(v) AS v FROM a)", "[[0,10"),
+        (sum, "(SELECT v FROM (SELECT v FROM a))", "[[0,10"),
+        ("increase(CASE WHEN host = 'x' THEN c END)", "(SELECT c FROM a)", "[[0,2"),
+        ("CASE WHEN host = 'x' THEN v END", "(SELECT v FROM a)", "[[10,5],[20,5"),
+    ] {
+        let query = format!("SELECT {select} FROM {from} GROUP BY host");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+    let query = format!("SELECT sum(v) FROM (SELECT v FROM a) GROUP BY host HAVING {sum} > 1");
+    assert_eq!(values(&source, &query), "[[0,10");
+}
+
+#[test]
+fn case_rejects_a_name_that_no_subquery_can_return() {
+    let source = source("a,host=x v=5 10\na,host=x v=5 20", "");
+    let case = "CASE WHEN host = 'x' THEN v ELSE 0 END";
+    for query in [
+        format!("SELECT sum({case}) FROM (SELECT v FROM a)"),
+        format!("SELECT sum({case}) FROM (SELECT v FROM a) GROUP BY *"),
+        format!("SELECT sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a)) GROUP BY host"),
+    ] {
+        assert!(values(&source, &query).contains("host in CASE is not returned by a subquery"), "{query}");
+    }
+    for from in ["(SELECT v, host FROM a)", "(SELECT v FROM a GROUP BY host)", "(SELECT * FROM a)"] {
+        assert_eq!(values(&source, &format!("SELECT sum({case}) FROM {from}")), "[[0,10", "{from}");
+        let query = format!("SELECT sum({case}) FROM {from} WHERE time > 30d");
+        assert_eq!(values(&source, &query), EMPTY, "{from}");
+    }
+    for from in ["(SELECT v, rare FROM a)", "(SELECT * FROM a)", "(SELECT v FROM a), missing"] {
+        let query = format!("SELECT sum(CASE WHEN rare > 0 THEN 0 ELSE v END) FROM {from}");
+        assert_eq!(values(&source, &query), "[[0,10", "{from}");
+    }
+}
