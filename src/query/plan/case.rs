@@ -62,8 +62,8 @@ impl ResolvedSelect {
         (self.fields, self.compiled.statement.having) = (fields, having);
     }
 
-    /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because this query groups by
-    /// them. Fails for a name that no source can supply, which would be null in every row.
+    /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because this query groups
+    /// by them. Fails for a name that no source can supply, which would be null in every row.
     pub(super) fn cast_grouped_tags_in_cases(&mut self) -> Result<()> {
         if !self.reads_subquery() {
             return Ok(());
