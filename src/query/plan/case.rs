@@ -124,20 +124,11 @@ pub(super) fn raw_argument(argument: &Expr, sources: &[ResolvedSource]) -> Resul
     if argument.arguments_of(CASE).is_none_or(<[Expr]>::is_empty) {
         return Ok(argument.clone());
     }
-    let mut refs = Vec::new();
-    collect_refs(argument, &mut refs);
-    let (tags, mut fields): (Vec<_>, Vec<_>) = refs.into_iter().partition(|var| is_tag(sources, var));
+    let mut fields = Vec::new();
+    collect_refs(argument, &mut fields);
+    fields.retain(|var| !is_tag(sources, var));
     fields.sort();
     fields.dedup();
-    // The points that have the tag would be skipped, because they lack the field of that name.
-    let tags = BTreeSet::from_iter(tags.iter().map(|var| &var.name));
-    if let Some(field) = fields.first().filter(|_| fields.iter().all(|var| tags.contains(&var.name))) {
-        return Err(QueryError::statement(format!(
-            "CASE in a function uses {} as both a tag and a field, so it needs another field that all the \
-             points have; for a field v, add AND v = v to a condition",
-            field.name
-        )));
-    }
     let conditions = fields.iter().take(FIELDS_MAX).map(|var| is_present(var));
     match conditions.reduce(|left, right| Expr::binary(BinaryOp::Or, left, right)) {
         Some(condition) if fields.len() <= FIELDS_MAX => {

@@ -65,19 +65,15 @@ fn field_cast_in_a_case_is_null_where_the_name_is_a_tag() {
 }
 
 #[test]
-fn case_argument_that_tests_a_tag_and_its_field_needs_another_field() {
-    let source = source("m,s=on v=1 10\nm,s=off v=2 20\nm s=\"on\",v=3 2592010\no v=1 10", "");
-    for (prefix, from) in [("", "m"), ("m.", "m, o")] {
-        for (filter, expected) in [("", "[[0,2"), ("WHERE time < 1d", "[[0,1")] {
-            let count = |rest: &str| {
-                let condition = format!("({prefix}s::tag = 'on' OR {prefix}s::field = 'on') {rest}");
-                let query =
-                    format!("SELECT sum(CASE WHEN {condition} THEN 1 ELSE 0 END) FROM {from} {filter}");
-                values(&source, &query)
-            };
-            assert!(count("").contains("uses s as both a tag and a field"), "{}", count(""));
-            assert_eq!(count(&format!("AND {prefix}v = {prefix}v")), expected, "{from} {filter}");
-        }
+fn case_argument_can_use_a_tag_and_a_field_of_one_name() {
+    let source = source(
+        "m,s=on v=1 10\nm,s=off v=2 20\nm s=\"on\",v=3 2592010\nb,n=hi n=5 10\nb,n=lo n=1 20\nb,n=hi n=7 30",
+        "",
+    );
+    assert_eq!(values(&source, "SELECT sum(CASE WHEN n::tag = 'hi' THEN n::field END) FROM b"), "[[0,12");
+    let count = "sum(CASE WHEN (s::tag = 'on' OR s::field = 'on') AND v = v THEN 1 ELSE 0 END)";
+    for (filter, expected) in [("", "[[0,2"), ("WHERE time < 1d", "[[0,1")] {
+        assert_eq!(values(&source, &format!("SELECT {count} FROM m {filter}")), expected, "{filter}");
     }
 }
 
