@@ -9,6 +9,7 @@ use tidemark_influxql::ast::{Fill, SelectStatement};
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result};
 use super::exec::PlanStream;
+use super::plan::case_names::check_case_names;
 use super::plan::compile::compile;
 use super::plan::prune::prune_sources;
 use super::plan::rewrite::resolve;
@@ -38,6 +39,7 @@ pub(crate) async fn prepare<D: DataSource>(
 ) -> Result<(Plan, String)> {
     context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
+    check_case_names(&compiled, &[])?;
     context.query.yield_if_due().await?;
     let time_name = compiled.time_name.clone();
     let limits = context.query.limits();

@@ -6,10 +6,10 @@ use tidemark_influxql::ast::{CASE, DataType, Expr, VarRef};
 
 use super::case::has_case_argument;
 use super::columns::{field_name, output_fields};
-use super::compile::CompiledSource;
+use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
-use super::walk::replace_outermost;
+use super::walk::{collect_calls, replace_outermost};
 use super::wildcards::has_wildcard;
 use crate::error::{QueryError, Result};
 
@@ -38,40 +38,18 @@ impl ResolvedSelect {
         (self.fields, self.compiled.statement.having) = (fields, having);
     }
 
-    /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because this query groups
-    /// by them. Fails for a name that no source can supply, which would be null in every row.
-    pub(super) fn cast_grouped_tags_in_cases(&mut self) -> Result<()> {
+    /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because they inherit the
+    /// GROUP BY tags of their outer queries.
+    pub(super) fn cast_grouped_tags_in_cases(&mut self) {
         if !self.reads_subquery() {
-            return Ok(());
+            return;
         }
-        let (grouped, columns) = (BTreeSet::from_iter(self.dimensions.clone()), self.subquery_columns());
-        let mut missing = None;
+        let (columns, has_only_these) = (subquery_columns(&self.compiled), has_fixed_columns(&self.compiled));
+        let grouped = BTreeSet::from_iter(self.dimensions.clone());
+        // With fixed columns, `check_case_names` has rejected any other name that is not a GROUP BY tag.
         self.cast_unknown_names_in_cases(&mut |_, name| {
-            if !grouped.contains(name) && columns.as_ref().is_some_and(|columns| !columns.contains(name)) {
-                missing.get_or_insert_with(|| name.to_owned());
-            }
-            grouped.contains(name)
+            !columns.contains(name) && (has_only_these || grouped.contains(name))
         });
-        missing.map_or(Ok(()), |name| {
-            Err(QueryError::statement(format!(
-                "{name} in CASE is not returned by a subquery; select it there, or add it to the GROUP BY of \
-                 the query with the CASE if it is a tag"
-            )))
-        })
-    }
-
-    /// Returns the columns of all sources, or `None` if they depend on the stored data.
-    fn subquery_columns(&self) -> Option<BTreeSet<String>> {
-        let mut columns = BTreeSet::new();
-        for source in &self.compiled.sources {
-            match source {
-                CompiledSource::Subquery(inner) if !has_wildcard(inner) => {
-                    columns.extend(output_fields(&inner.statement).iter().map(field_name));
-                }
-                _ => return None,
-            }
-        }
-        Some(columns)
     }
 
     /// Returns `None` unless `case` is a `CASE`. Skips the arguments of functions such as `mean`.
@@ -92,4 +70,71 @@ impl ResolvedSelect {
         });
         Some(typed)
     }
+}
+
+/// Fails if a `CASE` in the query or its subqueries has a name that no source can supply, and that would be
+/// missing in every row. `outer_tags` has the GROUP BY tags of the outer queries.
+pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> Result<()> {
+    let tags = Vec::from_iter(outer_tags.iter().copied().chain(grouped_tags(select)));
+    subqueries(select).try_for_each(|inner| check_case_names(inner, &tags))?;
+    if !has_fixed_columns(select) {
+        return Ok(());
+    }
+    // Outside its functions, HAVING refers to output columns.
+    let mut columns = Vec::from_iter(select.statement.fields.iter().map(|field| &field.expr));
+    select.statement.having.iter().for_each(|having| collect_calls(having, &mut columns));
+    let mut operands = Vec::new();
+    for column in columns {
+        column.walk(&mut |expr| operands.extend(expr.arguments_of(CASE).unwrap_or_default()));
+    }
+    if operands.is_empty() {
+        return Ok(());
+    }
+    let mut known = subquery_columns(select);
+    known.extend(tags.into_iter().chain(subqueries(select).flat_map(grouped_tags)).map(str::to_owned));
+    let mut missing = None;
+    for operand in operands {
+        operand.walk(&mut |expr| match expr {
+            Expr::VarRef(var) if !var.is_time() && !known.contains(&var.name) => {
+                missing.get_or_insert(&var.name);
+            }
+            _ => {}
+        });
+    }
+    missing.map_or(Ok(()), |name| {
+        Err(QueryError::statement(format!(
+            "{name} in CASE is not returned by a subquery; for a tag, add it to the subquery's GROUP BY, and \
+             for a value, select it there and name it with AS"
+        )))
+    })
+}
+
+fn subqueries(select: &CompiledSelect) -> impl Iterator<Item = &CompiledSelect> {
+    select.sources.iter().filter_map(|source| match source {
+        CompiledSource::Subquery(inner) => Some(&**inner),
+        CompiledSource::Measurement(_) => None,
+    })
+}
+
+/// Returns the tags that GROUP BY lists by name.
+fn grouped_tags(select: &CompiledSelect) -> impl Iterator<Item = &str> {
+    select.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
+        Expr::VarRef(tag) => Some(tag.name.as_str()),
+        _ => None,
+    })
+}
+
+/// Returns whether the names that the sources supply are independent of the stored data.
+fn has_fixed_columns(select: &CompiledSelect) -> bool {
+    select.sources.iter().all(|it| matches!(it, CompiledSource::Subquery(inner) if !has_wildcard(inner)))
+}
+
+/// Returns the columns that the subqueries select by name.
+fn subquery_columns(select: &CompiledSelect) -> BTreeSet<String> {
+    let mut columns = BTreeSet::new();
+    for inner in subqueries(select) {
+        columns.extend(output_fields(&inner.statement).iter().map(field_name));
+        columns.extend(inner.date_parts.iter().map(|part| part.name().to_owned()));
+    }
+    columns
 }

@@ -13,7 +13,7 @@ mod ambiguity;
 pub(crate) mod arrange;
 pub(crate) mod calls;
 mod case;
-mod case_names;
+pub(crate) mod case_names;
 pub(crate) mod columns;
 pub(crate) mod combine;
 pub mod compile;

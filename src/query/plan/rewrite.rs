@@ -172,7 +172,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
         }
         let mut select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         select.reject_ambiguous_names(&settled.conflicts).await?;
-        select.cast_grouped_tags_in_cases()?;
+        select.cast_grouped_tags_in_cases();
         cast_absent_tags(source, &mut select, limits).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),

@@ -5,6 +5,7 @@ use hashbrown::HashSet;
 use tidemark_influxql::ast::{CASE, Dimension, Expr, SelectStatement, Source};
 
 use super::arrange::unknown_column;
+use super::case_names::check_case_names;
 use super::combine::check_column;
 use super::compile::{CompiledSelect, CompiledSource, compile};
 use super::date_part::DATE_PART;
@@ -16,7 +17,8 @@ use crate::error::Result;
 /// InfluxDB accepts such continuous queries. Fails for a misuse in any other statement.
 pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<Option<String>> {
     let is_new_function = |name: &str| name == DATE_PART || is_counter_function(name);
-    match compile(statement, now).and_then(|compiled| check_select(&compiled, &[])) {
+    let check = |compiled| check_select(&compiled, &[]).and_then(|()| check_case_names(&compiled, &[]));
+    match compile(statement, now).and_then(check) {
         Ok(()) => Ok(None),
         Err(error) if statement.has_extended_clauses() || calls(statement, &|name| name == CASE) => {
             Err(error)

@@ -84,42 +84,78 @@ fn absent_name_error_shows_where_it_was_a_field() {
     assert!(values(&source, query).contains("a tag in m and a field in n"), "{}", values(&source, query));
 }
 
+fn two_hosts() -> MemorySource {
+    source("a,host=x v=5,c=2 10\na,host=x v=5,c=4 20\na,host=y v=1,c=1 10\na,host=y v=2,c=9 20", "")
+}
+
 #[test]
 fn case_over_a_subquery_sees_the_tags_that_it_groups_by() {
-    let source = source("a,host=x v=5,c=2 10\na,host=x v=5,c=4 20", "");
-    let sum = "sum(CASE WHEN host = 'x' THEN v ELSE 0 END)";
-    for (select, from, expected) in [
-        (sum, "(SELECT v FROM a)", "[[0,10"),
-        (sum, "(SELECT sum(v) AS v FROM a)", "[[0,10"),
-        (sum, "(SELECT v FROM (SELECT v FROM a))", "[[0,10"),
-        ("increase(CASE WHEN host = 'x' THEN c END)", "(SELECT c FROM a)", "[[0,2"),
-        ("CASE WHEN host = 'x' THEN v END", "(SELECT v FROM a)", "[[10,5],[20,5"),
-    ] {
-        let query = format!("SELECT {select} FROM {from} GROUP BY host");
-        assert_eq!(values(&source, &query), expected, "{query}");
+    let source = two_hosts();
+    for host in ["host", "host::tag"] {
+        let case = format!("CASE WHEN {host} = 'x' THEN v ELSE 0 END");
+        for (select, expected) in [
+            (format!("sum({case}) FROM (SELECT v FROM a)"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("sum({case}) FROM (SELECT sum(v) AS v FROM a)"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("sum({case}) FROM (SELECT /^v/ FROM a)"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("sum({case}) FROM (SELECT v FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("increase({case}) FROM (SELECT c AS v FROM a)"), ["[[0,2]]", "[[0,0]]"]),
+            (format!("{case} FROM (SELECT v FROM a)"), ["[[10,5],[20,5]]", "[[10,0],[20,0]]"]),
+        ] {
+            let text = query_json(&source, &format!("SELECT {select} GROUP BY host"));
+            let result: serde_json::Value = serde_json::from_str(&text).expect("expected JSON");
+            let rows = [0, 1].map(|at| result["results"][0]["series"][at]["values"].to_string());
+            assert_eq!(rows, expected, "{select}: {text}");
+        }
+        let query = format!("SELECT sum(v) FROM (SELECT v FROM a) GROUP BY host HAVING sum({case}) > 1");
+        assert_eq!(values(&source, &query), "[[0,10");
     }
-    let query = format!("SELECT sum(v) FROM (SELECT v FROM a) GROUP BY host HAVING {sum} > 1");
-    assert_eq!(values(&source, &query), "[[0,10");
+}
+
+#[test]
+fn grouping_does_not_turn_a_column_of_a_subquery_into_a_tag() {
+    let query =
+        "SELECT sum(CASE WHEN rare > 1 THEN rare ELSE v END) FROM (SELECT v, rare FROM a) GROUP BY rare";
+    assert_eq!(values(&two_hosts(), query), "[[0,13");
 }
 
 #[test]
 fn case_rejects_a_name_that_no_subquery_can_return() {
-    let source = source("a,host=x v=5 10\na,host=x v=5 20", "");
     let case = "CASE WHEN host = 'x' THEN v ELSE 0 END";
-    for query in [
-        format!("SELECT sum({case}) FROM (SELECT v FROM a)"),
-        format!("SELECT sum({case}) FROM (SELECT v FROM a) GROUP BY *"),
-        format!("SELECT sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a)) GROUP BY host"),
+    for (query, name) in [
+        (format!("sum({case}) FROM (SELECT v FROM a)"), "host"),
+        (format!("sum({case}) FROM (SELECT v FROM a) GROUP BY *"), "host"),
+        (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a))"), "host"),
+        (format!("sum(v) FROM (SELECT v FROM a) HAVING sum({case}) > 1"), "host"),
+        ("sum(CASE WHEN host::tag = 'x' THEN v END) FROM (SELECT v FROM a)".to_owned(), "host"),
+        ("CASE WHEN max(v) > 1 THEN 1 END FROM (SELECT mean(v) FROM a GROUP BY host)".to_owned(), "v"),
     ] {
-        assert!(values(&source, &query).contains("host in CASE is not returned by a subquery"), "{query}");
+        let (query, error) =
+            (format!("SELECT {query}"), format!("{name} in CASE is not returned by a subquery"));
+        assert!(values(&two_hosts(), &query).contains(&error), "{query}");
+        let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
+        let checked = crate::plan::check_extensions(&statement, 0);
+        assert!(checked.is_err_and(|it| it.to_string().contains(&error)), "{query}");
     }
+}
+
+#[test]
+fn case_accepts_every_name_that_a_subquery_may_return() {
+    let source = two_hosts();
     for from in ["(SELECT v, host FROM a)", "(SELECT v FROM a GROUP BY host)", "(SELECT * FROM a)"] {
-        assert_eq!(values(&source, &format!("SELECT sum({case}) FROM {from}")), "[[0,10", "{from}");
-        let query = format!("SELECT sum({case}) FROM {from} WHERE time > 30d");
-        assert_eq!(values(&source, &query), EMPTY, "{from}");
+        let query = format!("SELECT sum(CASE WHEN host = 'x' THEN v ELSE 0 END) FROM {from}");
+        assert_eq!(values(&source, &query), "[[0,10", "{from}");
+        assert_eq!(values(&source, &format!("{query} WHERE time > 30d")), EMPTY, "{from}");
     }
     for from in ["(SELECT v, rare FROM a)", "(SELECT * FROM a)", "(SELECT v FROM a), missing"] {
         let query = format!("SELECT sum(CASE WHEN rare > 0 THEN 0 ELSE v END) FROM {from}");
-        assert_eq!(values(&source, &query), "[[0,10", "{from}");
+        assert_eq!(values(&source, &query), "[[0,13", "{from}");
+    }
+    for (select, expected) in [
+        ("sum(CASE WHEN host = 'x' THEN top END) FROM (SELECT top(v, host, 2) FROM a)", "[[0,5"),
+        ("sum(CASE WHEN date_part('second', time) = 10 THEN v END) FROM (SELECT v FROM a)", "[[0,6"),
+        ("sum(v) AS s FROM (SELECT v FROM a) HAVING CASE WHEN s > 1 THEN 1 END = 1", "[[0,13"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {select}")), expected, "{select}");
     }
 }
