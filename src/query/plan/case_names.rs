@@ -10,7 +10,6 @@ use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
 use super::walk::{collect_calls, replace_outermost};
-use super::wildcards::has_wildcard;
 use crate::error::{QueryError, Result};
 
 /// Decides whether a name is a tag. In a join, it also receives the measurement that the name is read from.
@@ -126,7 +125,7 @@ fn grouped_tags(select: &CompiledSelect) -> impl Iterator<Item = &str> {
 
 /// Returns whether the names that the sources supply are independent of the stored data.
 fn has_fixed_columns(select: &CompiledSelect) -> bool {
-    select.sources.iter().all(|it| matches!(it, CompiledSource::Subquery(inner) if !has_wildcard(inner)))
+    select.sources.iter().all(|it| matches!(it, CompiledSource::Subquery(inner) if !inner.has_wildcard()))
 }
 
 /// Returns the columns that the subqueries select by name.

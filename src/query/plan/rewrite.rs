@@ -19,7 +19,7 @@ use super::columns::field_name;
 use super::compile::{CompiledSelect, CompiledSource};
 use super::earlier_types::settled_schemas;
 use super::types::{Type, type_of};
-use super::wildcards::{expand, has_wildcard};
+use super::wildcards::expand;
 use crate::context::Limits;
 use crate::error::{QueryError, Result};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
@@ -139,7 +139,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
-                    if has_shards && has_wildcard(&compiled) {
+                    if has_shards && compiled.has_wildcard() {
                         add_database_wide_tags(
                             source,
                             &policy,

@@ -1,6 +1,6 @@
 //! Visits the parts of an expression that are evaluated on result rows.
 
-use tidemark_influxql::ast::{Expr, VarRef};
+use tidemark_influxql::ast::{BinaryOp, Expr, VarRef};
 
 use super::types::is_scalar_function;
 
@@ -53,5 +53,19 @@ pub(super) fn replace_outermost(expr: &mut Expr, replacement: &mut dyn FnMut(&Ex
             call.args.iter_mut().for_each(|argument| replace_outermost(argument, replacement));
         }
         _ => {}
+    }
+}
+
+/// Returns the wildcards and regexes that stand for names. The pattern after `=~` in a `CASE` does not.
+pub(crate) fn wildcards_in(expr: &Expr) -> Vec<&Expr> {
+    match expr {
+        Expr::Wildcard(_) | Expr::Regex(_) => vec![expr],
+        Expr::Call(call) => call.args.iter().flat_map(wildcards_in).collect(),
+        Expr::Binary(binary) if matches!(binary.op, BinaryOp::Matches | BinaryOp::NotMatches) => {
+            wildcards_in(&binary.left)
+        }
+        Expr::Binary(binary) => [wildcards_in(&binary.left), wildcards_in(&binary.right)].concat(),
+        Expr::Paren(inner) => wildcards_in(inner),
+        _ => Vec::new(),
     }
 }

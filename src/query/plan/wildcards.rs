@@ -9,23 +9,11 @@ use super::columns::{expr_text, field_name};
 use super::compile::CompiledSelect;
 use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource};
 use super::types::{Type, data_type};
+use super::walk::wildcards_in;
 use crate::error::{QueryError, Result};
 
 /// The approximate CPU cost of expanding a call such as `mean(*)` for one field, in nanoseconds.
 const EXPAND_CALL_NS: u64 = 400;
-
-fn is_wildcard_or_regex(expr: &Expr) -> bool {
-    matches!(expr, Expr::Wildcard(_) | Expr::Regex(_))
-}
-
-pub(super) fn has_wildcard(compiled: &CompiledSelect) -> bool {
-    let mut has_wildcard =
-        compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
-    for field in &compiled.statement.fields {
-        field.expr.walk(&mut |expr| has_wildcard |= is_wildcard_or_regex(expr));
-    }
-    has_wildcard
-}
 
 /// Returns the typed fields and the tag keys of all sources.
 async fn fields_and_tags(
@@ -81,12 +69,8 @@ pub(super) async fn expand(
     sources: Vec<ResolvedSource>,
     yield_budget: &YieldBudget,
 ) -> Result<ResolvedSelect> {
-    let mut field_wildcard = false;
-    for field in &compiled.statement.fields {
-        field.expr.walk(&mut |expr| field_wildcard |= is_wildcard_or_regex(expr));
-    }
-    let dimension_wildcard =
-        compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
+    let (field_wildcard, dimension_wildcard) =
+        (compiled.has_field_wildcard(), compiled.has_dimension_wildcard());
     let mut fields = compiled.statement.fields.clone();
     let mut dimensions: Vec<String> = Vec::new();
     let (mut field_types, mut tags) = Default::default();
@@ -194,18 +178,14 @@ async fn expand_field(
             }
         }
         Expr::Binary(_) | Expr::Paren(_) => {
-            let (mut wildcard, mut regex) = (false, false);
-            field.expr.walk(&mut |expr| {
-                wildcard |= matches!(expr, Expr::Wildcard(_));
-                regex |= matches!(expr, Expr::Regex(_));
-            });
-            if wildcard {
+            let wildcards = wildcards_in(&field.expr);
+            if wildcards.iter().any(|expr| matches!(expr, Expr::Wildcard(_))) {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with wildcard: {}",
                     expr_text(&field.expr)
                 )));
             }
-            if regex {
+            if !wildcards.is_empty() {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with regex field: {}",
                     expr_text(&field.expr)

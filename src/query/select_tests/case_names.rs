@@ -159,3 +159,17 @@ fn case_accepts_every_name_that_a_subquery_may_return() {
         assert_eq!(values(&source, &format!("SELECT {select}")), expected, "{select}");
     }
 }
+
+#[test]
+fn pattern_in_a_case_is_not_a_wildcard() {
+    let source = two_hosts();
+    for (select, expected) in [
+        ("100 * sum(CASE WHEN host =~ /x/ AND v > 0 THEN 1 ELSE 0 END) / count(v) FROM a", "[[0,50"),
+        ("sum(v), (sum(CASE WHEN host !~ /x/ THEN v END)), max(/c/) FROM a", "[[0,13,3,9"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {select}")), expected, "{select}");
+    }
+    let inner = "SELECT CASE WHEN host =~ /x/ THEN v END AS m FROM a";
+    let query = format!("SELECT sum(CASE WHEN host = 'x' THEN m END) FROM ({inner})");
+    assert!(values(&source, &query).contains("for a tag, add it to the subquery's GROUP BY"));
+}

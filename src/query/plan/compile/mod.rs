@@ -23,6 +23,7 @@ use super::columns::{column_names, output_fields};
 use super::condition::{self, Bounds, TimeContext, fold_constants};
 use super::date_part;
 use super::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
+use super::walk::wildcards_in;
 use crate::error::{QueryError, Result};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
@@ -63,11 +64,19 @@ impl CompiledSelect {
 
     /// Returns the names of the columns besides the time, or `None` if they depend on the data.
     pub fn column_names(&self) -> Option<Vec<String>> {
-        let mut has_wildcard = false;
-        for field in &self.statement.fields {
-            field.expr.walk(&mut |expr| has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
-        }
-        (!has_wildcard).then(|| column_names(&output_fields(&self.statement), None))
+        (!self.has_field_wildcard()).then(|| column_names(&output_fields(&self.statement), None))
+    }
+
+    pub(super) fn has_field_wildcard(&self) -> bool {
+        self.statement.fields.iter().any(|field| !wildcards_in(&field.expr).is_empty())
+    }
+
+    pub(super) fn has_dimension_wildcard(&self) -> bool {
+        self.statement.dimensions.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_)))
+    }
+
+    pub(super) fn has_wildcard(&self) -> bool {
+        self.has_field_wildcard() || self.has_dimension_wildcard()
     }
 }
 
