@@ -44,7 +44,7 @@ pub(crate) async fn prepare<D: DataSource>(
     let time_name = compiled.time_name.clone();
     let limits = context.query.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
-    let mut resolved = resolve(source, &limits, compiled).await?;
+    let mut resolved = resolve(source, &limits, compiled, &[]).await?;
     context.query.yield_if_due().await?;
     let plan = match plan(&resolved, &context.query, source.supports_extended_scans()).await {
         Err(QueryError::UnsupportedType(_)) => {

@@ -39,16 +39,14 @@ impl ResolvedSelect {
 
     /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because they inherit the
     /// GROUP BY tags of their outer queries.
-    pub(super) fn cast_grouped_tags_in_cases(&mut self) {
+    pub(super) fn cast_grouped_tags_in_cases(&mut self, outer_tags: &[&str]) {
         if !self.reads_subquery() {
             return;
         }
-        let (columns, has_only_these) = (subquery_columns(&self.compiled), has_fixed_columns(&self.compiled));
-        let grouped = BTreeSet::from_iter(self.dimensions.clone());
-        // With fixed columns, `check_case_names` has rejected any other name that is not a GROUP BY tag.
-        self.cast_unknown_names_in_cases(&mut |_, name| {
-            !columns.contains(name) && (has_only_these || grouped.contains(name))
-        });
+        let (columns, mut grouped) =
+            (subquery_columns(&self.compiled), BTreeSet::from_iter(self.dimensions.clone()));
+        grouped.extend(outer_tags.iter().map(|tag| (*tag).to_owned()));
+        self.cast_unknown_names_in_cases(&mut |_, name| grouped.contains(name) && !columns.contains(name));
     }
 
     /// Returns `None` unless `case` is a `CASE`. Skips the arguments of functions such as `mean`.
@@ -74,7 +72,7 @@ impl ResolvedSelect {
 /// Fails if a `CASE` in the query or its subqueries has a name that no source can supply, and that would be
 /// missing in every row. `outer_tags` has the GROUP BY tags of the outer queries.
 pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> Result<()> {
-    let tags = Vec::from_iter(outer_tags.iter().copied().chain(grouped_tags(select)));
+    let tags = Vec::from_iter(outer_tags.iter().copied().chain(select.named_tags()));
     subqueries(select).try_for_each(|inner| check_case_names(inner, &tags))?;
     if !has_fixed_columns(select) {
         return Ok(());
@@ -90,7 +88,9 @@ pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> 
         return Ok(());
     }
     let mut known = subquery_columns(select);
-    known.extend(tags.into_iter().chain(subqueries(select).flat_map(grouped_tags)).map(str::to_owned));
+    known.extend(
+        tags.into_iter().chain(subqueries(select).flat_map(CompiledSelect::named_tags)).map(str::to_owned),
+    );
     let mut missing = None;
     for operand in operands {
         operand.walk(&mut |expr| match expr {
@@ -102,8 +102,8 @@ pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> 
     }
     missing.map_or(Ok(()), |name| {
         Err(QueryError::statement(format!(
-            "{name} in CASE is not returned by a subquery; for a tag, add it to the subquery's GROUP BY, and \
-             for a value, select it there and name it with AS"
+            "{name} in CASE is not returned by a subquery; for a tag, add it to the subquery's GROUP BY, for \
+             a value, select it there and name it with AS, and for a string, use single quotes"
         )))
     })
 }
@@ -112,14 +112,6 @@ fn subqueries(select: &CompiledSelect) -> impl Iterator<Item = &CompiledSelect> 
     select.sources.iter().filter_map(|source| match source {
         CompiledSource::Subquery(inner) => Some(&**inner),
         CompiledSource::Measurement(_) => None,
-    })
-}
-
-/// Returns the tags that GROUP BY lists by name.
-fn grouped_tags(select: &CompiledSelect) -> impl Iterator<Item = &str> {
-    select.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
-        Expr::VarRef(tag) => Some(tag.name.as_str()),
-        _ => None,
     })
 }
 

@@ -101,11 +101,13 @@ pub(crate) fn resolve_policy<D: DataSource>(source: &D, measurement: &Measuremen
     source.resolve_policy(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }
 
-/// Resolves the sources and wildcards of a query and its subqueries.
+/// Resolves the sources and wildcards of a query and its subqueries. `outer_tags` has the GROUP BY tags of
+/// the outer queries.
 pub(crate) fn resolve<'a, D: DataSource>(
     source: &'a D,
     limits: &'a Limits,
     compiled: CompiledSelect,
+    outer_tags: &'a [&'a str],
 ) -> Pin<Box<dyn Future<Output = Result<ResolvedSelect>> + 'a>> {
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
@@ -114,11 +116,12 @@ pub(crate) fn resolve<'a, D: DataSource>(
             true => settled_schemas(source, &compiled, limits).await?,
             false => Default::default(),
         };
+        let tags = Vec::from_iter(outer_tags.iter().copied().chain(compiled.named_tags()));
         for (index, query_source) in compiled.sources.clone().into_iter().enumerate() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
                 CompiledSource::Subquery(inner) => {
-                    let inner = resolve(source, limits, CompiledSelect::clone(&inner)).await?;
+                    let inner = resolve(source, limits, CompiledSelect::clone(&inner), &tags).await?;
                     inner.check_extension_types()?;
                     sources.push(ResolvedSource::subquery(inner));
                 }
@@ -172,7 +175,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
         }
         let mut select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         select.reject_ambiguous_names(&settled.conflicts).await?;
-        select.cast_grouped_tags_in_cases();
+        select.cast_grouped_tags_in_cases(outer_tags);
         cast_absent_tags(source, &mut select, limits).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),

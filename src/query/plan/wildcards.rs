@@ -82,15 +82,7 @@ pub(super) async fn expand(
     if !field_types.is_empty() {
         candidates.extend(field_types);
         if !dimension_wildcard {
-            let grouped: BTreeSet<&str> = compiled
-                .statement
-                .dimensions
-                .iter()
-                .filter_map(|dimension| match &dimension.expr {
-                    Expr::VarRef(var) => Some(var.name.as_str()),
-                    _ => None,
-                })
-                .collect();
+            let grouped: BTreeSet<&str> = compiled.named_tags().collect();
             candidates.extend(
                 tags.iter().filter(|tag| !grouped.contains(tag.as_str())).map(|tag| (tag.clone(), Type::Tag)),
             );

@@ -99,6 +99,7 @@ fn case_over_a_subquery_sees_the_tags_that_it_groups_by() {
             (format!("sum({case}) FROM (SELECT /^v/ FROM a)"), ["[[0,10]]", "[[0,0]]"]),
             (format!("sum({case}) FROM (SELECT v FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
             (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
+            (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT /v/ FROM a))"), ["[[0,10]]", "[[0,0]]"]),
             (format!("increase({case}) FROM (SELECT c AS v FROM a)"), ["[[0,2]]", "[[0,0]]"]),
             (format!("{case} FROM (SELECT v FROM a)"), ["[[10,5],[20,5]]", "[[10,0],[20,0]]"]),
         ] {

@@ -67,6 +67,14 @@ impl CompiledSelect {
         (!self.has_field_wildcard()).then(|| column_names(&output_fields(&self.statement), None))
     }
 
+    /// Returns the tags that GROUP BY lists by name.
+    pub(super) fn named_tags(&self) -> impl Iterator<Item = &str> {
+        self.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
+            Expr::VarRef(tag) => Some(tag.name.as_str()),
+            _ => None,
+        })
+    }
+
     pub(super) fn has_field_wildcard(&self) -> bool {
         self.statement.fields.iter().any(|field| !wildcards_in(&field.expr).is_empty())
     }
