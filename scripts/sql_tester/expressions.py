@@ -7,6 +7,8 @@ from .data import SQL_TYPES, STRINGS, TAGS
 from .model import Expr, Kind, Precision
 from .oracle import PARTS, part_sql
 
+PATTERNS = ["^(a|east|ok)$", "(?i)^b", "st$", "t.", "^$", ".*"]
+
 
 def date_part(part: str, zone: str) -> Expr:
     return Expr(f"date_part('{part}', time)", part_sql(part, zone), "integer")
@@ -52,6 +54,11 @@ class Expressions:
         if operand.precision == Precision.APPROXIMATE:
             # No result is close enough to this threshold for rounding to matter.
             return combine(f"{{}} {random.choice('<>')} {random.randrange(30)}.0137", [operand])
+        if operand.kind == "string" and random.random() < 0.25:
+            pattern = random.choice(PATTERNS)
+            operator, negation = random.choice([("=~", ""), ("!~", "NOT ")])
+            sql = f"({negation}regexp_matches({{}}, '{pattern}'))"
+            return combine(f"{{}} {operator} /{pattern}/", [operand], sql=sql)
         if random.random() < 0.3:
             values = ", ".join(self.likely_value(operand) for _ in range(random.randint(1, 4)))
             return combine(f"{{}} {random.choice(['IN', 'NOT IN'])} ({values})", [operand])
