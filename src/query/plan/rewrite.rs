@@ -2,7 +2,7 @@
 //! determines types.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -117,6 +117,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
             false => Default::default(),
         };
         let tags = Vec::from_iter(outer_tags.iter().copied().chain(compiled.named_tags()));
+        let sort_tags = compiled.unselected_sort_names(&tags);
         for (index, query_source) in compiled.sources.clone().into_iter().enumerate() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -142,15 +143,13 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
-                    if has_shards && compiled.has_wildcard() {
-                        add_database_wide_tags(
-                            source,
-                            &policy,
-                            &measurement.name,
-                            &mut source_schemas,
-                            limits,
-                        )
-                        .await?;
+                    let has_wildcard = has_shards && compiled.has_wildcard();
+                    let sorted = absent_sort_tags(&sort_tags, &source_schemas);
+                    if has_wildcard || !sorted.is_empty() {
+                        let is_wanted = |tag: &[u8]| has_wildcard || sorted.contains(tag);
+                        let name = &measurement.name;
+                        add_database_wide_tags(source, &policy, name, &mut source_schemas, is_wanted, limits)
+                            .await?;
                     }
                     let unknown = unknown_names(compiled.condition.as_deref(), &source_schemas);
                     let mut fields_by_measurement = match unknown.is_empty() {
@@ -266,7 +265,15 @@ async fn cast_absent_tags<D: DataSource>(
     Ok(())
 }
 
-/// Adds the tag keys and matching measurements from the whole database to `schemas`.
+/// Returns the `names` that none of `schemas` has. Without a schema, there are no rows to sort.
+fn absent_sort_tags<'a>(names: &[&'a str], schemas: &[MeasurementSchema]) -> BTreeSet<&'a [u8]> {
+    let is_absent = |name: &&&str| {
+        !schemas.is_empty() && schemas.iter().all(|schema| type_in_schema(schema, name) == Type::Unknown)
+    };
+    names.iter().filter(is_absent).map(|name| name.as_bytes()).collect()
+}
+
+/// Adds the wanted tag keys and the matching measurements from the whole database to `schemas`.
 ///
 /// InfluxDB's index ignores retention policies, so wildcards and measurement regexes expand database-wide.
 /// Fields still come only from the queried retention policy and time range.
@@ -275,12 +282,16 @@ async fn add_database_wide_tags<D: DataSource>(
     policy: &PolicyName,
     name: &MeasurementName,
     schemas: &mut Vec<MeasurementSchema>,
+    is_wanted: impl Fn(&[u8]) -> bool,
     limits: &Limits,
 ) -> Result<()> {
     let matcher = MeasurementMatcher::new(name)?;
     let mut database_wide_schemas = database_schemas(source, policy, &matcher, limits).await?;
     database_wide_schemas.retain(|schema| matcher.matches(schema));
-    database_wide_schemas.iter_mut().for_each(|schema| schema.fields.clear());
+    for schema in &mut database_wide_schemas {
+        schema.fields.clear();
+        schema.tag_keys.retain(|tag| is_wanted(tag));
+    }
     merge_schemas(schemas, database_wide_schemas);
     Ok(())
 }

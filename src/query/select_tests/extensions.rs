@@ -291,3 +291,17 @@ fn nesting_does_not_multiply_the_work() {
     assert_eq!(nested(&["w"; 64].join(" + "), 6), format!("[[10,{}", 4 * 64i64.pow(6)));
     assert!(nested("increase(w) + rate(w)", 7).contains("more than 64 functions"));
 }
+
+#[test]
+fn rows_can_be_sorted_by_a_tag_that_the_time_range_lacks() {
+    let source = source("m,rack=r v=1,old=1 10\nm v=3 2592010\nm v=2 2592020", "m,other=a v=1 10");
+    let sorted = |column: &str, order: &str| {
+        values(&source, &format!("SELECT {column} FROM m WHERE time >= 30d ORDER BY {order}"))
+    };
+    assert_eq!(sorted("v", "rack"), "[[2592010,3],[2592020,2");
+    assert_eq!(sorted("v", "other DESC, v"), "[[2592020,2],[2592010,3");
+    assert_eq!(sorted("CASE WHEN rack =~ /r/ THEN 0 ELSE v END", "rack"), "[[2592010,3],[2592020,2");
+    for name in ["misspelled", "old"] {
+        assert!(sorted("v", name).contains("neither an output column nor a GROUP BY tag"), "{name}");
+    }
+}

@@ -13,6 +13,7 @@ mod extensions;
 
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
@@ -73,6 +74,18 @@ impl CompiledSelect {
             Expr::VarRef(tag) => Some(tag.name.as_str()),
             _ => None,
         })
+    }
+
+    /// Returns the names in a raw query's ORDER BY that are neither columns nor among the `grouped` tags.
+    pub(super) fn unselected_sort_names(&self, grouped: &[&str]) -> Vec<&str> {
+        if !self.is_raw || !self.statement.sorts_by_values() {
+            return Vec::new();
+        }
+        let columns = self.column_names().unwrap_or_default();
+        let mut known = HashSet::<&str>::from_iter(columns.iter().map(String::as_str));
+        known.extend(grouped.iter().copied().chain(["time", &self.time_name]));
+        let sorted = self.statement.sort_fields.iter().filter_map(|field| field.name.as_deref());
+        sorted.filter(|name| !known.contains(name)).collect()
     }
 
     pub(super) fn has_field_wildcard(&self) -> bool {
