@@ -9,11 +9,12 @@ use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{DataType, Expr, Field, VarRef};
 
 use super::columns::{column_names, expr_text, output_fields};
+use super::compile::CompiledSelect;
 use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
 use super::operators::{Arrangement, Operator, SortKey};
 use super::planner::Planner;
-use super::rewrite::{ResolvedSelect, ResolvedSource};
+use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::tree::{Output, Plan};
 use super::types::{Type, check_cases, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
@@ -25,6 +26,23 @@ impl ResolvedSelect {
         // SLIMIT is otherwise passed down to the scans, before a subquery has chosen its series.
         self.chooses_series()
             || ((statement.slimit, statement.soffset) != (0, 0) && self.has_choosing_subquery())
+    }
+
+    /// Returns the names in a raw query's ORDER BY that are not columns, GROUP BY tags or names in a source.
+    pub(super) fn unknown_sort_names(&self, outer_tags: &[&str]) -> Vec<String> {
+        let CompiledSelect { statement, is_raw, time_name, .. } = &self.compiled;
+        if !is_raw || !statement.sorts_by_values() || self.sources.is_empty() {
+            return Vec::new();
+        }
+        let columns = column_names(&self.fields, Some(time_name));
+        let is_unknown = |name: &String| {
+            name != "time"
+                && !columns.contains(name)
+                && !self.dimensions.contains(name)
+                && !outer_tags.contains(&name.as_str())
+                && type_in_sources(&self.sources, &VarRef::new(name)) == Type::Unknown
+        };
+        statement.sort_fields.iter().filter_map(|field| field.name.clone()).filter(is_unknown).collect()
     }
 
     fn chooses_series(&self) -> bool {
@@ -70,8 +88,10 @@ impl Planner<'_> {
         for name in
             sorted().filter(|name| compiled.is_raw && !names.contains(name) && !dimensions.contains(name))
         {
-            if inner.type_of(&Expr::var(name))? == Type::Tag {
-                inner.fields.push(Field { expr: Expr::var(name), alias: Some(name.clone()) });
+            let data_type = inner.absent_sort_tags.contains(name).then_some(DataType::Tag);
+            let expr = Expr::VarRef(VarRef { name: name.clone(), data_type });
+            if inner.type_of(&expr)? == Type::Tag {
+                inner.fields.push(Field { expr, alias: Some(name.clone()) });
             }
         }
         let is_used =

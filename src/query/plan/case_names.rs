@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use tidemark_influxql::ast::{CASE, DataType, Expr, VarRef};
 
 use super::case::has_case_argument;
-use super::columns::{field_name, output_fields};
 use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
@@ -44,7 +43,7 @@ impl ResolvedSelect {
             return;
         }
         let (columns, mut grouped) =
-            (subquery_columns(&self.compiled), BTreeSet::from_iter(self.dimensions.clone()));
+            (self.compiled.subquery_columns(), BTreeSet::from_iter(self.dimensions.clone()));
         grouped.extend(outer_tags.iter().map(|tag| (*tag).to_owned()));
         self.cast_unknown_names_in_cases(&mut |_, name| grouped.contains(name) && !columns.contains(name));
     }
@@ -73,7 +72,7 @@ impl ResolvedSelect {
 /// missing in every row. `outer_tags` has the GROUP BY tags of the outer queries.
 pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> Result<()> {
     let tags = Vec::from_iter(outer_tags.iter().copied().chain(select.named_tags()));
-    subqueries(select).try_for_each(|inner| check_case_names(inner, &tags))?;
+    select.subqueries().try_for_each(|inner| check_case_names(inner, &tags))?;
     if !has_fixed_columns(select) {
         return Ok(());
     }
@@ -87,9 +86,9 @@ pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> 
     if operands.is_empty() {
         return Ok(());
     }
-    let mut known = subquery_columns(select);
+    let mut known = select.subquery_columns();
     known.extend(
-        tags.into_iter().chain(subqueries(select).flat_map(CompiledSelect::named_tags)).map(str::to_owned),
+        tags.into_iter().chain(select.subqueries().flat_map(CompiledSelect::named_tags)).map(str::to_owned),
     );
     let mut missing = None;
     for operand in operands {
@@ -108,24 +107,7 @@ pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> 
     })
 }
 
-fn subqueries(select: &CompiledSelect) -> impl Iterator<Item = &CompiledSelect> {
-    select.sources.iter().filter_map(|source| match source {
-        CompiledSource::Subquery(inner) => Some(&**inner),
-        CompiledSource::Measurement(_) => None,
-    })
-}
-
 /// Returns whether the names that the sources supply are independent of the stored data.
 fn has_fixed_columns(select: &CompiledSelect) -> bool {
     select.sources.iter().all(|it| matches!(it, CompiledSource::Subquery(inner) if !inner.has_wildcard()))
-}
-
-/// Returns the columns that the subqueries select by name.
-fn subquery_columns(select: &CompiledSelect) -> BTreeSet<String> {
-    let mut columns = BTreeSet::new();
-    for inner in subqueries(select) {
-        columns.extend(output_fields(&inner.statement).iter().map(field_name));
-        columns.extend(inner.date_parts.iter().map(|part| part.name().to_owned()));
-    }
-    columns
 }

@@ -2,7 +2,7 @@
 //! determines types.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -45,6 +45,9 @@ pub(crate) struct ResolvedSelect {
     pub joined: Vec<String>,
     /// With `tz()`, the inclusive bounds of the shard groups that the query itself reads, if there are any.
     pub stored_range: Option<(i64, i64)>,
+    /// The tags in ORDER BY that the time range lacks. They are kept out of the schemas, where they would
+    /// change the meaning of other clauses.
+    pub absent_sort_tags: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -117,7 +120,6 @@ pub(crate) fn resolve<'a, D: DataSource>(
             false => Default::default(),
         };
         let tags = Vec::from_iter(outer_tags.iter().copied().chain(compiled.named_tags()));
-        let sort_tags = compiled.unselected_sort_names(&tags);
         for (index, query_source) in compiled.sources.clone().into_iter().enumerate() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -143,13 +145,15 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
-                    let has_wildcard = has_shards && compiled.has_wildcard();
-                    let sorted = absent_sort_tags(&sort_tags, &source_schemas);
-                    if has_wildcard || !sorted.is_empty() {
-                        let is_wanted = |tag: &[u8]| has_wildcard || sorted.contains(tag);
-                        let name = &measurement.name;
-                        add_database_wide_tags(source, &policy, name, &mut source_schemas, is_wanted, limits)
-                            .await?;
+                    if has_shards && compiled.has_wildcard() {
+                        add_database_wide_tags(
+                            source,
+                            &policy,
+                            &measurement.name,
+                            &mut source_schemas,
+                            limits,
+                        )
+                        .await?;
                     }
                     let unknown = unknown_names(compiled.condition.as_deref(), &source_schemas);
                     let mut fields_by_measurement = match unknown.is_empty() {
@@ -176,6 +180,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
         select.reject_ambiguous_names(&settled.conflicts).await?;
         select.cast_grouped_tags_in_cases(outer_tags);
         cast_absent_tags(source, &mut select, limits).await?;
+        select.absent_sort_tags = absent_sort_tags(source, &select, outer_tags, limits).await?;
         match stray_qualified_names(source, &select, limits).await?.first() {
             None => Ok(select),
             Some(name) => Err(QueryError::statement(format!(
@@ -239,7 +244,7 @@ async fn cast_absent_tags<D: DataSource>(
             for ((measurement, name), kind) in &mut kinds {
                 if measurement.as_ref().is_none_or(|it| it.as_bytes() == schema.measurement) {
                     let place = || String::from_utf8_lossy(&schema.measurement).into_owned();
-                    if schema.tag_keys.binary_search_by(|it| it.as_slice().cmp(name.as_bytes())).is_ok() {
+                    if has_tag(&schema, name) {
                         kind.as_tag.get_or_insert_with(place);
                     }
                     if !matches!(type_in_schema(&schema, name), Type::Unknown | Type::Tag) {
@@ -265,15 +270,38 @@ async fn cast_absent_tags<D: DataSource>(
     Ok(())
 }
 
-/// Returns the `names` that none of `schemas` has. Without a schema, there are no rows to sort.
-fn absent_sort_tags<'a>(names: &[&'a str], schemas: &[MeasurementSchema]) -> BTreeSet<&'a [u8]> {
-    let is_absent = |name: &&&str| {
-        !schemas.is_empty() && schemas.iter().all(|schema| type_in_schema(schema, name) == Type::Unknown)
-    };
-    names.iter().filter(is_absent).map(|name| name.as_bytes()).collect()
+/// Returns the names in a raw query's ORDER BY that no source has in the time range, but that a subquery
+/// selects or a measurement has as a tag in any retention policy at any time.
+async fn absent_sort_tags<D: DataSource>(
+    source: &D,
+    select: &ResolvedSelect,
+    outer_tags: &[&str],
+    limits: &Limits,
+) -> Result<Vec<String>> {
+    let mut unknown = select.unknown_sort_names(outer_tags);
+    if unknown.is_empty() {
+        return Ok(unknown);
+    }
+    let selected = select.compiled.subquery_columns();
+    let mut tags = Vec::from_iter(unknown.extract_if(.., |name| selected.contains(name)));
+    for listed in &select.compiled.sources {
+        let CompiledSource::Measurement(listed) = listed else { continue };
+        if unknown.is_empty() {
+            break;
+        }
+        let (policy, matcher) = (resolve_policy(source, listed)?, MeasurementMatcher::new(&listed.name)?);
+        let mut stored = database_schemas(source, &policy, &matcher, limits).await?;
+        stored.retain(|schema| matcher.matches(schema));
+        tags.extend(unknown.extract_if(.., |name| stored.iter().any(|schema| has_tag(schema, name))));
+    }
+    Ok(tags)
 }
 
-/// Adds the wanted tag keys and the matching measurements from the whole database to `schemas`.
+fn has_tag(schema: &MeasurementSchema, name: &str) -> bool {
+    schema.tag_keys.binary_search_by(|key| key.as_slice().cmp(name.as_bytes())).is_ok()
+}
+
+/// Adds the tag keys and matching measurements from the whole database to `schemas`.
 ///
 /// InfluxDB's index ignores retention policies, so wildcards and measurement regexes expand database-wide.
 /// Fields still come only from the queried retention policy and time range.
@@ -282,16 +310,12 @@ async fn add_database_wide_tags<D: DataSource>(
     policy: &PolicyName,
     name: &MeasurementName,
     schemas: &mut Vec<MeasurementSchema>,
-    is_wanted: impl Fn(&[u8]) -> bool,
     limits: &Limits,
 ) -> Result<()> {
     let matcher = MeasurementMatcher::new(name)?;
     let mut database_wide_schemas = database_schemas(source, policy, &matcher, limits).await?;
     database_wide_schemas.retain(|schema| matcher.matches(schema));
-    for schema in &mut database_wide_schemas {
-        schema.fields.clear();
-        schema.tag_keys.retain(|tag| is_wanted(tag));
-    }
+    database_wide_schemas.iter_mut().for_each(|schema| schema.fields.clear());
     merge_schemas(schemas, database_wide_schemas);
     Ok(())
 }

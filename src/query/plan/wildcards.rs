@@ -108,8 +108,15 @@ pub(super) async fn expand(
             _ => {}
         }
     }
-    let mut select =
-        ResolvedSelect { compiled, fields, dimensions, sources, joined: Vec::new(), stored_range: None };
+    let mut select = ResolvedSelect {
+        compiled,
+        fields,
+        dimensions,
+        sources,
+        joined: Vec::new(),
+        stored_range: None,
+        absent_sort_tags: Vec::new(),
+    };
     select.detect_join()?;
     Ok(select)
 }

@@ -294,14 +294,38 @@ fn nesting_does_not_multiply_the_work() {
 
 #[test]
 fn rows_can_be_sorted_by_a_tag_that_the_time_range_lacks() {
-    let source = source("m,rack=r v=1,old=1 10\nm v=3 2592010\nm v=2 2592020", "m,other=a v=1 10");
-    let sorted = |column: &str, order: &str| {
-        values(&source, &format!("SELECT {column} FROM m WHERE time >= 30d ORDER BY {order}"))
+    let source =
+        source("m,rack=r v=1,old=1 10\nm v=3 2592010\nm v=2 2592020\ng,gone=a v=1 10", "m,other=a v=1 10");
+    let sorted = |select: &str, order: &str| {
+        values(&source, &format!("SELECT {select} WHERE time >= 30d ORDER BY {order}"))
     };
-    assert_eq!(sorted("v", "rack"), "[[2592010,3],[2592020,2");
-    assert_eq!(sorted("v", "other DESC, v"), "[[2592020,2],[2592010,3");
-    assert_eq!(sorted("CASE WHEN rack =~ /r/ THEN 0 ELSE v END", "rack"), "[[2592010,3],[2592020,2");
-    for name in ["misspelled", "old"] {
-        assert!(sorted("v", name).contains("neither an output column nor a GROUP BY tag"), "{name}");
+    for (select, tag) in [
+        ("v FROM m", "rack"),
+        ("v FROM m", "other DESC"),
+        ("v FROM m, g", "gone"),
+        ("v FROM /^[mg]$/", "gone"),
+        ("v FROM (SELECT v, rack FROM m)", "rack"),
+        ("CASE WHEN rack = '' THEN v END FROM m", "rack"),
+    ] {
+        assert_eq!(sorted(select, tag), "[[2592010,3],[2592020,2", "{select}");
+        assert_eq!(sorted(select, &format!("{tag}, time DESC")), "[[2592020,2],[2592010,3", "{select}");
     }
+    for name in ["misspelled", "old", "gone"] {
+        assert!(sorted("v FROM m", name).contains("neither an output column nor a GROUP BY tag"), "{name}");
+    }
+}
+
+#[test]
+fn sorting_by_an_absent_tag_does_not_change_other_clauses() {
+    let source = source("p,s=x v=1 10\np s=4,v=1 1000000\np v=2 2592010\nr,s=y v=9 2592011", "");
+    for (select, filter, expected) in
+        [("v FROM p, r", "AND s != 'x'", "[[2592011,9"), ("v FROM p", "AND s != 'x'", EMPTY)]
+    {
+        assert_eq!(
+            values(&source, &format!("SELECT {select} WHERE time >= 30d {filter} ORDER BY s")),
+            expected
+        );
+    }
+    let query = "SELECT CASE WHEN s = '' THEN 0 ELSE v END FROM p WHERE time >= 30d ORDER BY s";
+    assert!(values(&source, query).contains("add ::tag or ::field"));
 }

@@ -11,16 +11,16 @@ mod calls;
 mod dimensions;
 mod extensions;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hashbrown::HashSet;
 use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
 
 use self::dimensions::compile_dimensions;
 use self::extensions::{uses_calendar, validate_cases};
-use super::columns::{column_names, output_fields};
+use super::columns::{column_names, field_name, output_fields};
 use super::condition::{self, Bounds, TimeContext, fold_constants};
 use super::date_part;
 use super::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
@@ -68,24 +68,29 @@ impl CompiledSelect {
         (!self.has_field_wildcard()).then(|| column_names(&output_fields(&self.statement), None))
     }
 
+    pub(super) fn subqueries(&self) -> impl Iterator<Item = &Self> {
+        self.sources.iter().filter_map(|source| match source {
+            CompiledSource::Subquery(inner) => Some(&**inner),
+            CompiledSource::Measurement(_) => None,
+        })
+    }
+
+    /// Returns the columns that the subqueries select by name.
+    pub(super) fn subquery_columns(&self) -> BTreeSet<String> {
+        let mut columns = BTreeSet::new();
+        for inner in self.subqueries() {
+            columns.extend(output_fields(&inner.statement).iter().map(field_name));
+            columns.extend(inner.date_parts.iter().map(|part| part.name().to_owned()));
+        }
+        columns
+    }
+
     /// Returns the tags that GROUP BY lists by name.
     pub(super) fn named_tags(&self) -> impl Iterator<Item = &str> {
         self.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
             Expr::VarRef(tag) => Some(tag.name.as_str()),
             _ => None,
         })
-    }
-
-    /// Returns the names in a raw query's ORDER BY that are neither columns nor among the `grouped` tags.
-    pub(super) fn unselected_sort_names(&self, grouped: &[&str]) -> Vec<&str> {
-        if !self.is_raw || !self.statement.sorts_by_values() {
-            return Vec::new();
-        }
-        let columns = self.column_names().unwrap_or_default();
-        let mut known = HashSet::<&str>::from_iter(columns.iter().map(String::as_str));
-        known.extend(grouped.iter().copied().chain(["time", &self.time_name]));
-        let sorted = self.statement.sort_fields.iter().filter_map(|field| field.name.as_deref());
-        sorted.filter(|name| !known.contains(name)).collect()
     }
 
     pub(super) fn has_field_wildcard(&self) -> bool {
