@@ -45,6 +45,14 @@ impl ResolvedSelect {
         statement.sort_fields.iter().filter_map(|field| field.name.clone()).filter(is_unknown).collect()
     }
 
+    /// Returns whether the query or a subquery has a measurement with fields in its time range.
+    fn reads_measurement(&self) -> bool {
+        self.sources.iter().any(|source| match source {
+            ResolvedSource::Measurement(it) => !it.schema.fields.is_empty(),
+            ResolvedSource::Subquery(inner) => inner.reads_measurement(),
+        })
+    }
+
     fn chooses_series(&self) -> bool {
         let statement = &self.compiled.statement;
         statement.having.is_some() || statement.sorts_by_values() || self.is_combined()
@@ -104,7 +112,7 @@ impl Planner<'_> {
             positions.entry(name).or_insert(at);
         }
         // Without data, a wildcard has no columns and no name is known.
-        let has_schema = !self.resolved.sources.is_empty() && !names.is_empty();
+        let has_schema = self.resolved.reads_measurement() && !names.is_empty();
         let column = |clause: &str, name: &str| match positions.get(name) {
             None if has_schema => Err(unknown_column(clause, name)),
             position => Ok(position.copied()),

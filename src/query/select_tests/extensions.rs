@@ -329,3 +329,12 @@ fn sorting_by_an_absent_tag_does_not_change_other_clauses() {
     let query = "SELECT CASE WHEN s = '' THEN 0 ELSE v END FROM p WHERE time >= 30d ORDER BY s";
     assert!(values(&source, query).contains("add ::tag or ::field"));
 }
+
+#[test]
+fn sorting_a_wildcard_subquery_without_data_gives_no_rows() {
+    let source = source("m,host=a v=1 10\nother v=1 25920000", "");
+    for select in ["last FROM (SELECT last(v) FROM m GROUP BY *)", "v FROM (SELECT * FROM m)"] {
+        assert_eq!(values(&source, &format!("SELECT {select} WHERE time >= 300d ORDER BY host")), EMPTY);
+        assert!(values(&source, &format!("SELECT {select} ORDER BY hots")).contains("hots in ORDER BY"));
+    }
+}
