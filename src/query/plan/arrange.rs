@@ -99,6 +99,10 @@ impl Planner<'_> {
             let data_type = inner.absent_sort_tags.contains(name).then_some(DataType::Tag);
             let expr = Expr::VarRef(VarRef { name: name.clone(), data_type });
             if inner.type_of(&expr)? == Type::Tag {
+                // The hidden column is only for sorting.
+                if refs.iter().any(|var| var.name == *name) {
+                    return Err(unknown_column("HAVING", name));
+                }
                 inner.fields.push(Field { expr, alias: Some(name.clone()) });
             }
         }

@@ -338,3 +338,12 @@ fn sorting_a_wildcard_subquery_without_data_gives_no_rows() {
         assert!(values(&source, &format!("SELECT {select} ORDER BY hots")).contains("hots in ORDER BY"));
     }
 }
+
+#[test]
+fn having_cannot_use_a_tag_that_is_only_sorted_by() {
+    let source = source("m,rack=r v=1 10\nm,host=a v=2 2592010", "");
+    for tag in ["rack", "host"] {
+        let query = format!("SELECT v FROM m WHERE time >= 30d HAVING {tag} != 'x' ORDER BY {tag}");
+        assert!(values(&source, &query).contains(&format!("{tag} in HAVING is neither")), "{query}");
+    }
+}
