@@ -11,6 +11,7 @@ use super::error::{QueryError, Result};
 use super::exec::PlanStream;
 use super::plan::case_names::check_case_names;
 use super::plan::compile::compile;
+use super::plan::grouped_tags::GroupedTags;
 use super::plan::prune::prune_sources;
 use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
@@ -39,12 +40,12 @@ pub(crate) async fn prepare<D: DataSource>(
 ) -> Result<(Plan, String)> {
     context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
-    check_case_names(&compiled, &[])?;
+    check_case_names(&compiled)?;
     context.query.yield_if_due().await?;
     let time_name = compiled.time_name.clone();
     let limits = context.query.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
-    let mut resolved = resolve(source, &limits, compiled, &[]).await?;
+    let mut resolved = resolve(source, &limits, compiled, &GroupedTags::default()).await?;
     context.query.yield_if_due().await?;
     let plan = match plan(&resolved, &context.query, source.supports_extended_scans()).await {
         Err(QueryError::UnsupportedType(_)) => {

@@ -12,6 +12,7 @@ use super::columns::{column_names, expr_text, output_fields};
 use super::compile::CompiledSelect;
 use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
+use super::grouped_tags::GroupedTags;
 use super::operators::{Arrangement, Operator, SortKey};
 use super::planner::Planner;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
@@ -29,7 +30,7 @@ impl ResolvedSelect {
     }
 
     /// Returns the names in a raw query's ORDER BY that are not columns, GROUP BY tags or names in a source.
-    pub(super) fn unknown_sort_names(&self, outer_tags: &[&str]) -> Vec<String> {
+    pub(super) fn unknown_sort_names(&self, outer_tags: &GroupedTags<'_>) -> Vec<String> {
         let CompiledSelect { statement, is_raw, time_name, .. } = &self.compiled;
         if !is_raw || !statement.sorts_by_values() || self.sources.is_empty() {
             return Vec::new();
@@ -39,7 +40,7 @@ impl ResolvedSelect {
             name != "time"
                 && !columns.contains(name)
                 && !self.dimensions.contains(name)
-                && !outer_tags.contains(&name.as_str())
+                && !outer_tags.contains(name)
                 && type_in_sources(&self.sources, &VarRef::new(name)) == Type::Unknown
         };
         statement.sort_fields.iter().filter_map(|field| field.name.clone()).filter(is_unknown).collect()

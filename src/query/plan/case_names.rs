@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_influxql::ast::{CASE, DataType, Expr, VarRef};
+use tidemark_influxql::ast::{CASE, DataType, Expr, Field, VarRef};
 
 use super::case::has_case_argument;
+use super::columns::field_name;
 use super::compile::{CompiledSelect, CompiledSource};
+use super::grouped_tags::GroupedTags;
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
 use super::walk::{collect_calls, replace_outermost};
@@ -38,14 +40,15 @@ impl ResolvedSelect {
 
     /// Adds `::tag` to the names in `CASE` expressions that subqueries supply only because they inherit the
     /// GROUP BY tags of their outer queries.
-    pub(super) fn cast_grouped_tags_in_cases(&mut self, outer_tags: &[&str]) {
+    pub(super) fn cast_grouped_tags_in_cases(&mut self, outer_tags: &GroupedTags<'_>) {
         if !self.reads_subquery() {
             return;
         }
-        let (columns, mut grouped) =
+        let (columns, own_tags) =
             (self.compiled.subquery_columns(), BTreeSet::from_iter(self.dimensions.clone()));
-        grouped.extend(outer_tags.iter().map(|tag| (*tag).to_owned()));
-        self.cast_unknown_names_in_cases(&mut |_, name| grouped.contains(name) && !columns.contains(name));
+        self.cast_unknown_names_in_cases(&mut |_, name| {
+            (own_tags.contains(name) || outer_tags.contains(name)) && !columns.contains(name)
+        });
     }
 
     /// Returns `None` unless `case` is a `CASE`. Skips the arguments of functions such as `mean`.
@@ -69,42 +72,52 @@ impl ResolvedSelect {
 }
 
 /// Fails if a `CASE` in the query or its subqueries has a name that no source can supply, and that would be
-/// missing in every row. `outer_tags` has the GROUP BY tags of the outer queries.
-pub(crate) fn check_case_names(select: &CompiledSelect, outer_tags: &[&str]) -> Result<()> {
-    let tags = Vec::from_iter(outer_tags.iter().copied().chain(select.named_tags()));
-    select.subqueries().try_for_each(|inner| check_case_names(inner, &tags))?;
-    if !has_fixed_columns(select) {
-        return Ok(());
+/// missing in every row.
+pub(crate) fn check_case_names(select: &CompiledSelect) -> Result<()> {
+    check_level(select, &GroupedTags::default()).map(drop)
+}
+
+/// Checks one query, and returns its columns that are always null because they select such a name.
+fn check_level(select: &CompiledSelect, outer_tags: &GroupedTags<'_>) -> Result<BTreeSet<String>> {
+    let (tags, mut null_inputs) = (GroupedTags::new(select, outer_tags), BTreeSet::new());
+    for inner in select.subqueries() {
+        null_inputs.extend(check_level(inner, &tags)?);
     }
+    if !has_fixed_columns(select) {
+        return Ok(BTreeSet::new());
+    }
+    let mut returned = select.subquery_columns();
+    returned.extend(select.subqueries().flat_map(CompiledSelect::named_tags).map(str::to_owned));
+    // A null column hides a GROUP BY tag of the same name.
+    let is_missing = |var: &VarRef, may_be_tag: bool| {
+        let is_supplied = returned.contains(&var.name) || (may_be_tag && tags.contains(&var.name));
+        !var.is_time() && (!is_supplied || null_inputs.contains(&var.name))
+    };
     // Outside its functions, HAVING refers to output columns.
     let mut columns = Vec::from_iter(select.statement.fields.iter().map(|field| &field.expr));
     select.statement.having.iter().for_each(|having| collect_calls(having, &mut columns));
-    let mut operands = Vec::new();
+    let (mut operands, mut missing) = (Vec::new(), None);
     for column in columns {
         column.walk(&mut |expr| operands.extend(expr.arguments_of(CASE).unwrap_or_default()));
     }
-    if operands.is_empty() {
-        return Ok(());
-    }
-    let mut known = select.subquery_columns();
-    known.extend(
-        tags.into_iter().chain(select.subqueries().flat_map(CompiledSelect::named_tags)).map(str::to_owned),
-    );
-    let mut missing = None;
     for operand in operands {
         operand.walk(&mut |expr| match expr {
-            Expr::VarRef(var) if !var.is_time() && !known.contains(&var.name) => {
-                missing.get_or_insert(&var.name);
-            }
+            Expr::VarRef(var) if is_missing(var, true) => _ = missing.get_or_insert(&var.name),
             _ => {}
         });
     }
-    missing.map_or(Ok(()), |name| {
-        Err(QueryError::statement(format!(
-            "{name} in CASE is not returned by a subquery; for a tag, add it to the subquery's GROUP BY, for \
-             a value, select it there and name it with AS, and for a string, use single quotes"
-        )))
-    })
+    if let Some(name) = missing {
+        return Err(QueryError::statement(format!(
+            "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
+             subquery, for a value, select it there and name it with AS, and for a string, use single quotes"
+        )));
+    }
+    // Outside a CASE, a query sees its own GROUP BY tags only through a cast, as in InfluxDB.
+    let is_null = |field: &&Field| match field.expr.unparenthesized() {
+        Expr::VarRef(var) => is_missing(var, var.data_type == Some(DataType::Tag)),
+        _ => false,
+    };
+    Ok(select.statement.fields.iter().filter(is_null).map(field_name).collect())
 }
 
 /// Returns whether the names that the sources supply are independent of the stored data.

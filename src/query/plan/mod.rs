@@ -22,6 +22,7 @@ mod date_part;
 mod derived;
 mod earlier_types;
 pub(crate) mod eval;
+pub(crate) mod grouped_tags;
 pub(crate) mod inputs;
 mod join;
 pub(crate) mod operators;

@@ -18,6 +18,7 @@ use tidemark_influxql::regex::Pattern;
 use super::columns::field_name;
 use super::compile::{CompiledSelect, CompiledSource};
 use super::earlier_types::settled_schemas;
+use super::grouped_tags::GroupedTags;
 use super::types::{Type, type_of};
 use super::wildcards::expand;
 use crate::context::Limits;
@@ -110,7 +111,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
     source: &'a D,
     limits: &'a Limits,
     compiled: CompiledSelect,
-    outer_tags: &'a [&'a str],
+    outer_tags: &'a GroupedTags<'a>,
 ) -> Pin<Box<dyn Future<Output = Result<ResolvedSelect>> + 'a>> {
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
@@ -119,7 +120,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
             true => settled_schemas(source, &compiled, limits).await?,
             false => Default::default(),
         };
-        let tags = Vec::from_iter(outer_tags.iter().copied().chain(compiled.named_tags()));
+        let tags = GroupedTags::new(&compiled, outer_tags);
         for (index, query_source) in compiled.sources.clone().into_iter().enumerate() {
             yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
@@ -176,6 +177,7 @@ pub(crate) fn resolve<'a, D: DataSource>(
                 }
             }
         }
+        drop(tags);
         let mut select = ResolvedSelect { stored_range, ..expand(compiled, sources, &yield_budget).await? };
         select.reject_ambiguous_names(&settled.conflicts).await?;
         select.cast_grouped_tags_in_cases(outer_tags);
@@ -275,7 +277,7 @@ async fn cast_absent_tags<D: DataSource>(
 async fn absent_sort_tags<D: DataSource>(
     source: &D,
     select: &ResolvedSelect,
-    outer_tags: &[&str],
+    outer_tags: &GroupedTags<'_>,
     limits: &Limits,
 ) -> Result<Vec<String>> {
     let mut unknown = select.unknown_sort_names(outer_tags);

@@ -17,7 +17,7 @@ use crate::error::Result;
 /// InfluxDB accepts such continuous queries. Fails for a misuse in any other statement.
 pub fn check_extensions(statement: &SelectStatement, now: i64) -> Result<Option<String>> {
     let is_new_function = |name: &str| name == DATE_PART || is_counter_function(name);
-    let check = |compiled| check_select(&compiled, &[]).and_then(|()| check_case_names(&compiled, &[]));
+    let check = |compiled| check_select(&compiled, &[]).and_then(|()| check_case_names(&compiled));
     match compile(statement, now).and_then(check) {
         Ok(()) => Ok(None),
         Err(error) if statement.has_extended_clauses() || calls(statement, &|name| name == CASE) => {

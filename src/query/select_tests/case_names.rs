@@ -100,6 +100,10 @@ fn case_over_a_subquery_sees_the_tags_that_it_groups_by() {
             (format!("sum({case}) FROM (SELECT v FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
             (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a))"), ["[[0,10]]", "[[0,0]]"]),
             (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT /v/ FROM a))"), ["[[0,10]]", "[[0,0]]"]),
+            (
+                format!("sum({case}) FROM (SELECT v, host::tag FROM (SELECT v FROM a))"),
+                ["[[0,10]]", "[[0,0]]"],
+            ),
             (format!("increase({case}) FROM (SELECT c AS v FROM a)"), ["[[0,2]]", "[[0,0]]"]),
             (format!("{case} FROM (SELECT v FROM a)"), ["[[10,5],[20,5]]", "[[10,0],[20,0]]"]),
         ] {
@@ -128,6 +132,9 @@ fn case_rejects_a_name_that_no_subquery_can_return() {
         (format!("sum({case}) FROM (SELECT v FROM a) GROUP BY *"), "host"),
         (format!("sum(x) FROM (SELECT {case} AS x FROM (SELECT v FROM a))"), "host"),
         (format!("sum(v) FROM (SELECT v FROM a) HAVING sum({case}) > 1"), "host"),
+        (format!("sum({case}) FROM (SELECT v, host FROM (SELECT v FROM a))"), "host"),
+        (format!("sum({case}) FROM (SELECT v, host FROM (SELECT v FROM a)) GROUP BY host"), "host"),
+        (format!("sum({case}) FROM (SELECT v, host FROM (SELECT v, host FROM (SELECT v FROM a)))"), "host"),
         ("sum(CASE WHEN host::tag = 'x' THEN v END) FROM (SELECT v FROM a)".to_owned(), "host"),
         ("CASE WHEN max(v) > 1 THEN 1 END FROM (SELECT mean(v) FROM a GROUP BY host)".to_owned(), "v"),
     ] {
@@ -143,7 +150,12 @@ fn case_rejects_a_name_that_no_subquery_can_return() {
 #[test]
 fn case_accepts_every_name_that_a_subquery_may_return() {
     let source = two_hosts();
-    for from in ["(SELECT v, host FROM a)", "(SELECT v FROM a GROUP BY host)", "(SELECT * FROM a)"] {
+    for from in [
+        "(SELECT v, host FROM a)",
+        "(SELECT v FROM a GROUP BY host)",
+        "(SELECT * FROM a)",
+        "(SELECT v, host FROM (SELECT v FROM a GROUP BY host) GROUP BY host)",
+    ] {
         let query = format!("SELECT sum(CASE WHEN host = 'x' THEN v ELSE 0 END) FROM {from}");
         assert_eq!(values(&source, &query), "[[0,10", "{from}");
         assert_eq!(values(&source, &format!("{query} WHERE time > 30d")), EMPTY, "{from}");
@@ -172,5 +184,5 @@ fn pattern_in_a_case_is_not_a_wildcard() {
     }
     let inner = "SELECT CASE WHEN host =~ /x/ THEN v END AS m FROM a";
     let query = format!("SELECT sum(CASE WHEN host = 'x' THEN m END) FROM ({inner})");
-    assert!(values(&source, &query).contains("for a tag, add it to the subquery's GROUP BY"));
+    assert!(values(&source, &query).contains("for a tag, add it to the GROUP BY of each subquery"));
 }
