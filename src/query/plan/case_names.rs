@@ -79,19 +79,21 @@ pub(crate) fn check_case_names(select: &CompiledSelect) -> Result<()> {
 
 /// Checks one query, and returns its columns that are always null because they select such a name.
 fn check_level(select: &CompiledSelect, outer_tags: &GroupedTags<'_>) -> Result<BTreeSet<String>> {
-    let (tags, mut null_inputs) = (GroupedTags::new(select, outer_tags), BTreeSet::new());
+    let tags = GroupedTags::new(select, outer_tags);
+    let (mut returned, mut null_inputs) = (BTreeSet::new(), BTreeSet::new());
     for inner in select.subqueries() {
-        null_inputs.extend(check_level(inner, &tags)?);
+        let null_columns = check_level(inner, &tags)?;
+        let names = inner.named_columns().chain(inner.named_tags().map(str::to_owned));
+        returned.extend(names.filter(|name| !null_columns.contains(name)));
+        null_inputs.extend(null_columns);
     }
     if !has_fixed_columns(select) {
         return Ok(BTreeSet::new());
     }
-    let mut returned = select.subquery_columns();
-    returned.extend(select.subqueries().flat_map(CompiledSelect::named_tags).map(str::to_owned));
-    // A null column hides a GROUP BY tag of the same name.
-    let is_missing = |var: &VarRef, may_be_tag: bool| {
-        let is_supplied = returned.contains(&var.name) || (may_be_tag && tags.contains(&var.name));
-        !var.is_time() && (!is_supplied || null_inputs.contains(&var.name))
+    let is_missing = |var: &VarRef, may_be_tag: bool| match may_be_tag && tags.contains(&var.name) {
+        // A null column hides a GROUP BY tag of the same name.
+        true => null_inputs.contains(&var.name),
+        false => !var.is_time() && !returned.contains(&var.name),
     };
     // Outside its functions, HAVING refers to output columns.
     let mut columns = Vec::from_iter(select.statement.fields.iter().map(|field| &field.expr));
@@ -117,7 +119,10 @@ fn check_level(select: &CompiledSelect, outer_tags: &GroupedTags<'_>) -> Result<
         Expr::VarRef(var) => is_missing(var, var.data_type == Some(DataType::Tag)),
         _ => false,
     };
-    Ok(select.statement.fields.iter().filter(is_null).map(field_name).collect())
+    // An outer query reads the first column of each name.
+    let mut seen = BTreeSet::new();
+    let visible = select.statement.fields.iter().filter(|field| seen.insert(field_name(field)));
+    Ok(visible.filter(is_null).map(field_name).collect())
 }
 
 /// Returns whether the names that the sources supply are independent of the stored data.

@@ -160,7 +160,13 @@ fn case_accepts_every_name_that_a_subquery_may_return() {
         assert_eq!(values(&source, &query), "[[0,10", "{from}");
         assert_eq!(values(&source, &format!("{query} WHERE time > 30d")), EMPTY, "{from}");
     }
-    for from in ["(SELECT v, rare FROM a)", "(SELECT * FROM a)", "(SELECT v FROM a), missing"] {
+    for from in [
+        "(SELECT v, rare FROM (SELECT v FROM a)), (SELECT v, rare FROM missing)",
+        "(SELECT v, rare, other AS v FROM (SELECT v, rare FROM a))",
+        "(SELECT v, rare FROM a)",
+        "(SELECT * FROM a)",
+        "(SELECT v FROM a), missing",
+    ] {
         let query = format!("SELECT sum(CASE WHEN rare > 0 THEN 0 ELSE v END) FROM {from}");
         assert_eq!(values(&source, &query), "[[0,13", "{from}");
     }

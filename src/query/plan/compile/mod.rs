@@ -75,14 +75,15 @@ impl CompiledSelect {
         })
     }
 
+    /// Returns the columns that an outer query can name, apart from those of wildcards.
+    pub(super) fn named_columns(&self) -> impl Iterator<Item = String> {
+        let fields = output_fields(&self.statement).into_iter().map(|field| field_name(&field));
+        fields.chain(self.date_parts.iter().map(|part| part.name().to_owned()))
+    }
+
     /// Returns the columns that the subqueries select by name.
     pub(super) fn subquery_columns(&self) -> BTreeSet<String> {
-        let mut columns = BTreeSet::new();
-        for inner in self.subqueries() {
-            columns.extend(output_fields(&inner.statement).iter().map(field_name));
-            columns.extend(inner.date_parts.iter().map(|part| part.name().to_owned()));
-        }
-        columns
+        self.subqueries().flat_map(Self::named_columns).collect()
     }
 
     /// Returns the tags that GROUP BY lists by name.
