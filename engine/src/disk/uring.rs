@@ -13,6 +13,7 @@
 //! 6. glommio panics if a file is removed while it is being opened for direct I/O ([`open_file`]), or if a
 //!    blocking call outlives the executor ([`finish_blocking_calls`]). It also panics on some layouts of
 //!    `/sys`, so files on such devices are buffered; see [`sysfs`].
+//! 7. Every file operation and blocking call of glommio is [`relayed`], so that it stores only one waker.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use super::read_range::read_range;
 use super::write_lock::{acquire_write_lock, try_lock};
 use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, sysfs};
 use crate::error::{Error, Result};
+use crate::task::relayed;
 
 /// The capacity of the cache of directories with polling disabled. It fills only after many shards have been
 /// created and dropped, and is then cleared.
@@ -53,7 +55,7 @@ thread_local! {
 pub async fn finish_blocking_calls() {
     IS_STOPPING.set(true);
     // There is a single blocking thread, which runs calls in order.
-    glommio::executor().spawn_blocking(|| ()).await;
+    relayed(glommio::executor().spawn_blocking(|| ())).await;
 }
 
 /// Never returns once [`finish_blocking_calls`] has been called. Await this before each use of the blocking
@@ -184,12 +186,14 @@ impl UringDisk {
     }
 
     async fn disable_device_polling(&self, dir: &Path) -> Result<()> {
-        let directory = BufferedFile::open(dir).await.map_err(|error| glommio_error("open", dir, &error))?;
+        let directory =
+            relayed(BufferedFile::open(dir)).await.map_err(|error| glommio_error("open", dir, &error))?;
         let unnamed_file =
-            OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory).await).await;
-        directory.close().await.map_err(|error| glommio_error("close", dir, &error))?;
+            relayed(OpenOptions::new().write(true).tmpfile(true).dma_open(descriptor_path(&directory).await))
+                .await;
+        relayed(directory.close()).await.map_err(|error| glommio_error("close", dir, &error))?;
         if let Ok(file) = unnamed_file {
-            return file.close().await.map_err(|error| glommio_error("close", dir, &error));
+            return relayed(file.close()).await.map_err(|error| glommio_error("close", dir, &error));
         }
         // The file system does not support O_TMPFILE or O_DIRECT.
         let path = dir.join(format!("probe-{}-{}.tmp", std::process::id(), glommio::executor().id()));
@@ -210,7 +214,7 @@ impl UringDisk {
     ) -> Result<T> {
         park_if_stopping().await;
         let owned = path.to_path_buf();
-        let result = glommio::executor().spawn_blocking(move || operation_fn(&owned)).await;
+        let result = relayed(glommio::executor().spawn_blocking(move || operation_fn(&owned))).await;
         match result {
             Ok(value) => Ok(value),
             Err(error) => {
@@ -290,8 +294,8 @@ impl UringFile {
     /// Reads whole blocks. Returns fewer bytes only at the end of the file or on a short read.
     async fn read_blocks(&self, offset: u64, length: usize) -> Result<glommio::io::ReadResult> {
         let result = match &self.handle {
-            Handle::Direct(file) => file.read_at_aligned(offset, length).await,
-            Handle::Buffered(file) => file.read_at(offset, length).await,
+            Handle::Direct(file) => relayed(file.read_at_aligned(offset, length)).await,
+            Handle::Buffered(file) => relayed(file.read_at(offset, length)).await,
         };
         result.map_err(|error| self.error("read", &error))
     }
@@ -300,13 +304,17 @@ impl UringFile {
     async fn write_part(&self, offset: u64, bytes: WriteSource<'_>) -> Result<usize> {
         let _writing = InFlightWrite::begin();
         let result = match (&self.handle, bytes) {
-            (Handle::Direct(file), WriteSource::Shared(memory)) => file.write_rc_at(memory, offset).await,
+            (Handle::Direct(file), WriteSource::Shared(memory)) => {
+                relayed(file.write_rc_at(memory, offset)).await
+            }
             (Handle::Direct(file), WriteSource::Borrowed(bytes)) => {
                 let mut buffer = file.alloc_dma_buffer(bytes.len());
                 buffer.as_bytes_mut().copy_from_slice(bytes);
-                file.write_at(buffer, offset).await
+                relayed(file.write_at(buffer, offset)).await
             }
-            (Handle::Buffered(file), bytes) => file.write_at(bytes.as_slice().to_vec(), offset).await,
+            (Handle::Buffered(file), bytes) => {
+                relayed(file.write_at(bytes.as_slice().to_vec(), offset)).await
+            }
         };
         result.map_err(|error| self.error("write", &error))
     }
@@ -350,8 +358,8 @@ impl DiskFile for UringFile {
     async fn sync(&self) -> Result<()> {
         let _writing = InFlightWrite::begin();
         let result = match &self.handle {
-            Handle::Direct(file) => file.fdatasync().await,
-            Handle::Buffered(file) => file.fdatasync().await,
+            Handle::Direct(file) => relayed(file.fdatasync()).await,
+            Handle::Buffered(file) => relayed(file.fdatasync()).await,
         };
         result.map_err(|error| self.error("sync", &error))
     }
@@ -368,8 +376,8 @@ impl DiskFile for UringFile {
     async fn truncate(&self, length: u64) -> Result<()> {
         park_if_stopping().await;
         let result = match &self.handle {
-            Handle::Direct(file) => file.truncate(length).await,
-            Handle::Buffered(file) => file.truncate(length).await,
+            Handle::Direct(file) => relayed(file.truncate(length)).await,
+            Handle::Buffered(file) => relayed(file.truncate(length)).await,
         };
         result.map_err(|error| self.error("truncate", &error))
     }
@@ -377,8 +385,8 @@ impl DiskFile for UringFile {
     async fn close(self) -> Result<()> {
         let Self { handle, path } = self;
         let result = match handle {
-            Handle::Direct(file) => file.close().await,
-            Handle::Buffered(file) => file.close().await,
+            Handle::Direct(file) => relayed(file.close()).await,
+            Handle::Buffered(file) => relayed(file.close()).await,
         };
         result.map_err(|error| glommio_error("close", &path, &error))
     }
@@ -391,15 +399,15 @@ impl DiskFile for UringFile {
 /// valid while it is open.
 async fn open_file(options: &OpenOptions, path: &Path) -> Result<Handle> {
     let buffered = open_buffered(options, path).await?;
-    let Ok(direct) = options.dma_open(descriptor_path(&buffered).await).await else {
+    let Ok(direct) = relayed(options.dma_open(descriptor_path(&buffered).await)).await else {
         return Ok(Handle::Buffered(buffered));
     };
-    buffered.close().await.map_err(|error| glommio_error("close", path, &error))?;
+    relayed(buffered.close()).await.map_err(|error| glommio_error("close", path, &error))?;
     Ok(Handle::Direct(direct))
 }
 
 async fn open_buffered(options: &OpenOptions, path: &Path) -> Result<BufferedFile> {
-    options.buffered_open(path).await.map_err(|error| glommio_error("open", path, &error))
+    relayed(options.buffered_open(path)).await.map_err(|error| glommio_error("open", path, &error))
 }
 
 /// Returns the path of an open file in `/proc`.
@@ -417,7 +425,7 @@ async fn proc_directory() -> PathBuf {
     }
     park_if_stopping().await;
     let resolve = || std::fs::canonicalize("/proc/self").unwrap_or_else(|_| "/proc/self".into());
-    let directory = glommio::executor().spawn_blocking(resolve).await;
+    let directory = relayed(glommio::executor().spawn_blocking(resolve)).await;
     PROC_DIRECTORY.set(Some(directory.clone()));
     directory
 }
@@ -502,6 +510,28 @@ pub(crate) mod tests {
             drop(canceled);
             assert!(!is_writing());
             file.close().await.unwrap();
+        });
+    }
+
+    #[test]
+    fn pending_operations_can_be_polled_any_number_of_times() {
+        async fn check<T>(operation: impl Future<Output = Result<T>>) -> T {
+            let mut operation = std::pin::pin!(operation);
+            // The executor sees no completion until this task yields.
+            for _ in 0..=u16::MAX {
+                assert!(futures_lite::future::poll_once(&mut operation).await.is_none());
+            }
+            operation.await.unwrap()
+        }
+        on_disk(|disk| async move {
+            let file = check(disk.open("f", OpenMode::Write)).await;
+            check(disk.open("f", OpenMode::Read)).await.close().await.unwrap();
+            check(file.write_at(0, pattern(1))).await;
+            check(file.sync()).await;
+            check(file.read_at(0, 1)).await;
+            check(file.truncate(0)).await;
+            check(file.close()).await;
+            check(disk.remove_file("f")).await;
         });
     }
 

@@ -14,6 +14,7 @@
 //! * **Shutdown.** Unfinished tasks are dropped after the executor has stopped, and spawning panics at that
 //!   point; see [`spawn_into`]. The blocking thread panics if a call outlives the executor; see
 //!   [`finish_blocking_calls`].
+//! * **Waker overflow.** A task's waker can have only 32,767 clones, so every task is [`relayed`].
 //! * **Idle time counts as iowait.** See [`system_calls`].
 //! * **CPU topology.** Pinning a thread panics on some layouts of `/sys`; see [`has_topology`].
 
@@ -34,6 +35,7 @@ use std::time::Duration;
 
 use glommio::{CpuSet, Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 use tidemark_engine::disk::uring::finish_blocking_calls;
+use tidemark_engine::task::relayed;
 use tidemark_engine::task::yield_budget::set_preemption_check;
 
 use self::alarm::TimerSet;
@@ -263,7 +265,7 @@ where
                 finish_blocking_calls().await;
                 outcome
             };
-            let main_task = glommio::spawn_local_into(main_task, control);
+            let main_task = glommio::spawn_local_into(relayed(main_task), control);
             let outcome = main_task.expect("a core's queues live as long as the core").await;
             HAS_ENDED.set(true);
             outcome
@@ -354,6 +356,20 @@ pub(crate) mod tests {
             });
             should_stop.store(true, Ordering::Relaxed);
             assert_eq!(failed, None, "a core failed to start");
+        });
+    }
+
+    #[test]
+    fn waker_can_be_cloned_and_woken_any_number_of_times() {
+        async fn check() {
+            let wakers = poll_fn(|cx| Poll::Ready(vec![cx.waker().clone(); 1 << 16])).await;
+            std::thread::spawn(|| wakers.into_iter().for_each(std::task::Waker::wake)).join().unwrap();
+        }
+        on_core(|runtime| async move {
+            check().await;
+            for priority in Priority::ALL {
+                assert_eq!(runtime.run(priority, check()).await, Some(()));
+            }
         });
     }
 

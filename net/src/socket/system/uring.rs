@@ -1,11 +1,13 @@
 //! Sockets on io_uring. Usable only inside a glommio executor.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::net as glommio_net;
@@ -22,6 +24,29 @@ fn io_error(error: glommio::GlommioError<()>) -> io::Error {
     }
 }
 
+/// Awaits a socket operation, without polling it while it holds a waker for this task.
+///
+/// Except in the reads and writes of a stream, glommio stores another waker at every poll. It releases them
+/// when the operation completes, which an `accept` may never do.
+async fn complete<T>(operation: impl Future<Output = glommio::Result<T, ()>>) -> io::Result<T> {
+    struct Registration(Waker);
+    impl Wake for Registration {
+        fn wake(self: Arc<Self>) {
+            self.0.wake_by_ref();
+        }
+    }
+    let (mut operation, mut stored) = (pin!(operation), Weak::<Registration>::new());
+    poll_fn(|cx| {
+        if stored.upgrade().is_some_and(|stored| stored.0.data() == cx.waker().data()) {
+            return Poll::Pending;
+        }
+        let registration = Arc::new(Registration(cx.waker().clone()));
+        stored = Arc::downgrade(&registration);
+        operation.as_mut().poll(&mut Context::from_waker(&registration.into())).map_err(io_error)
+    })
+    .await
+}
+
 pub(super) struct Listener(glommio_net::TcpListener);
 
 impl Listener {
@@ -32,7 +57,7 @@ impl Listener {
     }
 
     pub(super) async fn accept(&self) -> io::Result<Accepted> {
-        Ok(Accepted(Some(self.0.shared_accept().await.map_err(io_error)?)))
+        Ok(Accepted(Some(complete(self.0.shared_accept()).await?)))
     }
 }
 
@@ -56,7 +81,7 @@ impl Accepted {
 }
 
 pub(super) async fn connect(address: SocketAddr) -> io::Result<BoxStream> {
-    let stream = glommio_net::TcpStream::connect(address).await.map_err(io_error)?;
+    let stream = complete(glommio_net::TcpStream::connect(address)).await?;
     stream.set_nodelay(true).map_err(io_error)?;
     Ok(Box::new(SocketStream { stream, peer: Peer::Tcp(address) }))
 }
@@ -142,7 +167,7 @@ impl UdpSocket {
         let socket = unsafe { BorrowedFd::borrow_raw(self.0.as_raw_fd()) };
         loop {
             // Peeking waits for a datagram without consuming it.
-            self.0.peek_from(&mut [0]).await.map_err(io_error)?;
+            complete(self.0.peek_from(&mut [0])).await?;
             match into.receive(socket) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return result,
@@ -152,6 +177,28 @@ impl UdpSocket {
 
     /// Sends one datagram.
     pub(super) async fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
-        self.0.send_to(bytes, to).await.map_err(io_error)
+        complete(self.0.send_to(bytes, to)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    #[test]
+    fn pending_accept_can_be_polled_any_number_of_times() {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind");
+        let address = socket.local_addr().expect("the socket has no address");
+        glommio::LocalExecutor::default().run(async {
+            let listener = Listener::new(socket.into());
+            let mut accepting = pin!(listener.accept());
+            for _ in 0..=u16::MAX {
+                assert!(poll_once(&mut accepting).await.is_none());
+            }
+            let _client = std::net::TcpStream::connect(address).expect("failed to connect");
+            assert!(accepting.await.is_ok());
+        });
     }
 }
