@@ -89,3 +89,45 @@ fn deeply_nested_subqueries_do_not_overflow_the_stack() {
     let query = format!("{}SELECT v FROM m{}", "SELECT mode(v) AS v FROM (".repeat(95), ")".repeat(95));
     assert!(client.query("db", &query).contains("[0,7]"));
 }
+
+#[test]
+fn float_results_of_large_integers_do_not_wrap() {
+    const LARGE: i64 = 1 << 62;
+    let mut node = Node::start("[engine]\ncores = 2\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    let mut lines = format!("ends i=-{LARGE}i 0\nends i={LARGE}i 1\n");
+    for (host, time) in (0..8).flat_map(|host| (0..64).map(move |time| (host, time))) {
+        // A block's statistics determine the sums of `i` and `negative`, but not of `wide`.
+        let wide = time % 2 * LARGE;
+        lines += &format!("m,host=h{host} i={LARGE}i,negative=-{LARGE}i,wide={wide}i {time}\n");
+    }
+    assert_eq!(client.write("db=db&precision=m", &lines).body, "");
+    let check = |select: &str, multiple: f64| {
+        let response = client.query("db", &format!("SELECT {select}"));
+        let json: serde_json::Value = serde_json::from_str(&response).expect("invalid JSON");
+        let value = json["results"][0]["series"][0]["values"][0][1].as_f64();
+        let is_close = value.is_some_and(|value| (value / LARGE as f64 - multiple).abs() < 1e-12);
+        assert!(is_close, "{select}: {response}");
+    };
+    let check_all = || {
+        for (field, mean) in [("i", 1.0), ("i::unsigned", 1.0), ("negative", -1.0), ("wide", 0.5)] {
+            check(&format!("mean({field}) FROM m"), mean);
+            check(&format!("mean({field}) FROM m WHERE time < 1h GROUP BY time(10m)"), mean);
+            check(&format!("mean({field}) FROM m GROUP BY date_part('dow', time)"), mean);
+            check(&format!("mean(v) FROM (SELECT {field} AS v FROM m)"), mean);
+            check(&format!("mean(v) FROM (SELECT {field} AS v FROM m LIMIT 1000)"), mean);
+            check(&format!("moving_average({field}, 8) FROM m WHERE host = 'h0'"), mean);
+            check(&format!("sum({field}) FROM m"), 0.0);
+        }
+        check("median(i) FROM ends", 0.0);
+        check("derivative(i, 1m) FROM ends", 2.0);
+        check("stddev(i) FROM ends", std::f64::consts::SQRT_2);
+        check("integral(i, 1m) FROM m WHERE host = 'h0'", 63.0);
+    };
+    check_all();
+    // A clean shutdown flushes the cache to files.
+    node.stop();
+    node.restart();
+    check_all();
+}

@@ -8,7 +8,7 @@
 //!   partial sums. This is many times faster and more accurate, but the last digits can differ from
 //!   InfluxDB's.
 //! * A block's stored sum is this kernel applied to the block's present values.
-//! * Integer sums wrap.
+//! * Integer sums are exact. A block stores the lowest 64 bits.
 //! * Minimum and maximum select the first of several equal values, and prefer any number to NaN.
 //!
 //! `present` is the bitmap of rows that have a value, or `None` if every row has one (the input is *dense*).
@@ -194,30 +194,44 @@ fn add_in_lockstep<const N: usize>(
     }
 }
 
-/// Returns the wrapping sum of the present values within `rows`, or `None` if there are none.
-pub fn sum_integers(values: &[i64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<i64> {
+/// Returns the exact sum of the present values within `rows`, or `None` if there are none. There must be
+/// fewer than 2^31 rows.
+pub fn sum_integers<T: Copy + Into<i128>>(
+    values: &[T],
+    present: Option<&Bitmap>,
+    rows: Range<usize>,
+) -> Option<i128> {
     if count_present(present, rows.clone()) == 0 {
         return None;
     }
-    let mut sum = 0i64;
+    // Unlike one sum of 128 bits, these two vectorize.
+    let add = |(wrapped, upper_halves): (u64, i64), value: &T| {
+        let value: i128 = (*value).into();
+        (wrapped.wrapping_add(value as u64), upper_halves.wrapping_add((value >> 32) as i64))
+    };
+    let mut sums = (0, 0);
     match present {
-        None => sum = dispatch!(|| values[rows].iter().fold(sum, |sum, value| sum.wrapping_add(*value))),
-        Some(_) => for_each_present(present, rows, |at| sum = sum.wrapping_add(values[at])),
+        None => sums = dispatch!(|| values[rows].iter().fold(sums, add)),
+        Some(_) => for_each_present(present, rows, |at| sums = add(sums, &values[at])),
     }
-    Some(sum)
+    Some(restore_sum(sums.0, i128::from(sums.1) << 32))
 }
 
-/// Returns the wrapping sum of the present values within `rows`, or `None` if there are none.
-pub(crate) fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range<usize>) -> Option<u64> {
-    if count_present(present, rows.clone()) == 0 {
-        return None;
+/// Returns a sum, given its lowest 64 bits and a lower bound that is less than 2^64 below it.
+#[inline]
+pub(crate) fn restore_sum(wrapped: u64, lower_bound: i128) -> i128 {
+    lower_bound + i128::from(wrapped.wrapping_sub(lower_bound as u64))
+}
+
+/// Returns `sum as f64`, but avoids that library call if the sum fits in 64 bits.
+#[inline]
+pub fn sum_to_float(sum: i128) -> f64 {
+    #[cold]
+    #[inline(never)]
+    fn convert_wide(sum: i128) -> f64 {
+        sum as f64
     }
-    let mut sum = 0u64;
-    match present {
-        None => sum = dispatch!(|| values[rows].iter().fold(sum, |sum, value| sum.wrapping_add(*value))),
-        Some(_) => for_each_present(present, rows, |at| sum = sum.wrapping_add(values[at])),
-    }
-    Some(sum)
+    i64::try_from(sum).map_or_else(|_| convert_wide(sum), |sum| sum as f64)
 }
 
 /// A value type that the minimum and maximum kernels support.
@@ -407,9 +421,9 @@ mod tests {
     }
 
     #[test]
-    fn integer_sums_wrap() {
-        assert_eq!(sum_integers(&[i64::MAX, 1], None, 0..2), Some(i64::MIN));
-        assert_eq!(sum_unsigned(&[u64::MAX, 2], None, 0..2), Some(1));
+    fn integer_sums_are_exact() {
+        assert_eq!(sum_integers(&[i64::MAX, 1], None, 0..2), Some(1 << 63));
+        assert_eq!(sum_integers(&[u64::MAX, 2], None, 0..2), Some((1 << 64) + 1));
     }
 
     #[test]
@@ -454,7 +468,7 @@ mod tests {
             prop_assert_eq!(last_present(present, range.clone()), present_rows.last().copied());
             let sum =
                 (!present_rows.is_empty()).then(|| present_rows.iter().map(|at| values[*at]).sum::<i64>());
-            prop_assert_eq!(sum_integers(&values, present, range.clone()), sum);
+            prop_assert_eq!(sum_integers(&values, present, range.clone()), sum.map(i128::from));
             let min_at = present_rows.iter().copied().min_by_key(|at| (values[*at], *at));
             prop_assert_eq!(argmin(&values, present, range.clone()), min_at);
             let max_at = present_rows.iter().copied().max_by_key(|at| (values[*at], usize::MAX - *at));

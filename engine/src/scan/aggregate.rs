@@ -435,13 +435,16 @@ impl<D: Disk> PartialAggregator<'_, D> {
                 state.table.add_count(slot, call, count as u64);
                 StatsOutcome::Applied
             }
-            PartialKind::Sum => match sum {
-                Some(sum) => {
-                    state.table.add_sum(slot, call, &sum);
-                    StatsOutcome::Applied
+            PartialKind::Sum => {
+                if let Some(Value::Float(sum)) = sum {
+                    state.table.add_float_sum(slot, call, sum);
+                } else if let Some(sum) = exact_integer_sum(count, min, max, sum) {
+                    state.table.add_integer_sum(slot, call, sum);
+                } else {
+                    return StatsOutcome::Read;
                 }
-                None => StatsOutcome::Read,
-            },
+                StatsOutcome::Applied
+            }
             PartialKind::Min | PartialKind::Max => {
                 let value = if kind == PartialKind::Min { min } else { max };
                 match value {
@@ -468,6 +471,23 @@ impl<D: Disk> PartialAggregator<'_, D> {
             }
         }
     }
+}
+
+/// Returns the sum of a block's integers, of which the statistics have only the lowest 64 bits. Returns
+/// `None` if the minimum and maximum are too far apart to determine the other bits.
+fn exact_integer_sum(
+    count: usize,
+    min: Option<Value>,
+    max: Option<Value>,
+    sum: Option<Value>,
+) -> Option<i128> {
+    let widen = |value: Option<Value>| match value? {
+        Value::Integer(value) => Some(i128::from(value)),
+        Value::Unsigned(value) => Some(i128::from(value)),
+        _ => None,
+    };
+    let (lowest, highest) = (widen(min)? * count as i128, widen(max)? * count as i128);
+    (highest - lowest < 1 << 64).then_some(kernel::restore_sum(widen(sum)? as u64, lowest))
 }
 
 fn sorted_set(indexes: impl Iterator<Item = usize>) -> PerCall<usize> {

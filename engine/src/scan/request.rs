@@ -13,7 +13,7 @@
 
 use super::summary::WindowSummary;
 use crate::error::{Error, Result};
-use crate::model::{Column, FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
+use crate::model::{Column, ColumnData, FieldType, ShardRef, TagFilter, TimeRange, Value, Window, kernel};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScanRequest {
@@ -175,7 +175,8 @@ pub struct PartialCall {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PartialKind {
     Count,
-    /// Floats are summed in time order within a series. Integer sums wrap.
+    /// Floats are summed in time order within a series. Integer sums wrap, and have
+    /// [carries](PartialColumn::times).
     Sum,
     /// The minimum value, with the earliest timestamp at which it occurs.
     Min,
@@ -293,12 +294,37 @@ impl ScanChunk {
 pub struct PartialColumn {
     /// Integers for counts; otherwise the type of the input column.
     pub values: Column,
-    /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`. Empty otherwise.
+    /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`.
+    ///
+    /// For a `Sum` of integers that has wrapped in any window, the *carries*: how many times 2^64 must be
+    /// added to each value. They share this field because earlier releases accept and ignore it in a sum.
+    ///
+    /// Empty otherwise.
     pub times: Vec<i64>,
     /// For `First` and `Last`, whether several series had a value at the selected timestamp. The flag is
     /// exact for a single window. With several windows, true means only that this may have happened in at
     /// least one of them.
     pub tied: bool,
+}
+
+impl PartialColumn {
+    /// Returns the result of a `Sum` as a float, which does not wrap.
+    #[inline]
+    pub fn float_sum(&self, row: usize) -> Option<f64> {
+        match &self.values.data {
+            _ if !self.values.is_present(row) => None,
+            ColumnData::Float(sums) => Some(sums[row]),
+            ColumnData::Integer(sums) => Some(kernel::sum_to_float(self.with_carry(row, sums[row]))),
+            ColumnData::Unsigned(sums) => Some(kernel::sum_to_float(self.with_carry(row, sums[row]))),
+            ColumnData::Boolean(_) | ColumnData::String(_) => None,
+        }
+    }
+
+    /// Returns the exact result of a `Sum` whose value in `row` is `wrapped`.
+    pub(crate) fn with_carry(&self, row: usize, wrapped: impl Into<i128>) -> i128 {
+        let carry = self.times.get(row).copied().unwrap_or(0);
+        (i128::from(carry) << 64).wrapping_add(wrapped.into())
+    }
 }
 
 impl TagFilter {

@@ -6,6 +6,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use tidemark_engine::model::kernel::sum_to_float;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_engine::scan::summary::{Segment, Sketch};
 
@@ -25,6 +26,8 @@ use crate::window::{Windows, result_time};
 pub(crate) enum Reduce {
     Count,
     Sum,
+    /// The sum as a float, which does not wrap.
+    FloatSum,
     Mean,
     Spread,
     /// The input of the [counter functions](super::counter).
@@ -49,7 +52,7 @@ impl Reduce {
     pub(crate) fn output(&self, input: FieldType) -> FieldType {
         match self {
             Self::Count => FieldType::Integer,
-            Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
+            Self::FloatSum | Self::Mean | Self::Median | Self::Stddev => FieldType::Float,
             Self::Segment => FieldType::String,
             Self::Sketch(aggregate) => aggregate.output(),
             _ => input,
@@ -97,10 +100,9 @@ pub(crate) struct Reducer {
 struct Accumulator {
     count: i64,
     segment: Option<Segment>,
-    /// `float`, `integer` and `unsigned` are running sums. Only the one for the input's type is used.
+    /// `float` and `integer` are running sums. Only the one for the input's type is used.
     float: f64,
-    integer: i64,
-    unsigned: u64,
+    integer: i128,
     min: Option<Value>,
     max: Option<Value>,
 }
@@ -190,7 +192,7 @@ impl Reducer {
                 self.accumulator.segment =
                     self.accumulator.segment.into_iter().chain(points).reduce(Segment::join);
             }
-            Reduce::Sum | Reduce::Mean => self.accumulator.add(values, rows),
+            Reduce::Sum | Reduce::FloatSum | Reduce::Mean => self.accumulator.add(values, rows),
             Reduce::Spread => self.accumulator.update_min_max(values, rows),
             _ if values.present.is_none() => self.buffer.append(times, values, aux.iter().copied(), rows),
             _ => {
@@ -228,10 +230,12 @@ impl Reducer {
         let start = result_time(start);
         let input = self.buffer.values.field_type();
         match self.function {
-            Reduce::Count | Reduce::Sum | Reduce::Mean | Reduce::Spread if self.accumulator.count == 0 => {}
+            Reduce::Count | Reduce::Sum | Reduce::FloatSum | Reduce::Mean | Reduce::Spread
+                if self.accumulator.count == 0 => {}
             Reduce::Count => self.out.push(start, Some(Value::Integer(self.accumulator.count))),
             Reduce::Segment => self.out.push(start, self.accumulator.segment.map(encode_segment)),
             Reduce::Sum => self.out.push(start, self.accumulator.sum(input)),
+            Reduce::FloatSum => self.out.push(start, self.accumulator.float_sum(input).map(Value::Float)),
             Reduce::Mean => self.out.push(start, self.accumulator.mean(input)),
             Reduce::Spread => self.out.push(start, self.accumulator.spread()),
             Reduce::Sketch(aggregate) => {
@@ -332,10 +336,10 @@ impl Accumulator {
         match &values.data {
             ColumnData::Float(slice) => add_present_values!(slice, |value: f64| self.float += value),
             ColumnData::Integer(slice) => {
-                add_present_values!(slice, |value: i64| self.integer = self.integer.wrapping_add(value))
+                add_present_values!(slice, |value: i64| self.integer += i128::from(value))
             }
             ColumnData::Unsigned(slice) => {
-                add_present_values!(slice, |value: u64| self.unsigned = self.unsigned.wrapping_add(value))
+                add_present_values!(slice, |value: u64| self.integer += i128::from(value))
             }
             _ => {}
         }
@@ -354,23 +358,26 @@ impl Accumulator {
         }
     }
 
+    /// Integer sums wrap, as in InfluxDB.
     fn sum(&self, input: FieldType) -> Option<Value> {
         Some(match input {
             FieldType::Float => Value::Float(self.float),
-            FieldType::Integer => Value::Integer(self.integer),
-            FieldType::Unsigned => Value::Unsigned(self.unsigned),
+            FieldType::Integer => Value::Integer(self.integer as i64),
+            FieldType::Unsigned => Value::Unsigned(self.integer as u64),
             _ => return None,
         })
     }
 
+    fn float_sum(&self, input: FieldType) -> Option<f64> {
+        match input {
+            FieldType::Float => Some(self.float),
+            FieldType::Integer | FieldType::Unsigned => Some(sum_to_float(self.integer)),
+            _ => None,
+        }
+    }
+
     fn mean(&self, input: FieldType) -> Option<Value> {
-        let sum = match input {
-            FieldType::Float => self.float,
-            FieldType::Integer => self.integer as f64,
-            FieldType::Unsigned => self.unsigned as f64,
-            _ => return None,
-        };
-        Some(Value::Float(sum / self.count as f64))
+        Some(Value::Float(self.float_sum(input)? / self.count as f64))
     }
 
     fn spread(&self) -> Option<Value> {

@@ -84,8 +84,8 @@ pub(crate) fn median_of([low, high]: [u64; 2], count: u64, field_type: FieldType
         match (order_key::to_value(low, field_type)?, order_key::to_value(high, field_type)?) {
             (Value::Float(middle), _) if count % 2 == 1 => middle,
             (Value::Float(low), Value::Float(high)) => low + (high - low) / 2.0,
-            (Value::Integer(low), Value::Integer(high)) => low as f64 + high.wrapping_sub(low) as f64 / 2.0,
-            (Value::Unsigned(low), Value::Unsigned(high)) => low as f64 + high.wrapping_sub(low) as f64 / 2.0,
+            (Value::Integer(low), Value::Integer(high)) => low as f64 + high.abs_diff(low) as f64 / 2.0,
+            (Value::Unsigned(low), Value::Unsigned(high)) => low as f64 + high.abs_diff(low) as f64 / 2.0,
             _ => return None,
         },
     ))

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use tidemark_engine::model::kernel::sum_to_float;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 
 use super::Points;
@@ -56,24 +57,31 @@ impl Transform {
 }
 
 /// A numeric field type. Integer arithmetic wraps.
-trait Number: Copy + Default {
+trait Number: Copy + Default + PartialOrd {
+    const TYPE: FieldType;
     fn to_bits(self) -> u64;
     fn from_bits(bits: u64) -> Self;
     fn to_float(self) -> f64;
+    /// Returns `None` for a float.
+    fn to_integer(self) -> Option<i128>;
     fn plus(self, other: Self) -> Self;
     fn minus(self, other: Self) -> Self;
     /// Returns the values of a column of this type.
     fn values(data: &mut ColumnData) -> Option<&mut Vec<Self>>;
 
-    /// Returns `self - previous`, which is negative if an unsigned value has decreased.
+    /// Returns `self - previous` without wrapping.
     fn change_from(self, previous: Self) -> f64 {
-        self.minus(previous).to_float()
+        match (self.to_integer(), previous.to_integer()) {
+            (Some(value), Some(previous)) => sum_to_float(value - previous),
+            _ => self.minus(previous).to_float(),
+        }
     }
 }
 
 macro_rules! number {
-    ($type:ty, $variant:ident, $plus:expr, $minus:expr $(, $change:item)?) => {
+    ($type:ty, $variant:ident, $plus:expr, $minus:expr, $to_integer:expr) => {
         impl Number for $type {
+            const TYPE: FieldType = FieldType::$variant;
             fn to_bits(self) -> u64 {
                 u64::from_ne_bytes(self.to_ne_bytes())
             }
@@ -92,22 +100,16 @@ macro_rules! number {
             fn values(data: &mut ColumnData) -> Option<&mut Vec<Self>> {
                 if let ColumnData::$variant(values) = data { Some(values) } else { None }
             }
-            $($change)?
+            fn to_integer(self) -> Option<i128> {
+                $to_integer(self)
+            }
         }
     };
 }
 
-number!(f64, Float, std::ops::Add::add, std::ops::Sub::sub);
-number!(i64, Integer, i64::wrapping_add, i64::wrapping_sub);
-number!(
-    u64,
-    Unsigned,
-    u64::wrapping_add,
-    u64::wrapping_sub,
-    fn change_from(self, previous: Self) -> f64 {
-        if self < previous { -((previous - self) as f64) } else { (self - previous) as f64 }
-    }
-);
+number!(f64, Float, std::ops::Add::add, std::ops::Sub::sub, |_| None);
+number!(i64, Integer, i64::wrapping_add, i64::wrapping_sub, |value| Some(i128::from(value)));
+number!(u64, Unsigned, u64::wrapping_add, u64::wrapping_sub, |value| Some(i128::from(value)));
 
 /// Evaluates one transformation over one series. Values of the input's type are stored as their bits.
 #[derive(Debug)]
@@ -121,6 +123,8 @@ pub(crate) struct Transformer {
     buffer: VecDeque<u64>,
     /// The running sum. For `integral`, this and the previous value are always floats.
     sum: u64,
+    /// The exact sum of `buffer`, if it holds integers.
+    integer_sum: i128,
     /// The bounds of `integral`'s current window, in the query's direction.
     window: (i64, i64),
     pub out: Points,
@@ -139,6 +143,7 @@ impl Transformer {
             previous: None,
             buffer: VecDeque::new(),
             sum: 0,
+            integer_sum: 0,
             window: (start, 0),
             out,
         }
@@ -166,7 +171,7 @@ impl Transformer {
 
     fn push_numbers<T: Number>(&mut self, times: &[i64], values: &[T]) {
         let points = times.iter().copied().zip(values.iter().copied());
-        let Self { out, buffer, ascending, .. } = self;
+        let Self { out, buffer, ascending, integer_sum, .. } = self;
         let mut previous = self.previous.map(|(time, bits)| (time, T::from_bits(bits)));
         let mut sum = T::from_bits(self.sum);
         // Returns the previous point. Only the first point at each timestamp is used.
@@ -183,16 +188,30 @@ impl Transformer {
             }),
             Transform::Difference { non_negative } => emit(out, points, |time, value| {
                 let (_, previous) = advance(time, value)?;
-                (!(non_negative && value.change_from(previous) < 0.0)).then(|| value.minus(previous))
+                let difference = value.minus(previous);
+                // A signed difference wraps, as in InfluxDB, and its sign decides.
+                let is_negative =
+                    if T::TYPE == FieldType::Unsigned { value < previous } else { difference < T::default() };
+                (!(non_negative && is_negative)).then_some(difference)
             }),
             Transform::MovingAverage { size } => emit(out, points, |_, value| {
                 // Subtract the oldest value before adding the newest, because the order affects rounding.
                 if buffer.len() == size {
-                    sum = sum.minus(T::from_bits(buffer.pop_front()?));
+                    let oldest = T::from_bits(buffer.pop_front()?);
+                    match oldest.to_integer() {
+                        Some(oldest) => *integer_sum -= oldest,
+                        None => sum = sum.minus(oldest),
+                    }
                 }
-                sum = sum.plus(value);
+                let total = if let Some(value) = value.to_integer() {
+                    *integer_sum += value;
+                    sum_to_float(*integer_sum)
+                } else {
+                    sum = sum.plus(value);
+                    sum.to_float()
+                };
                 buffer.push_back(value.to_bits());
-                (buffer.len() == size).then(|| sum.to_float() / size as f64)
+                (buffer.len() == size).then(|| total / size as f64)
             }),
             Transform::CumulativeSum => emit(out, points, |_, value| {
                 sum = sum.plus(value);

@@ -7,7 +7,7 @@ use super::inputs::Inputs;
 use super::planner::Planner;
 use super::rewrite::ResolvedSource;
 use super::tree::{CallInput, CallNode, CallPlan};
-use super::types::{SEGMENT, Type, type_of};
+use super::types::{FLOAT_SUM, SEGMENT, Type, type_of};
 use crate::error::{QueryError, Result};
 use crate::functions::hll::SketchAggregate;
 use crate::functions::holt_winters::HoltWinters;
@@ -205,6 +205,7 @@ pub(super) fn reduce_function(call: &Call) -> Result<Reduce> {
     Ok(match call.name.as_str() {
         "count" => Reduce::Count,
         "sum" => Reduce::Sum,
+        FLOAT_SUM => Reduce::FloatSum,
         "mean" => Reduce::Mean,
         "spread" => Reduce::Spread,
         SEGMENT => Reduce::Segment,

@@ -22,7 +22,7 @@ use super::operators::{Combination, Operator, Part, PartKind};
 use super::planner::Planner;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
 use super::tree::{Output, Plan};
-use super::types::{SEGMENT, Type, is_counter_function, is_scalar_function};
+use super::types::{FLOAT_SUM, SEGMENT, Type, is_counter_function, is_scalar_function};
 use super::walk::{collect_calls, collect_refs, replace_outermost};
 use crate::error::{QueryError, Result};
 use crate::functions::counter::CounterFunction;
@@ -91,7 +91,7 @@ impl Planner<'_> {
         }
         let partial_interval = partial_interval(select);
         if partial_interval.is_some() {
-            exprs.iter_mut().for_each(|expr| replace_outermost(expr, &mut split_mean));
+            exprs.iter_mut().for_each(|expr| replace_outermost(expr, &mut |expr| split_mean(select, expr)));
         }
         let (groups, positions) = self.group_calls(&exprs).await?;
         select.check_qualifiers(&dimensions, &|name| {
@@ -252,11 +252,20 @@ fn segment_windows(select: &ResolvedSelect) -> Option<Windows> {
     })
 }
 
-/// Turns `mean(x)` into `1.0 * sum(x) / count(x)`.
-fn split_mean(expr: &Expr) -> Option<Expr> {
+/// Turns `mean(x)` into `1.0 * sum(x) / count(x)`, corrected for a sum that wraps.
+fn split_mean(select: &ResolvedSelect, expr: &Expr) -> Option<Expr> {
+    use BinaryOp::{Add, Divide, Multiply, Subtract};
     let args = expr.arguments_of("mean")?;
-    let sum = Expr::binary(BinaryOp::Multiply, Expr::Number(1.0), Expr::call("sum", args.to_vec()));
-    Some(Expr::binary(BinaryOp::Divide, sum, Expr::call("count", args.to_vec())))
+    let call = |name: &str| Expr::call(name, args.to_vec());
+    let mut sum = Expr::binary(Multiply, Expr::Number(1.0), call("sum"));
+    if matches!(select.type_of(args.first()?), Ok(Type::Integer | Type::Unsigned)) {
+        // Adding the windows as floats loses the last digits, so it serves only to count the wraps.
+        let modulus = || Expr::Number((1u128 << 64) as f64);
+        let lost = Expr::binary(Subtract, call(FLOAT_SUM), sum.clone());
+        let carry = Expr::call("round", vec![Expr::binary(Divide, lost, modulus())]);
+        sum = Expr::binary(Add, sum, Expr::binary(Multiply, carry, modulus()));
+    }
+    Some(Expr::binary(Divide, sum, call("count")))
 }
 
 struct Builder<'a> {
@@ -342,6 +351,7 @@ impl Builder<'_> {
             match self.partial_interval {
                 None => *expr = raw_argument(&call.args[0], &select.sources)?,
                 Some(_) if function == Reduce::Count => (function, input) = (Reduce::Sum, FieldType::Integer),
+                Some(_) if function == Reduce::FloatSum => input = FieldType::Float,
                 Some(_) => {}
             }
             reducers.push((function, input));

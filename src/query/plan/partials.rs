@@ -69,7 +69,7 @@ fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])
         Reduce::Sketch(_) => &[PartialKind::Sketch],
         _ if !kind.is_number() => return None,
         Reduce::Segment => &[PartialKind::Segments],
-        Reduce::Sum => &[PartialKind::Sum],
+        Reduce::Sum | Reduce::FloatSum => &[PartialKind::Sum],
         Reduce::Mean => &[PartialKind::Sum, PartialKind::Count],
         Reduce::Spread => &[PartialKind::Min, PartialKind::Max],
         Reduce::Min => &[PartialKind::Min],

@@ -141,6 +141,8 @@ pub(crate) fn is_scalar_function(name: &str) -> bool {
 
 /// The internal aggregate that summarizes points for a counter function. Parsed names are lower case.
 pub(super) const SEGMENT: &str = "SEGMENT";
+/// The internal aggregate that returns a sum as a float.
+pub(super) const FLOAT_SUM: &str = "FLOAT_SUM";
 
 /// Returns whether a function is [computed from consecutive points](crate::functions::counter).
 pub(crate) fn is_counter_function(name: &str) -> bool {
@@ -187,7 +189,8 @@ fn call_type(call: &Call, resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type> {
     }
     Ok(match call.name.as_str() {
         SEGMENT => Type::String,
-        "mean"
+        FLOAT_SUM
+        | "mean"
         | "median"
         | "integral"
         | "stddev"

@@ -6,7 +6,7 @@
 //! call keeps one mergeable state per slot. Rows, block statistics and the results of other tables can be
 //! added in any series order, but the rows of one series must arrive in time order. These rules keep the
 //! result independent of how the work was divided:
-//! * Counts and integer sums use wrapping addition.
+//! * Counts and integer sums are exact.
 //! * A float sum adds up subtotals in the order in which they arrive. A subtotal covers the rows of one block
 //!   within one window and is computed by [`kernel::sum_floats`], as the sums in block statistics are.
 //! * Among equal values, `min` and `max` choose the earliest. Among values with equal timestamps, `first` and
@@ -179,18 +179,17 @@ impl PartialTable {
         }
     }
 
-    /// Adds a precomputed sum, which must have been computed as the module documentation describes. Ignores a
-    /// sum whose type differs from the column's.
-    pub(crate) fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
-        match (&mut self.states[call], sum) {
-            (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |current| current + sum),
-            (State::SumInteger(totals), Value::Integer(sum)) => {
-                totals.add(slot, |current| current.wrapping_add(*sum))
-            }
-            (State::SumUnsigned(totals), Value::Unsigned(sum)) => {
-                totals.add(slot, |current| current.wrapping_add(*sum));
-            }
-            _ => {}
+    /// Adds a block's sum of floats, which must have been computed as the module documentation describes.
+    pub(crate) fn add_float_sum(&mut self, slot: usize, call: usize, sum: f64) {
+        if let State::SumFloat(totals) = &mut self.states[call] {
+            totals.add(slot, |current| current + sum);
+        }
+    }
+
+    /// Adds a block's exact sum of signed or unsigned integers.
+    pub(crate) fn add_integer_sum(&mut self, slot: usize, call: usize, sum: i128) {
+        if let State::SumInteger(totals) | State::SumUnsigned(totals) = &mut self.states[call] {
+            totals.add(slot, |current| current.wrapping_add(sum));
         }
     }
 

@@ -13,8 +13,8 @@ const INTERLEAVE_ROWS_MIN: usize = 128;
 pub(super) enum State {
     Count(Vec<i64>),
     SumFloat(Totals<f64>),
-    SumInteger(Totals<i64>),
-    SumUnsigned(Totals<u64>),
+    SumInteger(Totals<i128>),
+    SumUnsigned(Totals<i128>),
     Float(SelectorState<f64>),
     Integer(SelectorState<i64>),
     Unsigned(SelectorState<u64>),
@@ -62,8 +62,7 @@ impl State {
             Self::Count(counts) => counts.push(0),
             // -0.0 is the identity of float addition: -0.0 + x == x for every x, including the sign of zero.
             Self::SumFloat(totals) => totals.add_slot(-0.0),
-            Self::SumInteger(totals) => totals.add_slot(0),
-            Self::SumUnsigned(totals) => totals.add_slot(0),
+            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.add_slot(0),
             Self::Float(selected) => selected.add_slot(0.0),
             Self::Integer(selected) => selected.add_slot(0),
             Self::Unsigned(selected) => selected.add_slot(0),
@@ -89,7 +88,7 @@ impl State {
                 }
             }
             (Self::SumUnsigned(totals), ColumnData::Unsigned(values)) => {
-                if let Some(sum) = kernel::sum_unsigned(values, present, rows) {
+                if let Some(sum) = kernel::sum_integers(values, present, rows) {
                     totals.add(slot, |current| current.wrapping_add(sum));
                 }
             }
@@ -148,10 +147,10 @@ impl State {
                 totals.add(slot, |current| current + values[row]);
             }
             (Self::SumInteger(totals), ColumnData::Integer(values), _) => {
-                totals.add(slot, |current| current.wrapping_add(values[row]));
+                totals.add(slot, |current| current.wrapping_add(partial.with_carry(row, values[row])));
             }
             (Self::SumUnsigned(totals), ColumnData::Unsigned(values), _) => {
-                totals.add(slot, |current| current.wrapping_add(values[row]));
+                totals.add(slot, |current| current.wrapping_add(partial.with_carry(row, values[row])));
             }
             (Self::Float(current), ColumnData::Float(values), Some(time)) => {
                 current.offer(slot, time, values[row])
@@ -176,8 +175,7 @@ impl State {
         match self {
             Self::Count(counts) => counts[slot] != 0,
             Self::SumFloat(totals) => totals.present.get(slot),
-            Self::SumInteger(totals) => totals.present.get(slot),
-            Self::SumUnsigned(totals) => totals.present.get(slot),
+            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.present.get(slot),
             Self::Float(selected) => selected.present.get(slot),
             Self::Integer(selected) => selected.present.get(slot),
             Self::Unsigned(selected) => selected.present.get(slot),
@@ -233,8 +231,8 @@ impl State {
         let (data, times) = match self {
             Self::Count(counts) => (ColumnData::Integer(pick(counts, order)), Vec::new()),
             Self::SumFloat(totals) => (ColumnData::Float(totals.values_in_order(order)), Vec::new()),
-            Self::SumInteger(totals) => (ColumnData::Integer(totals.values_in_order(order)), Vec::new()),
-            Self::SumUnsigned(totals) => (ColumnData::Unsigned(totals.values_in_order(order)), Vec::new()),
+            Self::SumInteger(totals) => totals.split(order, |sum| sum as i64, ColumnData::Integer),
+            Self::SumUnsigned(totals) => totals.split(order, |sum| sum as u64, ColumnData::Unsigned),
             Self::Float(current) => {
                 (ColumnData::Float(pick(&mut current.values, order)), pick(&mut current.times, order))
             }
@@ -294,6 +292,22 @@ impl<T: Copy + Default> Totals<T> {
             self.values[*slot] = T::default();
         }
         pick(&mut self.values, order)
+    }
+}
+
+impl Totals<i128> {
+    /// Returns the wrapped sums and their [carries](PartialColumn::times), in the given slot order.
+    fn split<T: Into<i128>>(
+        &self,
+        order: &[usize],
+        wrap: impl Fn(i128) -> T,
+        column: fn(Vec<T>) -> ColumnData,
+    ) -> (ColumnData, Vec<i64>) {
+        let sums = || order.iter().map(|slot| self.values[*slot]);
+        let carry = |sum: i128| (sum.wrapping_sub(wrap(sum).into()) >> 64) as i64;
+        let has_wrapped = sums().any(|sum| carry(sum) != 0);
+        let carries = if has_wrapped { sums().map(carry).collect() } else { Vec::new() };
+        (column(sums().map(&wrap).collect()), carries)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Turns partial aggregates into a function's results. A partial aggregate is what the cores compute for a
 //! window, such as the sum and the count for a mean.
 
-use tidemark_engine::model::{Column, ColumnData, FieldType};
+use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
 use super::summaries::{from_moments, from_segments, from_sketches, from_values};
@@ -80,7 +80,7 @@ fn from_columns(
             let mut means = Vec::with_capacity(windows.len());
             out.times.reserve(windows.len());
             for (row, start) in windows.iter().enumerate() {
-                if let (Some(sum), Some(count)) = (float_at(&sums.values, row), float_at(&counts.values, row))
+                if let (Some(sum), Some(count)) = (sums.float_sum(row), float_at(&counts.values, row))
                     && count > 0.0
                 {
                     out.times.push(result_time(*start));
@@ -88,6 +88,14 @@ fn from_columns(
                 }
             }
             out.values = Column { data: ColumnData::Float(means), present: None };
+        }
+        Reduce::FloatSum => {
+            let Some(sums) = find(PartialKind::Sum) else { return out };
+            for (row, start) in windows.iter().enumerate() {
+                if let Some(sum) = sums.float_sum(row) {
+                    out.push(result_time(*start), Some(Value::Float(sum)));
+                }
+            }
         }
         Reduce::Spread => {
             let (Some(minimums), Some(maximums)) = (find(PartialKind::Min), find(PartialKind::Max)) else {
