@@ -28,7 +28,7 @@ pub use display::{quote_ident, quote_string};
 pub use error::{ParseError, truncate_for_error};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
-pub use parser::{parse_expr, parse_query, parse_statement};
+pub use parser::{check_size, parse_expr, parse_query, parse_statement};
 pub use redact::{
     REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_query, redact_url,
 };

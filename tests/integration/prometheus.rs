@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::support::{Client, Node};
+use crate::support::{Client, Node, encode};
 
 #[derive(Clone, PartialEq, Message)]
 struct Label {
@@ -220,4 +220,30 @@ fn invalid_requests_are_rejected() {
     let reply = client.request("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&two_queries));
     let text = r#"{"error":"Prometheus read endpoint currently only supports one query at a time"}"#;
     assert_eq!((reply.status, reply.body.trim_end()), (400, text));
+}
+
+#[test]
+fn remote_read_is_authorized_first_and_limited_in_size() {
+    let node = Node::start("auth-enabled = true");
+    let client = node.client();
+    for statement in [
+        "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES",
+        "CREATE USER guest WITH PASSWORD 'x'; CREATE DATABASE prom",
+    ] {
+        let reply = client.request("POST", &format!("/query?u=root&p=x&q={}", encode(statement)), &[], b"");
+        assert_eq!(reply.status, 200, "{}", reply.body);
+    }
+    assert_eq!(client.write("db=prom&u=root&p=x", "up value=1 0").status, 204);
+    let check = |user: &str, kind: i32, count: usize, expected: u16| {
+        let matchers = vec![Matcher { kind, name: "a".into(), value: "b".into() }; count];
+        let body = compressed(&ReadRequest { queries: vec![Query { matchers, ..Query::default() }] });
+        let path = format!("/api/v1/prom/read?db=prom&u={user}&p=x");
+        let (reply, _) = client.request_bytes("POST", &path, &HEADERS, &body);
+        assert_eq!(reply.status, expected, "{count} matchers of kind {kind} from {user}");
+    };
+    let (not_equal, matches, invalid) = (1, 2, 9);
+    check("root", not_equal, 50_000, 200);
+    check("root", not_equal, 50_001, 400);
+    check("root", matches, 500, 400);
+    check("guest", invalid, 1, 403);
 }

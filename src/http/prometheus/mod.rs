@@ -16,6 +16,7 @@ use prost::Message;
 use tidemark_engine::model::Value;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::*;
+use tidemark_influxql::check_size;
 use tidemark_line_protocol::{Points, Precision};
 use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_net::pool::Reservation;
@@ -135,6 +136,19 @@ impl Http {
             false => None,
             true => self.authenticate(head).await?,
         };
+        let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
+        let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
+        let translate = |query: &Query| -> Result<_, ApiError> {
+            let (statement, name_matchers) =
+                to_select_statement(query, database, policy).map_err(ApiError::bad_request)?;
+            Ok((context.resolve(statement), name_matchers))
+        };
+        if self.config.http.auth_enabled {
+            // The body cannot name a database, so every query needs the same privilege as an empty one.
+            let (statement, _) = translate(&Query::default())?;
+            privilege::authorize(&[statement], context.user.as_ref(), &self.cores.view().current())
+                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
+        }
         let cancellation = body.cancellation();
         let (bytes, reservation) = self.snappy_body(head, body).await?;
         cancellation.allow();
@@ -145,16 +159,7 @@ impl Http {
                 "Prometheus read endpoint currently only supports one query at a time",
             ));
         };
-        let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
-        let (statement, name_matchers) =
-            to_select_statement(query, database, policy).map_err(ApiError::bad_request)?;
-        let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
-        let statement = context.resolve(statement);
-        if self.config.http.auth_enabled {
-            let meta = self.cores.view().current();
-            privilege::authorize(std::slice::from_ref(&statement), context.user.as_ref(), &meta)
-                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
-        }
+        let (statement, name_matchers) = translate(query)?;
         let mut sink = SeriesSink { name_matchers, reservation: self.body_pool.empty(), series: Vec::new() };
         self.executor
             .execute(&statement, &context, &mut sink)
@@ -292,6 +297,9 @@ fn to_select_statement(
     database: &str,
     policy: &str,
 ) -> Result<(Statement, Vec<NameMatcher>), String> {
+    let regex_kinds = [MatcherKind::Matches as i32, MatcherKind::NotMatches as i32];
+    let regexes = query.matchers.iter().filter(|matcher| regex_kinds.contains(&matcher.kind)).count();
+    check_size(2 * query.matchers.len(), regexes).map_err(|error| error.to_string())?;
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
     let (mut conditions, mut name_matchers) = (Vec::new(), Vec::new());
     for matcher in &query.matchers {
@@ -321,10 +329,7 @@ fn to_select_statement(
     let statement = Statement::Select(Box::new(SelectStatement {
         fields: vec![Field { expr: Expr::VarRef(value), alias: None }],
         sources: vec![Source::Measurement(measurement)],
-        condition: conditions
-            .into_iter()
-            .reduce(|all, next| Expr::binary(BinaryOp::And, all, next))
-            .map(Arc::new),
+        condition: Expr::chain(BinaryOp::And, conditions).map(Arc::new),
         dimensions: vec![Dimension { expr: Expr::Wildcard(WildcardKind::All) }],
         ..SelectStatement::default()
     }));

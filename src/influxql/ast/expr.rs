@@ -193,6 +193,11 @@ impl Expr {
         Self::Binary(Box::new(Binary { op, left, right }))
     }
 
+    /// Joins any number of conditions with `AND` or `OR`. Returns `None` if there are none.
+    pub fn chain(op: BinaryOp, operands: Vec<Self>) -> Option<Self> {
+        balanced_tree(operands, &|left, right| Self::binary(op, left, right))
+    }
+
     pub fn call(name: impl Into<String>, args: Vec<Self>) -> Self {
         Self::Call(Call { name: name.into(), args })
     }
@@ -271,4 +276,14 @@ impl Expr {
         self.walk(&mut |expr| found |= matches!(expr, Self::VarRef(var) if var.is_time()));
         found
     }
+}
+
+/// Joins operands with an associative operator into a tree of logarithmic height, or returns `None` if there
+/// are none. Use it instead of a fold, whose tree can overflow the stack when it is walked or dropped.
+pub fn balanced_tree<T>(mut operands: Vec<T>, join: &impl Fn(T, T) -> T) -> Option<T> {
+    if operands.len() < 2 {
+        return operands.pop();
+    }
+    let right = operands.split_off(operands.len().div_ceil(2));
+    Some(join(balanced_tree(operands, join)?, balanced_tree(right, join)?))
 }

@@ -5,6 +5,7 @@
 //! - The tree mirrors the source text. Nothing is resolved, folded or reordered, except that chains of the
 //!   associative `AND` and `OR` are balanced to keep the tree shallow, and `IN` becomes such a chain.
 //! - The parser limits depth to [`DEPTH_MAX`] and size to [`NODES_MAX`], so recursive traversal is safe.
+//!   Code that builds a tree from a request must use [`Expr::chain`] and [`check_size`](crate::check_size).
 //! - Names are unescaped. An empty `database` or `retention_policy` is stored as `None`.
 //! - `display` formats every node as text that parses to an equal node.
 

@@ -265,10 +265,8 @@ fn group_by_precedence(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>)
 }
 
 /// Builds a tree of logarithmic height from a chain of one associative operator.
-pub(super) fn balance(op: BinaryOp, mut operands: Vec<Operand>) -> Result<Operand> {
-    if operands.len() == 1 {
-        return Ok(operands.remove(0));
-    }
-    let right = operands.split_off(operands.len().div_ceil(2));
-    join(op, balance(op, operands)?, balance(op, right)?)
+pub(super) fn balance(op: BinaryOp, operands: Vec<Operand>) -> Result<Operand> {
+    let join = |left: Operand, right: Operand| (Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1);
+    let (expr, height) = balanced_tree(operands, &join).expect("every chain has an operand");
+    check_depth(expr, height)
 }

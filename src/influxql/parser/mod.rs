@@ -45,6 +45,16 @@ pub fn parse_expr(text: &str) -> Result<Expr> {
     Parser::new(text, &Parameters::new()).parse_expr()
 }
 
+/// Fails if a query with this many operands and regular expressions exceeds the parser's size limit.
+pub fn check_size(operands: usize, regexes: usize) -> Result<()> {
+    if operands + regexes * REGEX_NODES > NODES_MAX {
+        return Err(ParseError::new(format!(
+            "query is too large: it may have {NODES_MAX} expressions at most"
+        )));
+    }
+    Ok(())
+}
+
 struct Parser<'a> {
     scanner: Scanner<'a>,
     parameters: &'a Parameters,
@@ -251,12 +261,7 @@ impl<'a> Parser<'a> {
 
     fn count_nodes(&mut self, count: usize) -> Result<()> {
         self.nodes += count;
-        if self.nodes > NODES_MAX {
-            return Err(ParseError::new(format!(
-                "query is too large: it may have {NODES_MAX} expressions at most"
-            )));
-        }
-        Ok(())
+        check_size(self.nodes, 0)
     }
 
     // ------------------------------------------------------------------------------------------- small rules

@@ -12,7 +12,7 @@ use super::types::{Type, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
 use crate::error::{QueryError, Result};
 
-/// Bounds the depth of the condition that [`raw_argument`] adds.
+/// Bounds the size of the condition that [`raw_argument`] adds.
 const FIELDS_MAX: usize = 64;
 
 fn is_present(var: &VarRef) -> Expr {
@@ -47,7 +47,7 @@ pub(super) fn raw_argument(argument: &Expr, sources: &[ResolvedSource]) -> Resul
     fields.sort();
     fields.dedup();
     let conditions = fields.iter().take(FIELDS_MAX).map(|var| is_present(var));
-    match conditions.reduce(|left, right| Expr::binary(BinaryOp::Or, left, right)) {
+    match Expr::chain(BinaryOp::Or, conditions.collect()) {
         Some(condition) if fields.len() <= FIELDS_MAX => {
             Ok(Expr::call(CASE, vec![condition, argument.clone()]))
         }

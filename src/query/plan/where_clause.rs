@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use tidemark_engine::model::{TagFilter, Value};
 use tidemark_engine::scan::request::Expr as ScanExpr;
-use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef};
+use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, VarRef, balanced_tree};
 
 use super::eval::{scan_expr, scan_op};
 use super::rewrite::{ResolvedMeasurement, ResolvedSource, type_in_sources};
@@ -68,15 +68,10 @@ pub(crate) fn split_condition(
     Ok((series, conjunction(rows)))
 }
 
-/// Joins conditions with AND in a balanced tree, because evaluating a long chain would overflow the stack.
-fn conjunction(mut conditions: Vec<ScanExpr>) -> Option<ScanExpr> {
-    if conditions.len() < 2 {
-        return conditions.pop();
-    }
-    let right = conjunction(conditions.split_off(conditions.len() / 2))?;
-    let left = conjunction(conditions)?;
-    Some(ScanExpr::Binary {
-        op: tidemark_engine::scan::request::BinaryOp::And,
+fn conjunction(conditions: Vec<ScanExpr>) -> Option<ScanExpr> {
+    let op = tidemark_engine::scan::request::BinaryOp::And;
+    balanced_tree(conditions, &|left, right| ScanExpr::Binary {
+        op,
         left: Box::new(left),
         right: Box::new(right),
     })
