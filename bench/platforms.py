@@ -25,10 +25,10 @@ from harness import START_SECONDS, Node, report, wait_until_settled
 GOAL = "1.3"
 LINES_PER_REQUEST = 5000
 QUERY_STEPS = 8640
-DEFAULT = {"TIDEMARK_ENGINE_IO": "io_uring"}
+DEFAULT = {"TIDEMARK_ENGINE_IO": "io_uring", "TIDEMARK_ENGINE_PIN_CORES": "always"}
 VARIANTS = {
     "default": DEFAULT,
-    "epoll": {"TIDEMARK_ENGINE_IO": "epoll"},
+    "epoll": DEFAULT | {"TIDEMARK_ENGINE_IO": "epoll"},
     # The tunable also selects glibc's older string functions.
     "no AVX2": DEFAULT
     | {

@@ -6,7 +6,6 @@ large   the copy rate for a few large shards, relative to `move-rate`
 """
 
 import argparse
-import contextlib
 import json
 import os
 import signal
@@ -50,15 +49,6 @@ class Moves:
     last_copying: float = 0
 
 
-def spread_over_cpus(nodes: list[Node]) -> None:
-    """Every server pins its only core to the first CPU."""
-    for node in nodes:
-        for thread in Path(f"/proc/{node.process.pid}/task").iterdir():
-            # The kernel's I/O workers come and go, and refuse the call.
-            with contextlib.suppress(OSError):
-                os.sched_setaffinity(int(thread.name), os.sched_getaffinity(0))
-
-
 def add_node(nodes: list[Node], move_rate: int, poll_seconds: float) -> Moves:
     """Starts a fourth node, appends it to `nodes`, and waits until rebalancing has ended."""
     first = nodes[0]
@@ -68,7 +58,6 @@ def add_node(nodes: list[Node], move_rate: int, poll_seconds: float) -> Moves:
     log("starting the fourth node")
     started, moves = time.monotonic(), Moves()
     new.start()
-    spread_over_cpus(nodes)
 
     def has_ended() -> bool:
         status, now = json.loads(first.request("/cluster/status")[1]), time.monotonic() - started
@@ -153,7 +142,6 @@ def main() -> None:
     # Exit through the `finally` blocks, which stop the nodes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with cluster(options.binary, options.directory / options.part, options.port, options.replicas) as nodes:
-        spread_over_cpus(nodes)
         parts[options.part](nodes, options)
 
 

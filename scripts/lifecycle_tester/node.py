@@ -59,7 +59,7 @@ class Node:
         config = self.root / "tidemark.conf"
         addresses = {"address": self.address, "rpc_address": self.rpc_address, "join": join}
         config.write_text(CONFIG.format(root=self.root, settings=settings, **addresses))
-        # A server pins its core to the first CPU that it may use, which would be the same for all nodes.
+        # Earlier releases pin their core to the first CPU that they may use, the same for all nodes.
         command = ["taskset", "--cpu-list", str(self._cpu), str(binary), "run", "-config", str(config)]
         with (self.root / "log").open("ab") as log:
             # An inherited TIDEMARK_ or INFLUXDB_ variable could point the server at other directories.

@@ -45,6 +45,10 @@ impl Config {
             matches!(self.engine.io.as_str(), "auto" | "io_uring" | "epoll"),
             "engine.io must be \"auto\", \"io_uring\" or \"epoll\"",
         );
+        errors.require(
+            matches!(self.engine.pin_cores.as_str(), "auto" | "always" | "never"),
+            "engine.pin-cores must be \"auto\", \"always\" or \"never\"",
+        );
     }
 
     /// Checks that enabled periodic services have nonzero intervals.

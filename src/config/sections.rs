@@ -60,7 +60,7 @@ section! {
     /// CPU, memory and storage settings. Zero selects a default suited to the host.
     Engine {
         cores: usize, memory: Size, shards_per_node: u32, cold_codec: String, scrub_interval: Duration,
-        io: String,
+        io: String, pin_cores: String,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The runtime abstraction: tasks, time, randomness and communication between cores.
 //!
 //! A [`Runtime`] is a cheaply cloneable handle to one core. There are two production implementations with
-//! pinned threads: [`glommio`] on io_uring, and the [`epoll`] fallback. `sim` is the simulated one, with a
+//! threads: [`glommio`] on io_uring, and the [`epoll`] fallback. `sim` is the simulated one, with a
 //! single thread, virtual time, and a task order determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
@@ -108,6 +108,10 @@ pub trait RuntimeBackend {
     fn is_lightly_loaded(&self) -> bool {
         false
     }
+    /// Returns whether the core has its own CPU. If not, spinning could delay the thread that it waits for.
+    fn may_spin(&self) -> bool {
+        false
+    }
     /// See [`Runtime::spin_briefly`].
     fn spin_briefly(&self) {}
     fn sleep(&self, time: Duration) -> LocalFuture<()>;
@@ -202,10 +206,10 @@ impl Runtime {
 
     /// Receives a message that another core is about to send, or returns `None` if the sender is gone.
     ///
-    /// A lightly loaded core spins for a while first, because sleeping and waking up takes as long as a short
-    /// query.
+    /// A pinned, lightly loaded core spins for a while first, because sleeping and waking up takes as long as
+    /// a short query.
     pub async fn recv_spinning<T>(&self, receiver: &flume::Receiver<T>) -> Option<T> {
-        if self.is_lightly_loaded() {
+        if self.0.may_spin() && self.is_lightly_loaded() {
             let deadline_ns = self.monotonic_ns() + SPIN_WAIT_MAX.as_nanos() as u64;
             while receiver.is_empty() && !receiver.is_disconnected() && self.monotonic_ns() < deadline_ns {
                 futures_lite::future::yield_now().await;

@@ -140,3 +140,37 @@ fn both_backends_work_with_parts_of_sysfs_missing() {
         check_serves(io, |_| {});
     }
 }
+
+/// With one CPU, pinning makes no difference, so this test needs two to fail.
+#[test]
+fn cores_are_pinned_only_if_they_use_the_whole_cpu_set() {
+    fn allowed_cpus(status: &str) -> Vec<usize> {
+        let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+        let number = |text: &str| text.trim().parse::<usize>().expect("invalid CPU number");
+        let ranges = list.expect("no CPU list").split(',').map(|it| it.split_once('-').unwrap_or((it, it)));
+        ranges.flat_map(|(first, last)| number(first)..=number(last)).collect()
+    }
+    let mut cpus = allowed_cpus(&std::fs::read_to_string("/proc/self/status").expect("no process status"));
+    cpus.truncate(2);
+    // SAFETY: an all-zero set is valid, and the call receives its size. It affects only this thread and its
+    // children.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        cpus.iter().for_each(|cpu| libc::CPU_SET(*cpu, &mut set));
+        assert_eq!(libc::sched_setaffinity(0, size_of_val(&set), &set), 0);
+    }
+    let check = |io: &str, settings: &str, is_pinned: bool| {
+        let node = Node::start(&format!("[engine]\nio = '{io}'\n{settings}\n"));
+        let fewest = node.core_thread_files("status").iter().map(|status| allowed_cpus(status).len()).min();
+        assert_eq!(fewest, Some(if is_pinned { 1 } else { cpus.len() }), "{io}: {settings}");
+    };
+    for io in ["io_uring", "epoll"] {
+        check(io, "cores = 1", false);
+        check(io, "cores = 2", true);
+    }
+    check("auto", "cores = 1\npin-cores = 'always'", true);
+    check("auto", "cores = 2\npin-cores = 'never'", false);
+    assert!(
+        Node::startup_error("[engine]\ncores = 3\npin-cores = 'always'\n").contains("cannot pin 3 cores")
+    );
+}

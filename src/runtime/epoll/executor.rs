@@ -38,8 +38,8 @@ pub(super) struct Executor {
     now: Cell<Instant>,
     slice_end: Cell<Instant>,
     next_event_check: Cell<Instant>,
-    /// False if the core shares its CPU with other cores, which spinning would delay.
-    may_spin: bool,
+    /// False if the core is not pinned. It may then share a CPU with other cores, which spinning would delay.
+    pub may_spin: bool,
     spin_end: Cell<Instant>,
     query_yielder: CpuYielder,
     io_yielder: CpuYielder,

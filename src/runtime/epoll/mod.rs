@@ -124,6 +124,10 @@ impl RuntimeBackend for Rc<Core> {
         !self.is_loaded() && !self.is_long_query()
     }
 
+    fn may_spin(&self) -> bool {
+        self.executor.may_spin
+    }
+
     fn spin_briefly(&self) {
         if !self.is_loaded() {
             self.executor.spin_for(SPIN_TIME);

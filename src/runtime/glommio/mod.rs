@@ -1,4 +1,4 @@
-//! The io_uring backend: one pinned glommio executor per core.
+//! The io_uring backend: one glommio executor per core.
 //!
 //! This module works around the following defects in glommio:
 //!
@@ -68,14 +68,15 @@ struct Core {
     rng_state: Cell<u64>,
     /// The ticker for queries, followed by the ticker for other work.
     tickers: [Rc<Ticker>; 2],
-    spinner: Rc<Spinner>,
+    /// `None` unless glommio has pinned the core, because it does not spin otherwise.
+    spinner: Option<Rc<Spinner>>,
     heartbeat: Rc<Heartbeat>,
     /// Set when the running query marks itself as long.
     is_marked_long: Rc<Cell<bool>>,
 }
 
 impl Core {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, may_spin: bool) -> Self {
         let executor = glommio::executor();
         let queues = Priority::ALL.map(|priority| {
             let (shares, slice) = queue_settings(priority);
@@ -84,7 +85,8 @@ impl Core {
         let queue = queues[Priority::Control as usize];
         let heartbeat = Heartbeat::new(sleep);
         let other_work_ticker = Ticker::for_other_work(queue, &heartbeat);
-        let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&other_work_ticker));
+        let spinner = may_spin
+            .then(|| Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&other_work_ticker)));
         let tickers = [Ticker::for_queries(queue, &other_work_ticker), other_work_ticker];
         let (random, is_marked_long) = (Cell::new(seed), Rc::default());
         Self { spinner, heartbeat, queues, rng_state: random, tickers, is_marked_long }
@@ -120,10 +122,10 @@ impl RuntimeBackend for Core {
             return self.short_query(task).detach();
         }
         let mut task = with_ticker(task, self.ticker(priority));
-        if priority != Priority::Interactive {
+        let (Priority::Interactive, Some(spinner)) = (priority, &self.spinner) else {
             return spawn_into(self.queue(priority), task);
-        }
-        let spinner = Rc::clone(&self.spinner);
+        };
+        let spinner = Rc::clone(spinner);
         let interactive = poll_fn(move |cx| {
             let polled = pin!(&mut task).poll(cx);
             spinner.keep_awake();
@@ -173,8 +175,14 @@ impl RuntimeBackend for Core {
         !self.tickers[1].is_active.get() && !self.is_long_query()
     }
 
+    fn may_spin(&self) -> bool {
+        self.spinner.is_some()
+    }
+
     fn spin_briefly(&self) {
-        self.spinner.keep_awake();
+        if let Some(spinner) = &self.spinner {
+            spinner.keep_awake();
+        }
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
@@ -241,7 +249,7 @@ where
             }
             let _ = started_sender.send(());
             set_preemption_check(|| glommio::executor().need_preempt());
-            let core = Rc::new(Core::new(seed));
+            let core = Rc::new(Core::new(seed, known_cpu.is_some()));
             let heartbeat_core = Rc::clone(&core);
             let alarm = TimerSet::new(HEARTBEAT_BACKUP_TIMERS);
             // Set the alarm before anything waits, because the heartbeat task itself may miss its first
@@ -496,7 +504,8 @@ pub(crate) mod tests {
     fn spinning_receive_also_gets_slow_responses() {
         let (request_sender, requests) = flume::bounded(1);
         let (response_sender, responses) = flume::bounded(1);
-        let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
+        let cpu = crate::host::detect().cpus.first().copied();
+        let core = start_core(0, cpu, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let mut received = Vec::new();
             for wait in [Duration::ZERO, SPIN_WAIT_MAX / 2, SPIN_WAIT_MAX * 20] {
                 let _ = request_sender.send(wait);

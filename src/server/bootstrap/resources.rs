@@ -71,12 +71,23 @@ impl Resources {
                 CORE_BYTES_MIN >> 20
             ));
         }
-        // Do not pin threads when more cores are configured than there are CPUs, because some would be stuck
-        // sharing a CPU.
-        let is_pinned = cores <= host.cpus.len();
+        let is_pinned = should_pin(config, cores, host.cpus.len())?;
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
         let files_open_max = (host.open_files_max as usize / 4 / cores).max(FILES_OPEN_MIN);
         Ok(Self { cores, core_bytes, files_open_max, cpus })
+    }
+}
+
+/// Returns whether to pin the cores to the first of the `cpus` CPUs that the process may run on.
+fn should_pin(config: &Config, cores: usize, cpus: usize) -> Result<bool, String> {
+    match config.engine.pin_cores.as_str() {
+        "always" if cores > cpus => Err(format!(
+            "cannot pin {cores} cores to {cpus} CPUs; lower [engine] cores or change [engine] pin-cores"
+        )),
+        "always" => Ok(true),
+        "never" => Ok(false),
+        // With fewer cores, all servers on a machine would choose the same CPUs and leave the others idle.
+        _ => Ok(cores == cpus),
     }
 }
 
