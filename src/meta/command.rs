@@ -7,8 +7,8 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner,
-    SubscriptionMode,
+    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, Privilege, SCHEMA_CHANGES_LEVEL, ShardInfo,
+    ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
 use super::rename::{ContainerName, RenamePlan};
@@ -384,24 +384,14 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the feature level that the cluster must have before this command is logged.
+    /// Returns the feature level that the cluster must have before this command is logged. It follows from
+    /// the command's number, so that a new command cannot reach a released node.
     pub(crate) fn feature_level(&self) -> u32 {
-        match self {
-            Self::FinishCopies { .. } | Self::Rebalance { .. } => OPERATIONS_LEVEL,
-            Self::SetZone { .. } | Self::PauseRebalancing { .. } | Self::ChangeOwners { .. } => {
-                OPERATIONS_LEVEL
-            }
-            Self::StartDecommission { .. }
-            | Self::CancelDecommission { .. }
-            | Self::DrainNode { .. }
-            | Self::FinishDecommission { .. } => OPERATIONS_LEVEL,
-            Self::CreateDatabaseWithLimits { .. }
-            | Self::CreatePolicyWithLimits { .. }
-            | Self::AlterPolicyWithLimits { .. }
-            | Self::Rename { .. }
-            | Self::ConfirmTypes { .. }
-            | Self::StartNamedDelete { .. } => SCHEMA_CHANGES_LEVEL,
-            _ => 0,
+        match self.number() {
+            ..=64 => 0,
+            65..=73 => OPERATIONS_LEVEL,
+            74..=79 => SCHEMA_CHANGES_LEVEL,
+            80.. => FEATURE_LEVEL,
         }
     }
 }

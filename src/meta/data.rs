@@ -14,8 +14,8 @@ pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard
 use crate::topology::Topology;
 use crate::write_limits::WriteLimits;
 
-/// The highest feature level that this release supports. Release 7031218 has level 0.
-pub const FEATURE_LEVEL: u32 = 4;
+/// The highest feature level that this release supports. Release 7031218 has level 0, and b23b4cde has 4.
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// The feature level of renames, write limits, `DROP FIELD` and deletes in one retention policy.
 pub const SCHEMA_CHANGES_LEVEL: u32 = 4;

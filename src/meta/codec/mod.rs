@@ -192,9 +192,18 @@ impl BinaryCodec for DeleteTarget {
     }
 }
 
-/// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
+/// Implements the encoding of `Command` from a table of command numbers. A new command takes the number
+/// after the highest, never one from a gap.
 macro_rules! binary_command {
     ($($number:literal => $variant:ident { $($field:ident),* }),* $(,)?) => {
+        impl Command {
+            pub(crate) fn number(&self) -> u8 {
+                match self {
+                    $(Command::$variant { .. } => $number,)*
+                }
+            }
+        }
+
         impl BinaryCodec for Command {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
