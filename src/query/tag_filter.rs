@@ -57,7 +57,7 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
 }
 
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
-pub(crate) fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
+pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
     let Some(literals) = regex.literals() else {
         let pattern = regex.translated();
         return match negated {

@@ -320,7 +320,7 @@ fn subscription_destinations_are_validated() {
 }
 
 #[test]
-fn deletes_resolve_to_existing_measurements() {
+fn delete_targets_do_not_depend_on_stored_measurements() {
     use tidemark_engine::model::{TagFilter, TimeRange};
 
     let server = Server::new();
@@ -344,10 +344,13 @@ fn deletes_resolve_to_existing_measurements() {
     assert_eq!(server.execute_as("DROP MEASUREMENT cpu", "nope", None), "error: database not found: nope");
     assert_eq!(server.execute_as("DELETE FROM cpu", "", None), "error: database not found: ");
     let deletes = server.deletes.borrow();
-    let [range, measurement] = deletes.as_slice() else { panic!("{deletes:?}") };
-    let names: Vec<Vec<u8>> = ["cpu", "gpu", "notags"].map(|name| name.as_bytes().to_vec()).into();
-    assert_eq!(range.measurements, Some(names));
-    assert_eq!(range.series, Some(TagFilter::Equal { name: "host".into(), value: "server01".into() }));
+    let [range, measurement, unmatched] = deletes.as_slice() else { panic!("{deletes:?}") };
+    let named = |pattern: &str| {
+        TagFilter::any([TagFilter::Matches { name: "_name".into(), pattern: pattern.into() }])
+    };
+    let host = TagFilter::Equal { name: "host".into(), value: "server01".into() };
+    assert_eq!((&range.measurements, &range.series), (&None, &Some(TagFilter::all([named("c|g"), host]))));
+    assert_eq!(unmatched.series, Some(named("nothing")));
     assert_eq!(range.time, TimeRange::new(TimeRange::ALL.start, 10));
     assert!(measurement.drops_measurements);
 }

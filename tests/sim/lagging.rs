@@ -39,6 +39,28 @@ fn write_observes_preceding_ddl_from_another_node() {
     }
 }
 
+/// Stores `lines` on the first two nodes while the third is cut off, and then runs `statement` on the third.
+async fn run_after_missed_write(world: &World, lines: &str, statement: &str) -> Result<(), String> {
+    let write = async { node(world, 0).write_with_consistency(Quorum, 0, lines).await };
+    world.partition(&world.links_of(2), write).await.expect("write failed");
+    node(world, 2).query(0, statement).await.map(drop)
+}
+
+#[test]
+fn pattern_delete_covers_a_measurement_that_its_coordinator_lacks() {
+    for statement in ["DELETE FROM /^job/", "DROP SERIES FROM other, /^job/ WHERE host = 'a'"] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            run_after_missed_write(&world, "job,host=a v=1i 1", statement).await.expect("delete failed");
+            assert_replicas_have_rows(&world, "v", ROWS).await;
+            for index in 0..3 {
+                let left = node(&world, index).query(0, "SELECT v FROM job").await.expect("query failed");
+                assert!(left.series.is_empty(), "{statement} left rows on node {index}");
+            }
+        });
+    }
+}
+
 #[test]
 fn lagging_node_rejects_writes_to_dropped_shards() {
     simulate_cluster(async |world| {

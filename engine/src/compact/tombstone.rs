@@ -187,6 +187,12 @@ impl Tombstone {
         self.files.binary_search(&file).is_ok()
     }
 
+    /// Returns false if the predicate matches no series of the measurement, whatever its tags.
+    pub(crate) fn may_mask(&self, measurement: &[u8]) -> bool {
+        self.predicate.measurement.as_ref().is_none_or(|name| name == measurement)
+            && self.matcher.may_match_in(measurement)
+    }
+
     /// Returns whether the predicate matches the series with this canonical key. Ignores the time range.
     pub(crate) fn masks_key(&self, key: &[u8]) -> bool {
         self.escaped_measurement

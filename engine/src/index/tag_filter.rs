@@ -14,8 +14,7 @@ use crate::task::YieldBudget;
 /// Size limit of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 10 << 20;
 
-/// The pseudo-tag that holds the measurement name.
-pub(crate) const MEASUREMENT: &[u8] = b"_name";
+pub(crate) const MEASUREMENT: &[u8] = TagFilter::MEASUREMENT;
 
 /// Evaluates a comparison on `_name`, which matches either all series of the measurement or none. Returns
 /// `None` for any other filter.
@@ -178,6 +177,14 @@ impl TagMatcher {
             return None;
         }
         Some(self.matches(&|_| Some(Cow::Borrowed(value))))
+    }
+
+    /// Returns false if the measurement's name alone rules out all of its series.
+    pub(crate) fn may_match_in(&self, measurement: &[u8]) -> bool {
+        match self {
+            Self::And(parts) => parts.iter().all(|part| part.may_match_in(measurement)),
+            _ => self.matches_value(MEASUREMENT, measurement) != Some(false),
+        }
     }
 
     fn depends_only_on(&self, tag: &[u8]) -> bool {

@@ -25,3 +25,8 @@ pub enum TagFilter {
     /// Matches all series or none.
     Constant(bool),
 }
+
+impl TagFilter {
+    /// The pseudo-tag that holds the measurement name.
+    pub const MEASUREMENT: &[u8] = b"_name";
+}

@@ -49,17 +49,17 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
         Some(names) => names.iter().cloned().collect(),
         None => measurement_names(&shards, request.time, &yield_budget).await?,
     };
-    // If the filter tests only the measurement name, apply it now. This avoids opening other measurements and
-    // visiting every series.
+    // Apply conditions on the measurement name now. This avoids opening other measurements and, if there are
+    // no other conditions, visiting every series.
     let unfiltered;
     let mut request = request;
-    if let Some(filter) = &request.series
-        && let matcher = TagMatcher::new(filter)?
-        && matcher.matches_value(MEASUREMENT, b"").is_some()
-    {
-        measurements.retain(|name| matcher.matches_value(MEASUREMENT, name) == Some(true));
-        unfiltered = SchemaQuery { series: None, ..request.clone() };
-        request = &unfiltered;
+    if let Some(filter) = &request.series {
+        let matcher = TagMatcher::new(filter)?;
+        measurements.retain(|name| matcher.may_match_in(name));
+        if matcher.matches_value(MEASUREMENT, b"").is_some() {
+            unfiltered = SchemaQuery { series: None, ..request.clone() };
+            request = &unfiltered;
+        }
     }
     let executor = SchemaQueryExecutor { shards, request, budget, yield_budget };
     Ok(match &request.kind {

@@ -83,7 +83,7 @@ impl<D: Disk> Store<D> {
         }
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
-            let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &predicate)).collect();
+            let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &tombstone)).collect();
             files.extend(join_all(lookups).await);
         }
         // Applying a delete again could remove rows that were restored since. One below the watermark was
@@ -169,7 +169,7 @@ impl<D: Disk> Store<D> {
 
     /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
     pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
-        let files = self.files_to_mask(shard, predicate).await?;
+        let files = self.files_to_mask(shard, &Tombstone::new(predicate.clone(), Vec::new())?).await?;
         let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
         shard.set_files(next, true);
         self.persist_manifest(shard).await
@@ -190,7 +190,8 @@ impl<D: Disk> Store<D> {
 
     /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
     /// tombstone yet.
-    async fn files_to_mask(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<Vec<u64>> {
+    async fn files_to_mask(&self, shard: &Shard<D>, delete: &Tombstone) -> Result<Vec<u64>> {
+        let predicate = &delete.predicate;
         let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let mut files = Vec::new();
         for file in file_set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
@@ -199,7 +200,7 @@ impl<D: Disk> Store<D> {
                 |tombstone: &Rc<Tombstone>| tombstone.predicate == *predicate && tombstone.masks_file(id);
             // Mask an unreadable file too. The next reader of the file reports the error.
             if !file_set.tombstones.iter().any(is_masked)
-                && self.has_series(file, predicate).await.unwrap_or(true)
+                && self.has_series(file, delete).await.unwrap_or(true)
             {
                 files.push(id);
             }
@@ -208,17 +209,20 @@ impl<D: Disk> Store<D> {
         Ok(files)
     }
 
-    /// Returns whether a file contains any series, or any field to drop, that matches `predicate`.
-    async fn has_series(&self, file: &ShardFile<D>, predicate: &Predicate) -> Result<bool> {
+    /// Returns whether a file contains any series, or any field to drop, that `delete` matches.
+    async fn has_series(&self, file: &ShardFile<D>, delete: &Tombstone) -> Result<bool> {
+        let predicate = &delete.predicate;
         if predicate.measurement.is_none() && predicate.series.is_none() {
             return Ok(true);
         }
         let (reader, filter) = (file.temporary_reader().await?, predicate.series.as_ref());
         let schema = reader.schema().await?;
         let measurements = schema.measurements.iter().map(|measurement| measurement.name.as_slice());
-        let is_selected =
-            |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|selected| selected == name);
-        for measurement in measurements.filter(is_selected) {
+        for measurement in measurements {
+            self.0.yield_budget.consume_at_least(200).await;
+            if !delete.may_mask(measurement) {
+                continue;
+            }
             if let Some(fields) = &predicate.fields {
                 return Ok(schema.fields_of(measurement).iter().any(|(_, name, _)| fields.contains(name)));
             }

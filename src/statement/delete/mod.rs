@@ -1,20 +1,25 @@
 //! DELETE, DROP SERIES, DROP MEASUREMENT, DROP FIELD.
 //!
-//! This module resolves the target of a statement, and [`coordinator`] applies it.
+//! This module resolves the target of a statement, and [`coordinator`] applies it. The target never
+//! depends on stored data, because the replicas that this node reads may lack recent writes.
 
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
 pub(crate) mod fields;
 
-use tidemark_engine::model::TimeRange;
-use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};
+use std::collections::BTreeSet;
+
+use tidemark_engine::model::{TagFilter, TimeRange};
+use tidemark_influxql::ast::{
+    BinaryOp, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
+};
 use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
 use tidemark_query::show::schema::{self, Condition, MeasurementFilter};
 use tidemark_query::source::PolicyName;
-use tidemark_query::tag_filter::{names, tag_filter};
+use tidemark_query::tag_filter::{names, regex_filter, tag_filter};
 
 use super::Environment;
 
@@ -75,26 +80,27 @@ async fn delete_matching(
     };
     let condition = Condition::for_delete(condition, request)?;
     let policy = named_policy(sources, database)?;
-    let mut locations = data_source.policies(&database.name)?;
-    locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
-    let measurements = measurements(sources, &locations, data_source, request).await?;
-    if measurements.as_ref().is_some_and(Vec::is_empty) || condition.time().is_empty() {
+    let (measurements, pattern) = match Measurements::new(sources)? {
+        Measurements::All => (None, None),
+        Measurements::Named(names) => (Some(names), None),
+        Measurements::Matching(pattern) => (None, Some(pattern)),
+    };
+    if condition.time().is_empty() {
         return Ok(());
     }
     let series = match &condition.expr {
-        None => None,
+        None => pattern,
         Some(expr) => {
-            reject_field_conditions(
-                expr,
-                measurements.as_deref(),
-                database,
-                &locations,
-                data_source,
-                request,
-            )
-            .await?;
+            let mut locations = data_source.policies(&database.name)?;
+            locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
+            let selected = MeasurementFilter::new(sources)?;
+            reject_field_conditions(expr, &selected, database, &locations, data_source, request).await?;
             reject_non_string_comparisons(expr)?;
-            Some(tag_filter(expr, &|_| false)?)
+            let tags = tag_filter(expr, &|_| false)?;
+            Some(match pattern {
+                Some(pattern) => TagFilter::all([pattern, tags]),
+                None => tags,
+            })
         }
     };
     let target = DeleteTarget {
@@ -131,44 +137,48 @@ fn named_policy<'a>(
     }
 }
 
-/// Returns the measurements in `sources`, or `None` for all. Regexes are expanded now, so that the delete
-/// covers only existing measurements.
-async fn measurements(
-    sources: &[Source],
-    locations: &[PolicyName],
-    data_source: &impl DataSource,
-    request: &ShowContext<'_>,
-) -> Result<Option<Vec<Vec<u8>>>> {
-    if sources.is_empty() {
-        return Ok(None);
-    }
-    let mut measurement_names = Vec::new();
-    let mut has_pattern = false;
-    for item in sources {
-        match item {
-            Source::Measurement(measurement) => match &measurement.name {
-                MeasurementName::Name(name) => measurement_names.push(name.as_bytes().to_vec()),
-                _ => has_pattern = true,
-            },
-            Source::Subquery(_) => return Err(QueryError::statement("invalid measurement")),
+/// The measurements that a statement selects.
+enum Measurements {
+    All,
+    /// Sorted and distinct.
+    Named(Vec<Vec<u8>>),
+    /// A filter on the measurement name, which each replica evaluates, also for rows that reach it late.
+    Matching(TagFilter),
+}
+
+impl Measurements {
+    fn new(sources: &[Source]) -> Result<Self> {
+        if sources.is_empty() {
+            return Ok(Self::All);
         }
-    }
-    if has_pattern {
-        let names = MeasurementFilter::new(sources)?;
-        for location in locations {
-            measurement_names.extend(schema::measurements(data_source, location, &names, request).await?);
+        let (mut names, mut patterns) = (BTreeSet::new(), Vec::new());
+        let tag = || TagFilter::MEASUREMENT.to_vec();
+        for source in sources {
+            match source {
+                Source::Measurement(Measurement { name: MeasurementName::Name(name), .. }) => {
+                    names.insert(name.as_bytes().to_vec());
+                }
+                Source::Measurement(Measurement { name: MeasurementName::Regex(regex), .. }) => {
+                    // Replicas would retry a delete with an invalid pattern forever.
+                    regex.compile().map_err(QueryError::statement)?;
+                    patterns.push(regex_filter(regex, tag(), false));
+                }
+                _ => return Err(QueryError::statement("invalid measurement")),
+            }
         }
+        if patterns.is_empty() {
+            return Ok(Self::Named(Vec::from_iter(names)));
+        }
+        patterns.extend(names.into_iter().map(|value| TagFilter::Equal { name: tag(), value }));
+        Ok(Self::Matching(TagFilter::any(patterns)))
     }
-    measurement_names.sort_unstable();
-    measurement_names.dedup();
-    Ok(Some(measurement_names))
 }
 
 /// Rejects conditions on fields, which would require reading every row. The error names a shard, as
 /// InfluxDB's does.
 async fn reject_field_conditions(
     expr: &Expr,
-    measurements: Option<&[Vec<u8>]>,
+    measurements: &MeasurementFilter,
     database: &DatabaseInfo,
     locations: &[PolicyName],
     source: &impl DataSource,
@@ -176,14 +186,7 @@ async fn reject_field_conditions(
 ) -> Result<()> {
     let compared = names(expr);
     for location in locations {
-        for schema in
-            schema::schema(source, location, &MeasurementFilter::all(), TimeRange::ALL, request).await?
-        {
-            if measurements
-                .is_some_and(|measurements| measurements.binary_search(&schema.measurement).is_err())
-            {
-                continue;
-            }
+        for schema in schema::schema(source, location, measurements, TimeRange::ALL, request).await? {
             let is_field = |name: &&str| {
                 schema.fields.iter().any(|(field, _)| field == name.as_bytes())
                     && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())

@@ -269,13 +269,13 @@ impl World {
     }
 
     /// Returns the links from and to a node.
-    pub(super) fn links_of(&self, node_index: usize) -> Vec<(usize, usize)> {
+    pub fn links_of(&self, node_index: usize) -> Vec<(usize, usize)> {
         let others = (0..self.shape.nodes).filter(|other| *other != node_index);
         others.flat_map(|other| [(node_index, other), (other, node_index)]).collect()
     }
 
     /// Blocks the given directed links between nodes while `during` runs.
-    pub(super) async fn partition<T>(&self, links: &[(usize, usize)], during: impl Future<Output = T>) -> T {
+    pub async fn partition<T>(&self, links: &[(usize, usize)], during: impl Future<Output = T>) -> T {
         let subnets = [(1, 0), (2, 0), (0, 1), (0, 2)];
         let hosts = |(from, to): &(usize, usize)| subnets.map(|(a, b)| (host(a, *from), host(b, *to)));
         self.block(links.iter().flat_map(hosts).collect(), during).await
