@@ -62,6 +62,18 @@ fn pattern_delete_covers_a_measurement_that_its_coordinator_lacks() {
 }
 
 #[test]
+fn delete_is_refused_for_a_field_that_its_coordinator_lacks() {
+    for statement in ["DELETE FROM m WHERE state != 'ok'", "DELETE FROM /m/ WHERE state != 'ok'"] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let outcome = run_after_missed_write(&world, "m state=\"ok\" 1", statement).await;
+            assert!(outcome.is_err_and(|error| error.contains("fields not supported")), "{statement}");
+            assert_replicas_have_rows(&world, "v", ROWS).await;
+        });
+    }
+}
+
+#[test]
 fn lagging_node_rejects_writes_to_dropped_shards() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
