@@ -238,11 +238,11 @@ pub(crate) async fn drop_continuous_query(
     database: &str,
     name: &str,
 ) -> Result<()> {
-    if environment.meta().database(database).is_none() {
-        return Ok(());
-    }
     let command = Command::DropContinuousQuery { database: database.to_owned(), name: name.to_owned() };
-    propose(environment, command).await
+    match environment.propose(command).await {
+        Ok(_) | Err(MetaError::DatabaseNotFound(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 pub(crate) async fn create_subscription(

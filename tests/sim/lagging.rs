@@ -74,6 +74,24 @@ fn delete_is_refused_for_a_field_that_its_coordinator_lacks() {
 }
 
 #[test]
+fn continuous_query_is_dropped_through_a_node_that_lacks_its_database() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let create = "CREATE DATABASE new; \
+            CREATE CONTINUOUS QUERY q ON new BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END";
+        world.disk(2).pause();
+        node(&world, 0).query(0, create).await.expect("DDL statement failed");
+        with_stalled_disk(&world, async {
+            assert!(node(&world, 2).cores().view().current().database("new").is_none());
+            node(&world, 2).query(0, "DROP CONTINUOUS QUERY q ON new").await.expect("the drop failed");
+        })
+        .await;
+        let meta = node(&world, 0).cores().view().current();
+        assert!(meta.database("new").is_some_and(|database| database.continuous_queries.is_empty()));
+    });
+}
+
+#[test]
 fn lagging_node_rejects_writes_to_dropped_shards() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
