@@ -35,6 +35,7 @@ use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
+use super::time_bounds::TimeBounds;
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.
@@ -314,6 +315,20 @@ impl Cores {
             self.0.progress_resumed_ns.set(Some(now_ns));
         }
         *self.0.progress.borrow_mut() = Rc::new(progress);
+    }
+
+    /// Returns bounds for the current time since the Unix epoch.
+    pub fn time_bounds(&self) -> TimeBounds {
+        self.time_bounds_at(self.runtime().wall_ns())
+    }
+
+    /// Like [`time_bounds`](Self::time_bounds), for a caller that has already read the system clock.
+    pub(crate) fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
+        let trusted = match self.cluster_progress().time_origin {
+            Some(origin) => origin.after(self.runtime().monotonic_ns()),
+            None => TimeBounds::exactly(self.runtime().steady_ns()),
+        };
+        trusted.including(wall_ns)
     }
 
     /// Returns the local core that owns a shard, or `None` if this node has no replica of it.

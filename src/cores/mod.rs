@@ -34,6 +34,7 @@ mod scans;
 pub(crate) mod schema_grants;
 pub mod serve;
 pub mod start;
+mod time_bounds;
 mod type_resets;
 
 pub use copies::CopyProgress;
@@ -53,6 +54,7 @@ pub use request::{
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch};
+pub use time_bounds::TimeBounds;
 
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,8 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::ShardInfo;
 
+use super::time_bounds::TimeBounds;
+
 /// The cluster's replication progress, as last reported to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterProgress {
@@ -38,6 +40,10 @@ pub struct ClusterProgress {
     pub last_contact_ns: BTreeMap<NodeId, u64>,
     /// The last such time at which all local replicas were current too.
     pub last_in_sync_ns: BTreeMap<NodeId, u64>,
+    /// The time of day at which local monotonic time began, according to a majority of the nodes.
+    pub time_origin: Option<TimeBounds>,
+    /// The nodes whose system clock is too far from the others, each with how many seconds it is ahead.
+    pub skewed_clocks: Vec<(NodeId, i64)>,
 }
 
 /// The result of comparing a node's replicas with those of the other owners. It lists only exceptions, so its

@@ -7,7 +7,7 @@
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
 //! [`SharedAtomics`] holds the only mutable state that cores share.
 //!
-//! [`host`] and [`allocator`] deal with the machine and the process, and [`retention_clock`] provides the
+//! [`host`] and [`allocator`] deal with the machine and the process, and [`steady_clock`] provides the
 //! time that retention uses.
 //!
 //! This crate must not know what its tasks do: it has no notion of shards, cluster metadata, statements or
@@ -25,10 +25,10 @@ mod helper;
 pub mod host;
 mod locked_memory;
 mod policy;
-pub mod retention_clock;
 mod short_query;
 #[cfg(feature = "sim")]
 pub mod sim;
+pub mod steady_clock;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -291,10 +291,16 @@ impl Runtime {
         .await
     }
 
-    /// Returns nanoseconds since the Unix epoch. This clock may jump.
+    /// Returns nanoseconds since the Unix epoch. This clock may jump, so it must not expire data.
     #[inline]
     pub fn wall_ns(&self) -> i64 {
         self.0.wall_ns()
+    }
+
+    /// Reads the [`steady_clock`]. In a process that has none, such as a simulation, reads the wall clock.
+    #[inline]
+    pub fn steady_ns(&self) -> i64 {
+        steady_clock::now_ns().unwrap_or_else(|| self.wall_ns())
     }
 
     /// Returns monotonic nanoseconds since an arbitrary origin that all cores share.

@@ -32,7 +32,7 @@ use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
-use tidemark_runtime::{headroom, host, retention_clock};
+use tidemark_runtime::{headroom, host, steady_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
@@ -115,7 +115,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let resources = Resources::divide(&config, &host, io)?;
     headroom::prepare_threads(resources.cores)?;
     let dirs = Dirs::open(&config)?;
-    retention_clock::start(&dirs.data)?;
+    steady_clock::start(&dirs.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,

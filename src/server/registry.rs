@@ -152,7 +152,7 @@ impl NodeServices for ServiceRegistry {
         let store = self.rejects.get().cloned().zip(self.services.get().cloned());
         Box::pin(async move {
             match store {
-                Some((store, services)) => store.list(&database, services.cores.runtime().wall_ns()).await,
+                Some((store, services)) => store.list(&database, services.cores.time_bounds().earliest).await,
                 None => Ok(Vec::new()),
             }
         })

@@ -98,7 +98,7 @@ impl Services {
         let runtime = self.cores.runtime();
         match RejectStore::open(disk, pending, self.cores.view().clone()).await.map(Rc::new) {
             Ok(rejects) => {
-                runtime.spawn(Priority::Control, Rc::clone(&rejects).run(runtime.clone()));
+                runtime.spawn(Priority::Control, Rc::clone(&rejects).run(self.cores.clone()));
                 Some(rejects)
             }
             Err(error) => {

@@ -24,7 +24,8 @@ use tidemark_engine::model::{DatabaseId, RetentionPolicyId};
 use tidemark_engine::task::notify::LocalMutex;
 use tidemark_meta::{ClusterMeta, ContainerId, View};
 use tidemark_query::Reject;
-use tidemark_runtime::Runtime;
+
+use crate::cores::Cores;
 
 const DIR: &str = "rejects";
 
@@ -136,10 +137,10 @@ impl<D: Disk> RejectStore<D> {
     }
 
     /// Periodically flushes buffered lines and removes old ones, until the core shuts down.
-    pub(crate) async fn run(self: Rc<Self>, runtime: Runtime) {
+    pub(crate) async fn run(self: Rc<Self>, cores: Cores) {
         loop {
-            runtime.sleep(FLUSH_INTERVAL).await;
-            if let Err(error) = self.flush(runtime.wall_ns()).await {
+            cores.runtime().sleep(FLUSH_INTERVAL).await;
+            if let Err(error) = self.flush(cores.time_bounds().earliest).await {
                 tracing::debug!(%error, "failed to store rejected lines");
             }
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::{ClusterMeta, Command};
-use tidemark_runtime::retention_clock::retention_time;
 
 use crate::cores::Cores;
 
@@ -18,7 +17,7 @@ pub(crate) async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
         if cores.is_leader().await {
-            enforce(&cores, retention_time(cores.runtime().wall_ns())).await;
+            enforce(&cores, cores.time_bounds().earliest).await;
         }
     }
 }

@@ -14,7 +14,7 @@ use super::replicas::LocalReplica;
 use super::{Backend, Consistency, RoutedBatch, WriteError, WriteVersion};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
-use crate::cores::{Cores, InFlightWrites, LaggingReplicas};
+use crate::cores::{Cores, InFlightWrites, LaggingReplicas, TimeBounds};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -109,6 +109,10 @@ impl LocalReplica for LocalCores {
 impl Backend for LocalCores {
     fn metadata(&self) -> Arc<ClusterMeta> {
         self.cores.view().current()
+    }
+
+    fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
+        self.cores.time_bounds_at(wall_ns)
     }
 
     async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {

@@ -21,6 +21,7 @@ use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::window::{Violations, WriteWindow};
+use crate::cores::TimeBounds;
 
 /// Flush threshold for the number of pending batches. A request may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
@@ -159,8 +160,8 @@ impl RoutedBatch {
 pub struct RoutedLines(Vec<u32>);
 
 impl Router {
-    /// Starts a new write request. `now`, the wall-clock time in nanoseconds, determines its window.
-    pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
+    /// Starts a new write request. `now` determines its window.
+    pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: TimeBounds) {
         self.window = WriteWindow::new(&policy, now);
         self.policy = Some(policy);
         self.missing_group_time = None;

@@ -5,7 +5,8 @@ use std::fmt;
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{RetentionPolicyInfo, WriteLimits};
-use tidemark_runtime::retention_clock::retention_time;
+
+use crate::cores::TimeBounds;
 
 /// The timestamps that one write request may have.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -19,11 +20,9 @@ pub(super) struct WriteWindow {
 }
 
 impl WriteWindow {
-    /// `now` is the wall-clock time. The limits use it directly, because the retention clock lags after
-    /// downtime, and current points would then seem to be in the future.
-    pub(super) fn new(policy: &RetentionPolicyInfo, now: i64) -> Self {
-        let (limits, retention_cutoff) = (policy.write_limits, policy.retention_cutoff(retention_time(now)));
-        let (earliest, latest) = (limits.earliest(now).max(retention_cutoff), limits.latest(now));
+    pub(super) fn new(policy: &RetentionPolicyInfo, now: TimeBounds) -> Self {
+        let (limits, retention_cutoff) = (policy.write_limits, policy.retention_cutoff(now.earliest));
+        let (earliest, latest) = (policy.write_cutoff(now.earliest), limits.latest(now.latest));
         Self { earliest, latest, retention_cutoff, duration: policy.duration, limits }
     }
 

@@ -8,6 +8,7 @@ mod backup_prune;
 mod cancellation;
 mod catch_up;
 mod clients;
+mod clock_steps;
 mod cluster;
 mod cluster_commands;
 mod cluster_recover;

@@ -6,6 +6,7 @@
 //! (default 60), and `TIDEMARK_SIM_SEED` sets the first seed.
 
 mod anti_entropy;
+mod clocks;
 mod cluster;
 mod crash_recovery;
 mod deletes;

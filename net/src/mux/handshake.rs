@@ -40,7 +40,7 @@ const CHECKSUM_BYTES: usize = 4;
 const PROOF_BYTES: usize = 32;
 
 /// Nodes whose clocks differ by more than this reject each other, because clocks determine which write wins.
-const CLOCK_SKEW_MAX_NS: u64 = 300_000_000_000;
+pub const CLOCK_SKEW_MAX_NS: u64 = 300_000_000_000;
 
 /// The traffic class of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,6 +18,8 @@ use crate::error::ApiError;
 pub(crate) struct Overview {
     pub(super) meta: Arc<ClusterMeta>,
     pub(super) reports: BTreeMap<NodeId, NodeReport>,
+    /// The nodes with a wrong clock, each with how many seconds it is ahead.
+    pub(super) skewed_clocks: Vec<(NodeId, i64)>,
 }
 
 /// A shard and the state of its replicas.
@@ -38,7 +40,7 @@ impl Overview {
         let requests =
             meta.nodes.iter().map(async |it| Some((it.id, report::fetch(cores, nodes, it.id).await?)));
         let reports = join_all(requests.collect()).await.into_iter().flatten().collect();
-        Self { meta, reports }
+        Self { meta, reports, skewed_clocks: cores.cluster_progress().skewed_clocks.clone() }
     }
 
     /// Finds a node by its id, or by one of its addresses with or without the port.

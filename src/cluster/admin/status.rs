@@ -30,6 +30,10 @@ pub(crate) async fn status(overview: &Overview) -> Status {
     });
     count.await;
     let mut problems = node_problems(overview, &raft);
+    problems.extend(overview.skewed_clocks.iter().map(|(node, ahead)| {
+        let (seconds, direction) = (ahead.unsigned_abs(), if *ahead > 0 { "ahead of" } else { "behind" });
+        format!("the clock of node {node} is {seconds} s {direction} the others; synchronize the clocks")
+    }));
     for (list, state) in [(&unavailable, "unavailable"), (&under_replicated, "under-replicated")] {
         let (total, verb) = (counted(shards, "shard"), if list.count == 1 { "is" } else { "are" });
         problems.extend((list.count > 0).then(|| format!("{} of {total} {verb} {state}", list.count)));

@@ -46,7 +46,7 @@ fn cluster(states: &str, replicas: u32) -> Overview {
         ..NodeReport::default()
     };
     let reports = nodes.iter().filter(|(_, state)| *state != 'd').map(|(id, state)| (*id, report(*state)));
-    Overview { reports: reports.collect(), meta: Arc::new(meta) }
+    Overview { reports: reports.collect(), meta: Arc::new(meta), skewed_clocks: Vec::new() }
 }
 
 fn with_report(mut overview: Overview, node: u64, edit: impl FnOnce(&mut NodeReport)) -> Overview {

@@ -119,6 +119,8 @@ pub(crate) struct HintContext {
     pub report_loss: ReportLossFn,
     /// Tells this core's queries that a node will not receive some of its hints.
     pub record_dropped: Rc<dyn Fn(NodeId)>,
+    /// Returns the time that the versions of hints are compared with to find their age.
+    pub expiry_time: Rc<dyn Fn() -> i64>,
     /// Returns the number of local replicas that lack writes.
     pub stale_replicas: Rc<dyn Fn() -> u64>,
 }
@@ -149,6 +151,11 @@ impl HintContext {
             report_loss: Rc::new(move |node, shards| {
                 loss_cores.start_loss_report(node, LossCause::DroppedHints, shards)
             }),
+            // Versions lag behind the time of day if the nodes started with slow clocks.
+            expiry_time: {
+                let cores = cores.clone();
+                Rc::new(move || cores.time_bounds().earliest.min(cores.next_version().0 as i64))
+            },
             stale_replicas: Rc::new(move || {
                 let progress = progress_cores.cluster_progress();
                 let health = progress.health.get(&NodeId(progress_cores.node()));

@@ -16,7 +16,6 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Replay;
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
 use tidemark_engine::wal::{Entry, decode_entries, encode_record};
-use tidemark_runtime::retention_clock::retention_time;
 
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
@@ -95,8 +94,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         }
         if runtime.monotonic_ns() >= next_purge_ns {
             next_purge_ns = runtime.monotonic_ns() + limits.purge_interval.as_nanos() as u64;
-            let oldest_ns =
-                retention_time(runtime.wall_ns()).saturating_sub(limits.age_max.as_nanos() as i64);
+            let oldest_ns = (queues.0.context.expiry_time)().saturating_sub(limits.age_max.as_nanos() as i64);
             while queue.oldest_segment_predates(oldest_ns)
                 && queues.drop_oldest_segment(&queue, "max-age exceeded").await.is_ok()
             {}

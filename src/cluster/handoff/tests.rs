@@ -186,7 +186,9 @@ impl Fixture {
     /// Opens the queues of one core.
     async fn queues(&self, core_index: usize, core_count: usize, limits: HintLimits) -> HintQueues<SimDisk> {
         let (local, loss_cluster) = (Rc::clone(&self.cluster), Rc::clone(&self.cluster));
+        let runtime = self.runtime.clone();
         let context = HintContext {
+            expiry_time: Rc::new(move || runtime.wall_ns()),
             runtime: self.runtime.clone(),
             view: self.view.clone(),
             nodes: Rc::new(MockNodes(Rc::clone(&self.cluster))),

@@ -1,4 +1,4 @@
-//! Logs elections, membership changes, unreachable peers, a lost majority and shard moves.
+//! Logs elections, membership changes, unreachable peers, wrong clocks, a lost majority and shard moves.
 //!
 //! The observer compares the cluster's state with the last one that it saw, so it can miss a state that lasts
 //! less than a housekeeping tick. It has no timer of its own, and reads shards only after a metadata change.
@@ -31,6 +31,7 @@ struct Observer {
     meta: Arc<ClusterMeta>,
     voters: usize,
     unreachable: BTreeSet<NodeId>,
+    skewed: BTreeSet<NodeId>,
     leadership: Leadership,
 }
 
@@ -41,6 +42,7 @@ pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
         meta: view.current(),
         voters: meta_store.voters(),
         unreachable: BTreeSet::new(),
+        skewed: BTreeSet::new(),
         leadership: Leadership::Electing { since_ns: runtime.monotonic_ns() },
     };
     loop {
@@ -61,6 +63,7 @@ pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
         }
         observer.observe_voters(meta_store.voters());
         observer.observe_peers(&cores.cluster_progress());
+        observer.observe_clocks(&cores.cluster_progress());
         observer.observe_leader(live_leader(&cores).await, runtime.monotonic_ns());
     }
 }
@@ -85,6 +88,20 @@ impl Observer {
                 tracing::warn!(%node, address, "a node is unreachable");
             }
         }
+    }
+
+    fn observe_clocks(&mut self, progress: &ClusterProgress) {
+        for (node, ahead_seconds) in
+            progress.skewed_clocks.iter().filter(|(node, _)| !self.skewed.contains(node))
+        {
+            tracing::error!(
+                %node,
+                ahead_seconds,
+                "a node's clock differs from the others, so they refuse new connections with it; synchronize \
+                 the clocks"
+            );
+        }
+        self.skewed = progress.skewed_clocks.iter().map(|(node, _)| *node).collect();
     }
 
     fn observe_leader(&mut self, leader: Option<NodeId>, now_ns: u64) {

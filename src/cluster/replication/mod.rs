@@ -2,6 +2,7 @@
 //!
 //! This module must not know how hints are stored or how missing writes are fetched.
 
+mod clocks;
 pub(crate) mod field_types;
 pub(crate) mod last_node;
 pub mod remote_write;

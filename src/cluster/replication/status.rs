@@ -12,6 +12,7 @@ use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 
+use super::clocks::ClockReading;
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::{Cores, ReplicaHealth, ReportRequest};
 
@@ -69,6 +70,7 @@ pub(crate) struct ReplicationStatus {
     /// All writes and deletes that the process found at startup have a lower timestamp. It reveals a rollback
     /// if it is below an earlier process's `newest`. `u64::MAX` if peers need not report one.
     pub recovered_until: u64,
+    pub time_of_day: ClockReading,
 }
 
 binary_struct!(StatusRequest { fence, promise_wanted, cursor });
@@ -88,7 +90,8 @@ binary_struct!(ReplicationStatus {
     complete_until,
     is_busy,
     newest,
-    recovered_until
+    recovered_until,
+    time_of_day
 });
 
 impl ReplicationStatus {
@@ -144,6 +147,7 @@ pub(crate) async fn local_status(
         is_complete: true,
         health: progress.health.get(&NodeId(cores.node())).cloned().unwrap_or_default(),
         complete_until: progress.complete_until,
+        time_of_day: ClockReading::now(cores.runtime()),
         ..ReplicationStatus::default()
     };
     let mut pending = BTreeMap::new();

@@ -13,7 +13,7 @@ use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::{Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
 
-use crate::cores::Cores;
+use crate::cores::{Cores, TimeBounds};
 use crate::write::WriteRequest;
 use crate::write::router::format_drop_reason;
 use crate::write::window::WriteWindow;
@@ -77,7 +77,7 @@ async fn check_lines(
     is_truncated: bool,
     mut types: Option<FieldTypeCache<'_>>,
 ) -> Vec<RejectedLine> {
-    let meta = cores.view().current();
+    let (meta, now) = (cores.view().current(), cores.time_bounds_at(request.now));
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
@@ -86,7 +86,7 @@ async fn check_lines(
     let mut lines_read = 0;
     while rejected.len() < LINES_MAX {
         let (start, failed_before) = (parser.consumed(), parser.lines_failed());
-        let mut validator = LineValidator::new(policy, request);
+        let mut validator = LineValidator::new(policy, now);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut validator, 1);
         let line_range = start..parser.consumed().min(body.len());
@@ -116,14 +116,14 @@ pub(crate) async fn find_rejected_points(
     request: &WriteRequest<'_>,
     points: &Points,
 ) -> Vec<RejectedLine> {
-    let meta = cores.view().current();
+    let (meta, now) = (cores.view().current(), cores.time_bounds_at(request.now));
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
     let mut types = FieldTypeCache { cores, definitions: HashMap::new() };
     let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
-        let mut line = LineValidator::new(policy, request);
+        let mut line = LineValidator::new(policy, now);
         points.step(&mut { at }, &mut line, 1);
         if let Some(reason) = line.rejection_reason(Some(&mut types)).await {
             let line = RejectedLine::new(at, &points.line(at), reason);
@@ -179,8 +179,8 @@ struct LineValidator<'p> {
 }
 
 impl<'p> LineValidator<'p> {
-    fn new(policy: &'p RetentionPolicyInfo, request: &WriteRequest<'_>) -> Self {
-        Self { policy, window: WriteWindow::new(policy, request.now), rejection: None, fields: None }
+    fn new(policy: &'p RetentionPolicyInfo, now: TimeBounds) -> Self {
+        Self { policy, window: WriteWindow::new(policy, now), rejection: None, fields: None }
     }
 
     /// Returns the reason if the line was rejected.

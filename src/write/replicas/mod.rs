@@ -58,7 +58,7 @@ use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, TaggedStats};
+use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, TaggedStats, TimeBounds};
 use acks::AckTracker;
 use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
@@ -627,6 +627,10 @@ async fn store_hints(
 impl<L: LocalReplica> Backend for WriteCoordinator<L> {
     fn metadata(&self) -> Arc<ClusterMeta> {
         self.local.metadata()
+    }
+
+    fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
+        self.local.time_bounds_at(wall_ns)
     }
 
     async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {

@@ -1,6 +1,7 @@
 //! Test helpers: server processes, HTTP clients, workloads, and network and disk fault injection.
 
 pub mod client;
+pub mod clock;
 pub mod load;
 pub mod network;
 pub mod node;

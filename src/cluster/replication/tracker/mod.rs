@@ -25,6 +25,7 @@ use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
+use super::clocks::MemberClocks;
 use super::status::{ReplicationStatus, StatusRequest};
 use crate::cores::{ClusterProgress, RepairRequest, ReplicaHealth};
 use limits::RepairLimits;
@@ -76,6 +77,7 @@ pub(crate) struct Tracker {
     local_node: NodeId,
     /// Every node in the metadata, including this one.
     members: BTreeMap<NodeId, Member>,
+    clocks: MemberClocks,
     replicas: BTreeMap<ShardId, TrackedReplica>,
     active: BTreeSet<ShardId>,
     running: BTreeMap<ShardId, Repair>,
@@ -115,6 +117,7 @@ impl Tracker {
             replicas,
             active,
             running,
+            clocks: MemberClocks::default(),
             limits: RepairLimits::default(),
             meta: ClusterMeta::default(),
             fence,
@@ -141,7 +144,10 @@ impl Tracker {
     ) {
         let member = self.members.entry(node).or_default();
         match status {
-            Some(status) => self.active.extend(member.record_status(status, requested_ns, received_ns)),
+            Some(status) => {
+                self.clocks.record(node, status.time_of_day, requested_ns, received_ns);
+                self.active.extend(member.record_status(status, requested_ns, received_ns));
+            }
             None => member.record_failure(requested_ns, received_ns),
         }
     }
@@ -187,6 +193,7 @@ impl Tracker {
             self.update_replicas(meta);
         }
         self.update_contacts(now_ns);
+        self.clocks.prune(&members, now_ns);
         let rolled_back = self.take_rolled_back(meta);
         self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
         let delivering = self.members.values().filter(|member| {
@@ -410,6 +417,8 @@ impl Tracker {
             applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.members.values().map(Member::index).max().unwrap_or(0),
             oldest_missing,
+            time_origin: self.clocks.origin(),
+            skewed_clocks: self.clocks.skewed(),
             ..ClusterProgress::default()
         }
     }

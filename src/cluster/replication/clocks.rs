@@ -1,0 +1,145 @@
+//! Compares the clocks that the members report with every [status](super::status), without I/O.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::model::NodeId;
+use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
+use tidemark_runtime::Runtime;
+
+use crate::cores::TimeBounds;
+
+/// A reading that took longer is discarded, because this process may have been paused since.
+const ROUND_TRIP_MAX_NS: u64 = 5_000_000_000;
+
+/// A reading outlasts a restart of its node, but a dead node's wrong clock does not delay retention for long.
+const READING_TTL_NS: u64 = 600_000_000_000;
+
+/// A node's system clock and steady clock. It ends a message, where nodes below feature level 5 omit it.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub(crate) struct ClockReading(Option<(i64, i64)>);
+
+impl ClockReading {
+    pub(super) fn now(runtime: &Runtime) -> Self {
+        Self(Some((runtime.wall_ns(), runtime.steady_ns())))
+    }
+}
+
+impl BinaryCodec for ClockReading {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.iter().for_each(|clocks| clocks.put(out));
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Self(if bytes.is_empty() { None } else { Some(BinaryCodec::take(bytes)?) }))
+    }
+}
+
+/// A member's clocks, extrapolated to the origin of local monotonic time.
+struct MemberClock {
+    wall_ns: i64,
+    bounds: TimeBounds,
+    received_ns: u64,
+}
+
+/// The last readings of the members, including this node.
+#[derive(Default)]
+pub(super) struct MemberClocks(BTreeMap<NodeId, MemberClock>);
+
+impl MemberClocks {
+    pub(super) fn record(
+        &mut self,
+        node: NodeId,
+        reading: ClockReading,
+        requested_ns: u64,
+        received_ns: u64,
+    ) {
+        if let Some((wall_ns, steady_ns)) =
+            reading.0.filter(|_| received_ns <= requested_ns + ROUND_TRIP_MAX_NS)
+        {
+            let [wall_ns, steady_ns] =
+                [wall_ns, steady_ns].map(|time| time.saturating_sub_unsigned(received_ns));
+            let bounds = TimeBounds::exactly(wall_ns).including(steady_ns);
+            self.0.insert(node, MemberClock { wall_ns, bounds, received_ns });
+        }
+    }
+
+    /// Forgets old readings, and those of former members.
+    pub(super) fn prune(&mut self, members: &[NodeId], now_ns: u64) {
+        self.0.retain(|node, clock| members.contains(node) && now_ns < clock.received_ns + READING_TTL_NS);
+    }
+
+    /// Returns the narrowest bounds that a majority of the readings confirms each of.
+    pub(super) fn origin(&self) -> Option<TimeBounds> {
+        let bounds = self.0.values().map(|clock| (clock.bounds.earliest, clock.bounds.latest));
+        let (mut earliest, mut latest): (Vec<_>, Vec<_>) = bounds.unzip();
+        earliest.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+        latest.sort_unstable();
+        let minority = self.0.len() / 2;
+        Some(TimeBounds { earliest: *earliest.get(minority)?, latest: *latest.get(minority)? })
+    }
+
+    /// Returns the nodes whose system clock is not close to those of a majority, each with how many seconds
+    /// it is ahead of the nearest clock that it disagrees with.
+    pub(super) fn skewed(&self) -> Vec<(NodeId, i64)> {
+        let skew = |(node, clock): (&NodeId, &MemberClock)| {
+            let differences = self.0.values().map(|other| clock.wall_ns.saturating_sub(other.wall_ns));
+            let excessive = differences.filter(|ahead_ns| ahead_ns.unsigned_abs() > CLOCK_SKEW_MAX_NS);
+            let ahead_ns = excessive.clone().min_by_key(|ahead_ns| ahead_ns.unsigned_abs())?;
+            (2 * excessive.count() >= self.0.len()).then_some((*node, (ahead_ns as f64 / 1e9).round() as i64))
+        };
+        self.0.iter().filter_map(skew).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::binary::{decode_exact, encode};
+
+    use super::*;
+
+    const HOUR: i64 = 3_600_000_000_000;
+
+    /// `hours` are the system and steady clocks of nodes 1, 2 and so on.
+    fn clocks(hours: &[(i64, i64)]) -> MemberClocks {
+        let mut clocks = MemberClocks::default();
+        for (node, (wall, steady)) in (1..).zip(hours) {
+            clocks.record(NodeId(node), ClockReading(Some((wall * HOUR, steady * HOUR))), 0, 0);
+        }
+        clocks
+    }
+
+    #[track_caller]
+    fn check(hours: &[(i64, i64)], (earliest, latest): (i64, i64), skewed: &[u64]) {
+        let clocks = clocks(hours);
+        assert_eq!(clocks.origin(), Some(TimeBounds { earliest: earliest * HOUR, latest: latest * HOUR }));
+        assert_eq!(Vec::from_iter(clocks.skewed().iter().map(|(node, _)| node.0)), skewed);
+    }
+
+    #[test]
+    fn majority_bounds_the_time() {
+        check(&[(9, 5)], (5, 9), &[]);
+        check(&[(9, 9), (5, 5)], (5, 9), &[1, 2]);
+        check(&[(9, 9), (5, 5), (5, 5)], (5, 5), &[1]);
+        check(&[(5, 5), (1, 1), (5, 5)], (5, 5), &[2]);
+        check(&[(5, 1), (5, 5), (5, 5)], (5, 5), &[]);
+        check(&[(9, 5), (9, 5), (9, 5)], (5, 9), &[]);
+    }
+
+    #[test]
+    fn delayed_old_and_removed_readings_do_not_count() {
+        let mut clocks = clocks(&[(5, 5), (9, 9)]);
+        clocks.record(NodeId(1), ClockReading(Some((0, 0))), 0, ROUND_TRIP_MAX_NS + 1);
+        clocks.prune(&[NodeId(1)], 0);
+        assert_eq!(clocks.origin(), Some(TimeBounds::exactly(5 * HOUR)));
+        clocks.prune(&[NodeId(1)], READING_TTL_NS);
+        assert_eq!(clocks.origin(), None);
+    }
+
+    #[test]
+    fn reading_is_optional_at_the_end_of_a_message() {
+        let reading = ClockReading(Some((1, 2)));
+        assert_eq!(decode_exact(&encode(&reading)).ok(), Some(reading));
+        assert_eq!(decode_exact(&[]).ok(), Some(ClockReading(None)));
+    }
+}

@@ -1,0 +1,30 @@
+//! The current time as an interval, because any one clock may be wrong.
+//!
+//! Whatever deletes or refuses data for its age must use `Cores::time_bounds` instead of the system clock.
+//! A node's own bounds span its system clock and its [steady clock](tidemark_runtime::steady_clock). In a
+//! cluster, the bounds of a majority replace the steady clock, so that a minority cannot expire data, no
+//! matter for how long its clocks are wrong.
+
+/// Inclusive bounds in nanoseconds. Data is too old only if it is so at `earliest`, and too new only if it is
+/// so at `latest`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeBounds {
+    pub earliest: i64,
+    pub latest: i64,
+}
+
+impl TimeBounds {
+    pub fn exactly(time: i64) -> Self {
+        Self { earliest: time, latest: time }
+    }
+
+    pub(crate) fn including(self, time: i64) -> Self {
+        Self { earliest: self.earliest.min(time), latest: self.latest.max(time) }
+    }
+
+    pub(super) fn after(self, elapsed_ns: u64) -> Self {
+        let [earliest, latest] =
+            [self.earliest, self.latest].map(|time| time.saturating_add_unsigned(elapsed_ns));
+        Self { earliest, latest }
+    }
+}
