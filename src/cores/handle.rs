@@ -331,6 +331,12 @@ impl Cores {
         trusted.including(wall_ns)
     }
 
+    /// Returns the time of the system clock, or that of a majority of the nodes if they disagree with it.
+    pub(crate) fn likely_time(&self) -> i64 {
+        let (wall_ns, uptime_ns) = (self.runtime().wall_ns(), self.runtime().monotonic_ns());
+        self.cluster_progress().time_origin.map_or(wall_ns, |origin| origin.after(uptime_ns).correct(wall_ns))
+    }
+
     /// Returns the local core that owns a shard, or `None` if this node has no replica of it.
     pub fn core_of(&self, shard: &ShardInfo) -> Option<usize> {
         let owner = shard.owner(NodeId(self.node()))?;

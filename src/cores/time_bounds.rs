@@ -5,6 +5,9 @@
 //! cluster, the bounds of a majority replace the steady clock, so that a minority cannot expire data, no
 //! matter for how long its clocks are wrong.
 
+/// Exceeds the delay with which the clocks of other nodes are read.
+const ERROR_MAX_NS: u64 = 10_000_000_000;
+
 /// Inclusive bounds in nanoseconds. Data is too old only if it is so at `earliest`, and too new only if it is
 /// so at `latest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +23,12 @@ impl TimeBounds {
 
     pub(crate) fn including(self, time: i64) -> Self {
         Self { earliest: self.earliest.min(time), latest: self.latest.max(time) }
+    }
+
+    /// Returns the nearest time within the bounds, unless `time` is only slightly outside them.
+    pub(super) fn correct(self, time: i64) -> i64 {
+        let nearest = time.max(self.earliest).min(self.latest);
+        if nearest.abs_diff(time) > ERROR_MAX_NS { nearest } else { time }
     }
 
     pub(super) fn after(self, elapsed_ns: u64) -> Self {

@@ -6,9 +6,11 @@ use crate::support::{Node, wait_until};
 
 const YEAR_SECONDS: i64 = 365 * 86_400;
 
-/// Returns a node that checks retention often, and the current hour.
+/// Returns a node that checks retention and continuous queries often, and the current hour.
 fn start(clock: &Clock) -> (Node, i64) {
-    let configuration = format!("{QUIET}\n[retention]\ncheck-interval = \"100ms\"");
+    let configuration = format!(
+        "{QUIET}\n[retention]\ncheck-interval = '100ms'\n[continuous_queries]\nrun-interval = '20ms'"
+    );
     (Node::start_prepared(&configuration, clock.preload()), chrono::Utc::now().timestamp() / 3_600)
 }
 
@@ -40,4 +42,38 @@ fn points_that_are_current_by_either_time_are_accepted() {
         let outside = format!("m v=3 {}", hour - direction * 5);
         assert_eq!(node.client().write("db=d&precision=h", &outside).status, 400);
     }
+}
+
+/// Waits until the scheduler has seen the current clock. A new query is due in the next round.
+fn wait_for_scheduled_round(node: &Node, name: &str) {
+    let select = "SELECT sum(v) INTO unused FROM absent GROUP BY time(1h)";
+    execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    wait_until("the query has run", || node.log().contains(&format!("name={name}")));
+}
+
+#[test]
+fn backward_step_does_not_recompute_old_windows() {
+    let clock = Clock::new();
+    let (node, hour) = start(&clock);
+    execute(&node, "CREATE DATABASE d");
+    // This result has outlived most of its source points.
+    let lines = [format!("m v=1 {}", hour - 5), format!("n sum=100 {}", hour - 5)];
+    write(&node, "d", &[&lines[0], &lines[1]]);
+    execute(&node, "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END");
+    for (seconds, name) in [(0, "before"), (-86_400, "during"), (0, "after")] {
+        clock.set_ahead(seconds);
+        wait_for_scheduled_round(&node, name);
+    }
+    assert_points(&node, "d", &[&lines[0], &lines[1]]);
+}
+
+#[test]
+fn forward_step_does_not_skip_the_open_window() {
+    let clock = Clock::new();
+    let (node, _) = start(&clock);
+    execute(&node, "CREATE DATABASE d WITH DURATION 7d");
+    execute(&node, "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END");
+    write(&node, "d", &["m v=42"]);
+    clock.set_ahead(2 * YEAR_SECONDS);
+    node.client().query_until("d", "SELECT sum FROM n", ",42]");
 }

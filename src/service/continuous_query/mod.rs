@@ -209,7 +209,7 @@ impl Service {
                 let result = self.run_now(&request).await;
                 let _ = request.reply.send(result);
             }
-            None => self.run_round(self.cores.runtime().wall_ns(), None).await,
+            None => self.run_round(self.cores.likely_time(), None).await,
         }
         self
     }
@@ -220,7 +220,7 @@ impl Service {
         if !request.database.is_empty() && meta.database(&request.database).is_none() {
             return Err(format!("database not found: {}", request.database));
         }
-        self.run_round(self.cores.runtime().wall_ns(), Some(request)).await;
+        self.run_round(self.cores.likely_time(), Some(request)).await;
         Ok(())
     }
 
@@ -271,7 +271,7 @@ impl Service {
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
     fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64, request: Option<&RunRequest>) -> Vec<Job> {
-        let mut jobs = Vec::new();
+        let (mut jobs, bounds) = (Vec::new(), self.cores.time_bounds_at(now));
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
@@ -301,13 +301,25 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
+                // Wait out a backward step of the clock. Going back with it would schedule old windows, and
+                // overwrite their results with what is left of their source data.
+                let now =
+                    progress.last_run.or(info.created_at).map_or(now, |at| at.clamp(now, bounds.latest));
                 let run = match (progress.last_run, info.created_at) {
                     (None, Some(created_at)) => Some(created_at.min(now)),
                     (Some(_), _) if request.is_some() => None,
                     (last_run, _) => definition.due_run(last_run, now),
                 };
                 if let Some(run) = run {
-                    progress.schedule(limit_catch_up(&definition, definition.range(run, now), &info.name));
+                    let due = definition.range(run, now);
+                    progress.schedule(limit_catch_up(&definition, due, &info.name));
+                    // After a forward step, the newest windows may all be in the future.
+                    let begun_end =
+                        definition.widen(TimeRange::new(bounds.earliest, bounds.earliest + 1)).end;
+                    if (due.start + 1..due.end).contains(&begun_end) {
+                        let begun = TimeRange::new(due.start, begun_end);
+                        progress.schedule(definition.newest_part(begun, CATCH_UP_WINDOWS_MAX));
+                    }
                     progress.last_run = Some(definition.last_run(now));
                 }
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
@@ -364,7 +376,7 @@ impl Service {
         progress.pass.begin_run();
         let mut failed_ranges = 0;
         for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.prune_and_pick_range(job, now) else { break };
+            let Some(range) = self.prune_and_pick_range(job) else { break };
             let part = job.definition.newest_part(range, self.progress[&job.key].pass.windows_max());
             let Some(result) = self.compute(job, range, part, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
@@ -472,13 +484,13 @@ impl Service {
 
     /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
     /// late point may have waited long for its run.
-    fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
+    fn prune_and_pick_range(&mut self, job: &Job) -> Option<TimeRange> {
         let meta = self.cores.view().current();
         if self.is_redefined(job, &meta) {
             return None;
         }
         let progress = self.progress.get_mut(&job.key)?;
-        progress.remove_expired(&job.definition, &meta, now.max(self.cores.runtime().wall_ns()));
+        progress.remove_expired(&job.definition, &meta, self.cores.time_bounds().earliest);
         progress.remove_deleted(&job.definition, &meta);
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
