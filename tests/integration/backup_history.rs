@@ -249,7 +249,7 @@ fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
     repository.backup(&node, "").fails_with("the server has lost files");
     repository.snapshot(&node, "");
     for _ in 0..2 {
-        repository.run("backup prune -keep-last 1").succeeds().prints("before the server lost files");
+        repository.run("backup prune -keep-last 1").succeeds().prints("may have the last copy");
     }
     repository.restore(&node, "-dry-run").succeeds().prints(&format!("add -snapshot {restored}"));
     repository.restore(&node, &format!("-snapshot {restored}")).succeeds();

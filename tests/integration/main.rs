@@ -3,6 +3,7 @@
 mod authentication;
 mod backup;
 mod backup_history;
+mod backup_losses;
 mod backup_moves;
 mod backup_prune;
 mod cancellation;

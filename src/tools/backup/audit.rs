@@ -12,6 +12,7 @@ use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 use crate::Result;
 use crate::common::units::now_ns;
 use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
+use crate::repository::loss::LossRecord;
 use crate::repository::problem::Problem;
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::{FileCheck, StoredShard};
@@ -47,6 +48,10 @@ pub(super) struct Audit {
     has_unreadable_snapshot: bool,
     /// The cluster that is being backed up.
     cluster_id: u64,
+    /// The metadata index of its last snapshot, if it has one.
+    last_index: Option<u64>,
+    /// Its last loss record.
+    last_loss: LossRecord,
     /// The last backup of each of its shards, with the shard's owners at that time.
     shards: HashMap<ShardId, (ShardInfo, StoredShard)>,
     /// The shards that `SHOW LOSS` lists with a lost or rolled-back data directory.
@@ -66,6 +71,8 @@ impl Audit {
             new_checks: Vec::new(),
             has_unreadable_snapshot: false,
             cluster_id: meta.cluster_id,
+            last_index: None,
+            last_loss: LossRecord::default(),
             shards: HashMap::new(),
             policies: BTreeMap::new(),
             reported_lost: reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect(),
@@ -141,6 +148,10 @@ impl Audit {
                 shards.filter_map(|(_, it)| Some((it.id, (it.clone(), snapshot.shard(it.id).ok()?.clone())))),
             );
             if snapshot.meta.cluster_id == self.cluster_id {
+                self.last_index = Some(snapshot.meta.index);
+                if let Some(record) = snapshot.loss {
+                    self.last_loss = record;
+                }
                 self.policies.retain(|(database, policy), _| !snapshot.scope.has_policy(database, policy));
                 for (database, policy) in snapshot.scope.policies(&snapshot.meta) {
                     self.policies.insert((database.name.clone(), policy.name.clone()), policy.id);
@@ -159,6 +170,18 @@ impl Audit {
     ) -> Option<&(String, String)> {
         let mut names = self.policies.iter().filter(|(_, id)| **id == policy).map(|(names, _)| names);
         names.find(|(database, policy)| scope.has_policy(database, policy))
+    }
+
+    /// Returns the new snapshot's loss record. `meta` must be from after the download, or a shard that was
+    /// lost in the meantime would pass for a copy from before the loss.
+    pub(super) fn loss_record(&self, meta: &ClusterMeta) -> LossRecord {
+        let Some(last_index) = self.last_index else { return LossRecord::first(&meta.losses) };
+        let mut record = self.last_loss.next(&meta.losses);
+        // A server cannot tell that all of its directories were rolled back together.
+        if meta.index < last_index {
+            record.cause = Some("rolled-back metadata".to_owned());
+        }
+        record
     }
 
     /// Returns whether a shard's only replica was emptied or rolled back since its last backup. That shows in

@@ -1,19 +1,19 @@
 //! Decides which snapshots a prune keeps. It performs no I/O.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use chrono::{DateTime, Datelike};
-use tidemark_engine::model::{ShardId, TimeRange};
+use tidemark_engine::model::{NodeId, ShardId, TimeRange};
 
 use crate::repository::coverage::Coverage;
+use crate::repository::loss::LossRecord;
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
 
 const NAME_REUSED: &str =
     "the last one of a renamed or dropped database or policy; remove it with -snapshot if you do not need it";
-const BEFORE_LOSS: &str = "the last one before the server lost files of a shard";
-const AFTER_LOSS: &str =
-    "it shows that the server lost files; remove it with -snapshot if you have restored them";
+const BEFORE_LOSS: &str = "it may have the last copy of lost points";
+const AFTER_LOSS: &str = "it records a loss";
 
 /// How many snapshots, days, weeks and months to keep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,6 +34,17 @@ pub(super) struct Candidate {
     pub is_complete: bool,
     /// Each stored shard, and whether the server had lost files of it.
     pub shards: Vec<(ShardId, bool)>,
+    pub loss: Option<LossRecord>,
+    pub nodes: Vec<NodeId>,
+}
+
+/// A possible loss of data on the server. Snapshots are given by their positions.
+pub(super) struct Loss<'a> {
+    pub cause: &'a str,
+    /// The snapshot that records the loss. Later ones look complete, so it is the only evidence.
+    pub after: usize,
+    /// The snapshots that may have the last copy of the lost points.
+    pub before: Vec<usize>,
 }
 
 impl From<&Snapshot> for Candidate {
@@ -46,6 +57,8 @@ impl From<&Snapshot> for Candidate {
             coverage: Coverage::new(snapshot),
             is_complete: snapshot.is_complete(),
             shards: shards.filter_map(|(id, it)| Some((*id, it.as_ref().ok()?.has_lost_files))).collect(),
+            loss: snapshot.loss.clone(),
+            nodes: snapshot.meta.nodes.iter().map(|node| node.id).collect(),
         }
     }
 }
@@ -80,6 +93,8 @@ impl Candidate {
             && self.cluster_id == older.cluster_id
             && self.coverage.includes(&older.coverage)
             && self.scope.time.intersect(&older.scope.time) == older.scope.time
+            // Without a loss record, nothing shows that a node has left its shards behind.
+            && (self.loss.is_some() || older.nodes.iter().all(|node| self.nodes.contains(node)))
     }
 }
 
@@ -116,8 +131,8 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
             reasons[at].push(if is_last { NAME_REUSED } else { "no newer complete snapshot covers it" });
         }
     }
-    for (before, after) in losses(snapshots) {
-        for (at, reason) in [(before, BEFORE_LOSS), (after, AFTER_LOSS)] {
+    for Loss { before, after, .. } in losses(snapshots) {
+        for (at, reason) in before.into_iter().map(|at| (at, BEFORE_LOSS)).chain([(after, AFTER_LOSS)]) {
             if !reasons[at].contains(&reason) {
                 reasons[at].push(reason);
             }
@@ -126,19 +141,28 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
     reasons
 }
 
-/// Returns the positions of the snapshots right before and after the server lost files of a shard. Later
-/// snapshots look complete once the shard is written again, but the first of the two may be the only copy,
-/// and the second is the only evidence of that.
-fn losses(snapshots: &[Candidate]) -> Vec<(usize, usize)> {
-    let (mut last_intact, mut losses) = (HashMap::new(), Vec::new());
-    for (at, snapshot) in snapshots.iter().enumerate() {
+/// Returns the recorded losses that an earlier snapshot may make up for.
+pub(super) fn losses(snapshots: &[Candidate]) -> Vec<Loss<'_>> {
+    let (mut intact, mut losses) = (HashSet::new(), Vec::new());
+    for (after, snapshot) in snapshots.iter().enumerate() {
+        let mut cause = snapshot.loss.as_ref().and_then(|record| record.cause.as_deref());
         for (shard, has_lost_files) in &snapshot.shards {
             let key = (snapshot.cluster_id, *shard);
-            match has_lost_files {
-                true => losses.extend(last_intact.remove(&key).map(|before| (before, at))),
-                false => _ = last_intact.insert(key, at),
+            if !has_lost_files {
+                intact.insert(key);
+            } else if intact.remove(&key) {
+                cause = cause.or(Some("lost files"));
             }
         }
+        let Some(cause) = cause else { continue };
+        // A snapshot without a loss record may itself be from after the loss.
+        let is_last_copy = |at: &usize| {
+            let (older, between) = (&snapshots[*at], &snapshots[at + 1..after]);
+            older.cluster_id == snapshot.cluster_id
+                && !between.iter().any(|it| it.loss.is_some() && it.supersedes(older))
+        };
+        let before = Vec::from_iter((0..after).filter(is_last_copy));
+        losses.extend((!before.is_empty()).then_some(Loss { cause, after, before }));
     }
     losses
 }
@@ -158,6 +182,8 @@ mod tests {
             coverage: Coverage::default(),
             is_complete: true,
             shards: vec![(ShardId(1), false)],
+            loss: Some(LossRecord::default()),
+            nodes: Vec::new(),
         }
     }
 
@@ -199,11 +225,32 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_around_the_loss_of_a_shard_are_kept() {
-        let intact = || on("2026-01-01T01");
-        let lost = || Candidate { is_complete: false, shards: vec![(ShardId(1), true)], ..intact() };
-        check(&[intact(), intact(), lost(), lost(), intact(), intact()], [1, 0, 0, 0], "-kk--k");
-        check(&[lost(), intact()], [1, 0, 0, 0], "-k");
+    fn snapshots_around_a_loss_are_kept() {
+        let candidate = |kind| {
+            let mut it = on("2026-01-01T01");
+            match kind {
+                'L' => it.loss.as_mut().unwrap().cause = Some(String::new()),
+                'F' => (it.is_complete, it.shards[0].1) = (false, true),
+                'i' => it.is_complete = false,
+                'c' => it.cluster_id = 2,
+                'o' => it.loss = None,
+                'O' => (it.loss, it.nodes) = (None, vec![NodeId(2)]),
+                _ => {}
+            }
+            it
+        };
+        let check = |kinds: &str, expected| {
+            check(&Vec::from_iter(kinds.chars().map(candidate)), [1, 0, 0, 0], expected)
+        };
+        check("..FF..", "-kk--k");
+        check("F.", "-k");
+        check("..L..L..", "-kk-kk-k");
+        check("i.iL..", "-kkk-k");
+        check("ccL.", "-k-k");
+        check("ooL..", "kkk-k");
+        check("oo.L.", "--kkk");
+        check("OOoo", "-k-k");
+        check("OOo.", "---k");
     }
 
     #[test]

@@ -46,5 +46,6 @@ pub(crate) fn snapshot(text: &str) -> Snapshot {
         meta: meta(&text[3..]),
         shards: Default::default(),
         checks: Vec::new(),
+        loss: None,
     }
 }

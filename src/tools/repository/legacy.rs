@@ -74,6 +74,7 @@ pub(super) fn load(storage: &dyn Storage) -> Result<Snapshot, Problem> {
         shards: shards(&meta).map(|shard| (shard.shard, load_shard(storage, shard))).collect(),
         meta,
         checks: Vec::new(),
+        loss: None,
     })
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod files;
 pub(crate) mod fixtures;
 pub(crate) mod legacy;
 pub(crate) mod location;
+pub(crate) mod loss;
 pub(crate) mod problem;
 pub(crate) mod scope;
 pub(crate) mod snapshot;

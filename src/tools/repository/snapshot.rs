@@ -12,12 +12,17 @@ use tidemark_meta::codec::{decode_meta, encode_backup_meta};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::{StoredFile, is_file_key};
+use super::loss::LossRecord;
 use super::scope::{Scope, groups};
 use crate::Result;
 use crate::common::units::format_time;
 
 const MAGIC: &[u8; 4] = b"TMBS";
 const FORMAT: u32 = 1;
+
+/// The [`LossRecord`] is stored as the reason that this shard is missing. No shard has this id, so release
+/// b23b4cde ignores the entry, and can still restore the snapshot.
+const LOSS_RECORD_ID: ShardId = ShardId(0);
 
 pub(crate) struct Snapshot {
     /// Eight hexadecimal digits of the checksum. Empty until the snapshot is saved.
@@ -33,6 +38,8 @@ pub(crate) struct Snapshot {
     pub shards: BTreeMap<ShardId, Result<StoredShard>>,
     /// The last successful check of each file in the repository.
     pub checks: Vec<FileCheck>,
+    /// `None` if release b23b4cde or an earlier one wrote the snapshot.
+    pub loss: Option<LossRecord>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -95,13 +102,14 @@ impl Snapshot {
     /// Returns the snapshot's ID and encoding.
     pub(super) fn encode(&self) -> (String, Vec<u8>) {
         let shards = || self.shards.iter().map(|(id, shard)| (*id, shard.clone()));
+        let loss = self.loss.as_ref().map(|record| (LOSS_RECORD_ID, serde_json::json!(record).to_string()));
         let body = Body {
             time: self.time,
             source: self.source.clone(),
             scope: self.scope.clone(),
             meta: encode_backup_meta(&self.meta),
             stored: shards().filter_map(|(id, shard)| Some((id, shard.ok()?))).collect(),
-            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).collect(),
+            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).chain(loss).collect(),
             checks: self.checks.clone(),
         };
         let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes(), &binary::encode(&body)].concat();
@@ -118,11 +126,13 @@ impl Snapshot {
         }
         let body = content.strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(&FORMAT.to_le_bytes()));
         let body = body.ok_or(Malformed("unsupported format; use the release that wrote it"))?;
-        let Body { time, source, scope, meta, stored, missing, checks } = binary::decode_exact(body)?;
+        let Body { time, source, scope, meta, stored, mut missing, checks } = binary::decode_exact(body)?;
+        let loss = missing.pop_if(|(id, _)| *id == LOSS_RECORD_ID).map(|(_, it)| serde_json::from_str(&it));
+        let loss = loss.transpose().map_err(|_| Malformed("invalid loss record"))?;
         let stored = stored.into_iter().map(|(id, shard)| (id, Ok(shard)));
         let missing = missing.into_iter().map(|(id, reason)| (id, Err(reason)));
         let (meta, shards) = (decode_meta(&meta)?, stored.chain(missing).collect());
-        Ok(Self { id: id_of(checksum), time, source, scope, meta, shards, checks })
+        Ok(Self { id: id_of(checksum), time, source, scope, meta, shards, checks, loss })
     }
 
     pub(crate) fn shard(&self, id: ShardId) -> Result<&StoredShard> {
@@ -153,6 +163,11 @@ impl Snapshot {
             let shards = group.info.shards.iter();
             shards.filter_map(move |shard| Some(format!("{group}: {}", self.shortfall(shard.id)?)))
         })
+    }
+
+    /// Returns why the server may have lost points since the cluster's previous snapshot, if it may.
+    pub(crate) fn loss_cause(&self) -> Option<&str> {
+        self.loss.as_ref()?.cause.as_deref()
     }
 
     pub(crate) fn is_complete(&self) -> bool {

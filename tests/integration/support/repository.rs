@@ -41,7 +41,8 @@ impl Repository {
 
     /// Builds `tidemarkd ARGUMENTS REPOSITORY`. The arguments are separated by spaces.
     pub fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+        let binary = std::env::var_os("TIDEMARK_BINARY");
+        let mut command = Command::new(binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into()));
         command.args(arguments.split_whitespace()).arg(&self.path);
         command.current_dir(&self.dir).env("TMPDIR", self.dir.path());
         command

@@ -1,0 +1,66 @@
+//! What a snapshot records about data that its server may have lost.
+//!
+//! The record is about the whole cluster, whatever the snapshot's scope. It names no shard, because the
+//! server's list is capped, and `DROP LOSS` may empty it before a backup sees it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tidemark_meta::{LossCause, Losses};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LossRecord {
+    /// The counters of the server's [`Losses`] after the last shard was copied.
+    last_id: u64,
+    unlisted_shards: u64,
+    /// Why the server may have lost points since the cluster's previous snapshot, if it may.
+    pub cause: Option<String>,
+}
+
+impl LossRecord {
+    /// Returns the record of a cluster's first snapshot.
+    pub(crate) fn first(losses: &Losses) -> Self {
+        Self { last_id: losses.last_id, unlisted_shards: losses.unlisted_shards, cause: None }
+    }
+
+    /// Returns the record that follows this one. It has a cause unless all reports in between are known to
+    /// be harmless.
+    pub(crate) fn next(&self, losses: &Losses) -> Self {
+        let new = losses.reports.iter().filter(|it| it.id > self.last_id).map(|it| it.cause);
+        let is_all_listed = self.last_id + new.clone().count() as u64 == losses.last_id
+            && self.unlisted_shards == losses.unlisted_shards;
+        // A backup copies TSM files, so none of its points was only in a hint or a WAL.
+        let harmless = [LossCause::DroppedHints, LossCause::LostWal, LossCause::CorruptWal];
+        let mut causes = BTreeSet::from_iter(new.filter(|it| !harmless.contains(it)).map(LossCause::name));
+        causes.extend((!is_all_listed).then_some("a report that SHOW LOSS does not list"));
+        Self { cause: (!causes.is_empty()).then(|| Vec::from_iter(causes).join(", ")), ..Self::first(losses) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::NodeId;
+    use tidemark_meta::LossCause::{CorruptFile, DroppedHints, LostShard};
+    use tidemark_meta::LossReport;
+
+    use super::*;
+
+    #[test]
+    fn only_new_or_unknown_reports_are_a_loss() {
+        let check = |reports: &[(u64, LossCause)], last_id, unlisted_shards, expected: Option<&str>| {
+            let report =
+                |&(id, cause)| LossReport { id, node: NodeId(1), cause, detected_at: 0, shards: Vec::new() };
+            let losses = Losses { reports: reports.iter().map(report).collect(), last_id, unlisted_shards };
+            let record = LossRecord { last_id: 1, ..LossRecord::default() }.next(&losses);
+            assert_eq!(record.cause.as_deref(), expected, "{losses:?}");
+            assert_eq!(record.next(&losses).cause, None);
+        };
+        let unknown = Some("a report that SHOW LOSS does not list");
+        check(&[], 1, 0, None);
+        check(&[(1, LostShard), (2, DroppedHints)], 2, 0, None);
+        check(&[(1, LostShard), (2, CorruptFile)], 2, 0, Some("corrupt file"));
+        check(&[(3, DroppedHints)], 3, 0, unknown);
+        check(&[(1, LostShard)], 1, 5, unknown);
+        check(&[], 0, 0, unknown);
+    }
+}
