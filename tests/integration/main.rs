@@ -77,5 +77,6 @@ mod start;
 mod statistics;
 mod subscription;
 mod support;
+mod tool_clock;
 mod tool_connections;
 mod write_and_query;

@@ -10,7 +10,6 @@ use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId};
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
-use crate::common::units::now_ns;
 use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
 use crate::repository::loss::LossRecord;
 use crate::repository::problem::Problem;
@@ -62,7 +61,7 @@ pub(super) struct Audit {
 
 impl Audit {
     /// Reads all snapshots, restores their lost copies, and checks their files.
-    pub(super) fn run(repository: &Repository, meta: &ClusterMeta, sample: Sample) -> Result<Self> {
+    pub(super) fn run(repository: &Repository, meta: &ClusterMeta, sample: Sample, now: i64) -> Result<Self> {
         let reports = meta.losses.reports.iter();
         let reports =
             reports.filter(|it| matches!(it.cause, LossCause::LostDataDirectory | LossCause::RolledBack));
@@ -101,7 +100,7 @@ impl Audit {
         let total = audit.files.values().map(|known| known.file.bytes).fold(0, u64::saturating_add);
         let mut files: Vec<&mut KnownFile> = audit.files.values_mut().collect();
         files.sort_by_key(|known| known.state.as_ref().map(|check| check.time).ok());
-        let (now, mut budget) = (now_ns(), Some((total / SAMPLE_DIVISOR).max(SAMPLE_BYTES_MIN)));
+        let mut budget = Some((total / SAMPLE_DIVISOR).max(SAMPLE_BYTES_MIN));
         for known in files {
             if let Ok(check) = &known.state {
                 let is_overdue = check.time < now.saturating_sub(OVERDUE_NS);

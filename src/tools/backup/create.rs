@@ -13,7 +13,7 @@ use super::portable;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::login::{DEFAULT_HOST, connect};
-use crate::common::units::{format_duration, format_size, now_ns, parse_size};
+use crate::common::units::{format_duration, format_size, parse_size};
 use crate::repository::Repository;
 use crate::repository::scope::{Scope, groups};
 use crate::repository::snapshot::Snapshot;
@@ -26,15 +26,15 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         text => parse_size(text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
     };
     let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
-    let server = AdminClient { connection: connect(host, &args.login)? };
+    let server = AdminClient::new(connect(host, &args.login)?)?;
     // Check the request before anything is created.
     let initial = server.metadata()?;
     resolve_scope(&scope, args.shard, &initial)?;
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
-    let mut audit =
-        Audit::run(&repository, &initial, if args.verify { Sample::All } else { Sample::Rotating })?;
+    let sample = if args.verify { Sample::All } else { Sample::Rotating };
+    let mut audit = Audit::run(&repository, &initial, sample, server.now_ns())?;
 
     if initial.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");
@@ -42,7 +42,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let mut other_nodes = server.connection.node_count() - 1;
     let (scope, unscoped, meta, Downloaded { shards, checks, bytes: downloaded }) = loop {
         // Only the node that has waited for the backup point knows which replicas have reached it.
-        let node = AdminClient { connection: server.connection.pinned() };
+        let node = server.pinned();
         let attempt = wait_for_backup_point(&node).and_then(|(point, mut meta)| {
             check_still_selected(&scope, &initial, &meta)?;
             let (scope, unscoped) = (resolve_scope(&scope, args.shard, &meta)?, meta.clone());
@@ -72,7 +72,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let is_sound = audit.conclude(checks);
     let loss = Some(audit.loss_record(&server.metadata()?));
 
-    let (time, source) = (now_ns(), server.connection.target().address.url());
+    let (time, source) = (server.now_ns(), server.connection.target().address.url());
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks(), loss };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));

@@ -18,7 +18,7 @@ use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
 use crate::common::file_owner::Owner;
 use crate::common::owned_dir::{create_private_directory, private_file};
 use crate::common::temp_dir::TempDir;
-use crate::common::units::{format_size, now_ns};
+use crate::common::units::format_size;
 use crate::repository::files::{ContentId, FILES_DIR, StoredFile, read_through, verify_file, verify_tsm};
 use crate::repository::scope::{Group, groups, retain_groups};
 use crate::repository::snapshot::{FileCheck, StoredShard};
@@ -157,7 +157,8 @@ fn explain_removed_groups(
     let mut expired = BTreeSet::new();
     for group in groups(meta).filter(|group| current.live_group(group.info.id).is_none()) {
         let ids = || group.info.shards.iter().map(|shard| shard.id);
-        if group.info.end < group.policy.retention_cutoff(now_ns()) {
+        if deleted_at(group, current).is_some_and(|time| group.info.end < group.policy.retention_cutoff(time))
+        {
             outln!("{group}: expired during the backup");
             expired.insert(group.info.id);
             ids().for_each(|id| _ = shards.remove(&id));
@@ -169,6 +170,12 @@ fn explain_removed_groups(
         }
     }
     retain_groups(meta, |group| !expired.contains(&group.id));
+}
+
+/// Returns when the server deleted a group, or `None` if it was dropped with its retention policy.
+fn deleted_at(group: Group<'_>, current: &ClusterMeta) -> Option<i64> {
+    let policies = current.database_by_id(group.database.id)?.retention_policies.iter();
+    policies.flat_map(|policy| policy.shard_groups.iter()).find(|it| it.id == group.info.id)?.deleted_at
 }
 
 /// Collects the workers' results, and prints a line for each shard group that is done.
@@ -292,7 +299,7 @@ impl Worker<'_> {
         }
         let object = storage.stat(&stored.key)?.filter(|object| object.bytes == stored.bytes);
         let stamp = object.ok_or_else(|| format!("{} was not stored", storage.location(&stored.key)))?.stamp;
-        let check = FileCheck { key: stored.key.clone(), stamp, time: now_ns() };
+        let check = FileCheck { key: stored.key.clone(), stamp, time: self.job.server.now_ns() };
         self.stored.insert(stored.key.clone(), (stored.clone(), check));
         Ok(stored)
     }

@@ -92,7 +92,7 @@ impl Staging {
 fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
     let (meta, unpacked) = (&snapshot.meta, native_dir.join("influxdb"));
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
-    let file_prefix = unused_file_prefix(dir)?;
+    let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
     for database in &meta.databases {
         for policy in &database.retention_policies {
@@ -152,12 +152,12 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
     Ok(file_prefix)
 }
 
-/// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
-/// in the directory uses.
-fn unused_file_prefix(dir: &Path) -> Result<String> {
+/// Returns the prefix for the backup's file names: its time, or the next second that no other backup in the
+/// directory uses.
+fn unused_file_prefix(dir: &Path, time_ns: i64) -> Result<String> {
     let entries = fs::read_dir(dir).map_err(failed_to("list", dir))?.flatten();
     let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-    let mut time = chrono::Utc::now();
+    let mut time = chrono::DateTime::from_timestamp_nanos(time_ns);
     loop {
         let prefix = time.format("%Y%m%dT%H%M%SZ").to_string();
         if !names.iter().any(|name| name.starts_with(&prefix)) {

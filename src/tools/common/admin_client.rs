@@ -19,6 +19,7 @@ use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 use tidemark_shell::response::QueryResponse;
 
 use super::request_failure;
+use super::server_clock::ServerClock;
 use crate::{Result, failed_to};
 
 /// Bytes uploaded per request.
@@ -46,9 +47,29 @@ const MAX_FIELDS_PER_REQUEST: usize = 1024;
 #[derive(Clone)]
 pub(crate) struct AdminClient {
     pub connection: Connection,
+    clock: ServerClock,
 }
 
 impl AdminClient {
+    /// Contacts the server and reads its clock.
+    pub(crate) fn new(connection: Connection) -> Result<Self> {
+        // Unlike a query, this request explains a wrong address or login, and waits for a busy server.
+        request(&connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
+        let clock = ServerClock::remote(|| current_time(&connection))
+            .map_err(|error| format!("failed to read the server's clock: {error}"))?;
+        Ok(Self { connection, clock })
+    }
+
+    /// Returns a client that stays on the current node.
+    pub(crate) fn pinned(&self) -> Self {
+        Self { connection: self.connection.pinned(), clock: self.clock }
+    }
+
+    /// Returns the server's time in Unix nanoseconds.
+    pub(crate) fn now_ns(&self) -> i64 {
+        self.clock.now_ns()
+    }
+
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
@@ -294,6 +315,25 @@ impl ShardReplica {
     ) -> Result<Vec<u8>> {
         request(connection, method, path, &[&self.0[..], extra_parameters].concat(), body)
     }
+}
+
+fn current_time(connection: &Connection) -> Result<i64> {
+    let connection = connection.with_timeout(REQUEST_TIMEOUT);
+    let query = QueryRequest { text: "SHOW DIAGNOSTICS FOR 'system'".to_owned(), ..QueryRequest::default() };
+    let response = connection.query_buffered(&query).unwrap_or_default();
+    let queried = response.results.iter().flat_map(|result| &result.series).find_map(|series| {
+        series.values.first()?.get(series.columns.iter().position(|name| name == "currentTime")?)
+    });
+    let time = match queried {
+        Some(time) => time.clone(),
+        // This response is far larger, but the limits on queries do not apply to it.
+        None => {
+            let vars = connection.request_json("GET", "debug/vars", &[]).map_err(|it| it.to_string())?;
+            vars["system"]["currentTime"].clone()
+        }
+    };
+    let parsed = time.as_str().and_then(|text| chrono::DateTime::parse_from_rfc3339(text).ok());
+    parsed.and_then(|it| it.timestamp_nanos_opt()).ok_or_else(|| format!("invalid time: {time}"))
 }
 
 fn decode_response<T: BinaryCodec>(bytes: &[u8]) -> Result<T> {

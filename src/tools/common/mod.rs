@@ -13,6 +13,7 @@ pub(crate) mod pinned_names;
 pub(crate) mod request_failure;
 pub(crate) mod restore_target;
 mod same_cluster;
+pub(crate) mod server_clock;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
 pub(crate) mod subscriptions;

@@ -11,6 +11,7 @@ use tidemark_meta::store::offline;
 use super::admin_client::AdminClient;
 use super::login::{DEFAULT_HOST, connect};
 use super::offline_server::{OfflineServer, load_config};
+use super::server_clock::ServerClock;
 use super::temp_dir::TempDir;
 use super::work_dir::WorkDir;
 use crate::{Result, failed_to};
@@ -21,14 +22,15 @@ fn host(args: &RestoreArgs) -> Option<&str> {
     Some(args.host.as_str()).filter(|host| !host.is_empty()).or(is_online.then_some(DEFAULT_HOST))
 }
 
-/// Returns the target's metadata without changing anything, for a dry run.
-pub(crate) fn peek_metadata(args: &RestoreArgs) -> Result<ClusterMeta> {
+/// Returns the target's metadata and time without changing anything, for a dry run.
+pub(crate) fn peek_target(args: &RestoreArgs) -> Result<(ClusterMeta, i64)> {
     if let Some(host) = host(args) {
-        return AdminClient { connection: connect(host, &args.login)? }.metadata();
+        let target = AdminClient::new(connect(host, &args.login)?)?;
+        return Ok((target.metadata()?, target.now_ns()));
     }
     let config = load_config(config_file(args.config.as_ref()).as_deref())?;
     let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
-    Ok(ClusterMeta::clone(&stored.meta))
+    Ok((ClusterMeta::clone(&stored.meta), ServerClock::local().now_ns()))
 }
 
 /// Creates a temporary directory in `-work`, or else in `default_parent` or the usual place.
@@ -62,7 +64,7 @@ pub(crate) fn with_target(
     restore: impl FnOnce(&AdminClient, &TempDir) -> Result<bool>,
 ) -> Result<bool> {
     if let Some(host) = host(args) {
-        return restore(&AdminClient { connection: connect(host, &args.login)? }, &temp_dir(args, None)?);
+        return restore(&AdminClient::new(connect(host, &args.login)?)?, &temp_dir(args, None)?);
     }
     let config_path = config_file(args.config.as_ref());
     let config = load_config(config_path.as_deref())?;
@@ -77,8 +79,8 @@ pub(crate) fn with_target(
         // The error quotes the log.
         Err(error) => return server_dir.remove().and(Err(error)),
     };
-    let restored =
-        temp_dir(args, Some(&config.data.dir)).and_then(|temp| restore(&AdminClient { connection }, &temp));
+    let restored = temp_dir(args, Some(&config.data.dir))
+        .and_then(|temp| restore(&AdminClient::new(connection)?, &temp));
     // If the server fails, its log stays.
     let stopped = server.stop().and_then(|()| server_dir.remove());
     restored.and_then(|is_complete| stopped.map(|()| is_complete))

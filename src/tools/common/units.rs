@@ -51,8 +51,3 @@ pub(crate) fn parse_size(text: &str) -> Option<u64> {
     };
     digits.parse::<u64>().ok()?.checked_mul(unit)
 }
-
-/// Returns the current time in Unix nanoseconds.
-pub(crate) fn now_ns() -> i64 {
-    chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
-}

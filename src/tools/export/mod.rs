@@ -48,7 +48,7 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
     // cache.
     let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
-    let client = AdminClient { connection };
+    let client = AdminClient::new(connection)?;
     let meta = client.metadata()?;
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     for group in policies.flat_map(|policy| policy.live_groups()) {

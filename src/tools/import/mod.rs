@@ -118,7 +118,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         }
         false => (None, connect(&args.host, &args.login)?),
     };
-    let target = AdminClient { connection };
+    let target = AdminClient::new(connection)?;
     let is_online = server.is_none();
     let before = target.metadata()?;
     let work = work.for_cluster(before.cluster_id)?;
@@ -172,7 +172,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         };
         outcome.merge(retention.resume(&needed)?);
         let meta = target.metadata()?;
-        outcome.notes.extend(retention::expiry_notes(&source, &meta));
+        outcome.notes.extend(retention::expiry_notes(&source, &meta, target.now_ns()));
         outcome.notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());
         outcome.notes.extend(args.finish.then(|| note_no_queries(&source)).flatten());
         is_complete &= outcome.print();

@@ -17,7 +17,8 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::Backlog;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
-use crate::common::restore_target::{peek_metadata, with_target};
+use crate::common::restore_target::{peek_target, with_target};
+use crate::common::server_clock::agreed_time;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::parse_time;
 use crate::common::work_dir::WorkDir;
@@ -53,15 +54,15 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     let selected_groups = source.groups.clone();
     rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
     if args.dry_run {
-        let meta = peek_metadata(args)?;
+        let (meta, now) = peek_target(args)?;
         renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &meta)?;
-        check_retention(&mut source, &meta, args)?;
+        check_retention(&mut source, &meta, now, args)?;
         return Ok(progress::print_dry_run(&source));
     }
     with_target(args, |target, temp| {
         let before = target.metadata()?;
         renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &before)?;
-        check_retention(&mut source, &before, args)?;
+        check_retention(&mut source, &before, target.now_ns(), args)?;
         source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
     })
@@ -212,8 +213,9 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
 }
 
 /// Fails if retention would delete restored values at once, unless they may be left out.
-fn check_retention(source: &mut Source, target: &ClusterMeta, args: &RestoreArgs) -> Result<()> {
-    let expired = expired_groups(source, target);
+fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<()> {
+    let now = if args.skip_expired { agreed_time(now) } else { now };
+    let expired = expired_groups(source, target, now);
     let may_skip =
         |database| args.skip_expired || database == MONITOR_DATABASE && args.selection.database().is_empty();
     let refused: BTreeSet<_> = expired.keys().copied().filter(|(database, _)| !may_skip(*database)).collect();
@@ -225,7 +227,7 @@ fn check_retention(source: &mut Source, target: &ClusterMeta, args: &RestoreArgs
     });
     let notes: Vec<String> = notes.collect();
     source.notes.extend(notes);
-    let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target));
+    let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target, now));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     Ok(())
 }

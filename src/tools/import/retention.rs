@@ -13,7 +13,6 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::{Outcome, Policy, Schema};
 use crate::common::pinned_names::PinnedNames;
-use crate::common::units::now_ns;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 
 pub(super) struct Retention<'a> {
@@ -78,7 +77,7 @@ impl Retention<'_> {
         let groups = self.source.groups.iter();
         let imported = groups.filter(|group| group.database == database && group.policy == policy.name);
         current.live_groups().any(|target_group| {
-            target_group.end < now_ns().saturating_sub(policy.duration)
+            target_group.end < self.target.now_ns().saturating_sub(policy.duration)
                 && !imported.clone().any(|group| group.time_range().overlaps(&target_group.range()))
         })
     }
@@ -171,7 +170,7 @@ impl Retention<'_> {
 
 /// Returns whether retention would delete a group's values at its next check. The target's policy applies if
 /// it exists, and otherwise the source's.
-pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterMeta) -> bool {
+pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterMeta, now: i64) -> bool {
     let (duration, end) = match target.retention_policy(&group.database, &group.policy) {
         // The values expire with the target's groups, which may have other boundaries.
         Some(policy) => {
@@ -191,17 +190,20 @@ pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterM
             (own.map_or(0, |(_, policy)| policy.duration), group.end)
         }
     };
-    duration != 0 && end.saturating_add(duration) < now_ns()
+    duration != 0 && end.saturating_add(duration) < now
 }
 
 /// Returns the number of expired groups with data, by database and retention policy.
 pub(super) fn expired_groups<'a>(
     source: &'a Source,
     target: &ClusterMeta,
+    now: i64,
 ) -> BTreeMap<(&'a str, &'a str), usize> {
     let mut counts = BTreeMap::new();
-    for group in
-        source.groups.iter().filter(|group| !group.is_empty() && is_expired(group, &source.schema, target))
+    for group in source
+        .groups
+        .iter()
+        .filter(|group| !group.is_empty() && is_expired(group, &source.schema, target, now))
     {
         *counts.entry((group.database.as_str(), group.policy.as_str())).or_default() += 1;
     }
@@ -209,11 +211,11 @@ pub(super) fn expired_groups<'a>(
 }
 
 /// Returns a note for each policy that is about to delete imported values.
-pub(super) fn expiry_notes(source: &Source, target: &ClusterMeta) -> Vec<String> {
+pub(super) fn expiry_notes(source: &Source, target: &ClusterMeta, now: i64) -> Vec<String> {
     let note = |((database, policy), count)| {
         format!("{count} shard groups of {database}.{policy} have expired, and retention will delete them")
     };
-    expired_groups(source, target).into_iter().map(note).collect()
+    expired_groups(source, target, now).into_iter().map(note).collect()
 }
 
 /// Returns the policies that have a finite duration, each with the name of its database.

@@ -10,7 +10,6 @@ use tidemark_meta::ShardGroupInfo;
 
 use super::select::{Request, has_files};
 use crate::common::metadata::expiry::MONITOR_DATABASE;
-use crate::common::units::now_ns;
 use crate::repository::scope::{Group, Scope};
 use crate::repository::snapshot::Snapshot;
 
@@ -108,7 +107,7 @@ fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, Sha
     shards.map(|(id, _)| (snapshot.meta.cluster_id, *id))
 }
 
-/// Returns whether a selected snapshot has a later state of the shard group, or the group has expired.
+/// Returns whether a selected snapshot has a later state of the shard group, or is from after it expired.
 fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bool {
     let (database, policy) = later_names(group, source, selected);
     // `DROP SHARD` replaces a shard with an empty one.
@@ -119,7 +118,7 @@ fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bo
             return false;
         };
         let mut groups = later.groups_in(group.info.range());
-        if group.info.end < later.retention_cutoff(now_ns())
+        if group.info.end < later.retention_cutoff(used.time)
             || groups.any(|info| ids(info) == ids(group.info) && has_files(used, info))
         {
             return true;

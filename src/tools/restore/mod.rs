@@ -40,10 +40,11 @@ use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::metadata::{Backlog, Schema};
 use crate::common::pinned_names::PinnedNames;
-use crate::common::restore_target::{early_temp_dir, peek_metadata, with_target};
+use crate::common::restore_target::{early_temp_dir, peek_target, with_target};
+use crate::common::server_clock::agreed_time;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::temp_dir::TempDir;
-use crate::common::units::{format_duration, format_size, now_ns, parse_time};
+use crate::common::units::{format_duration, format_size, parse_time};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
@@ -85,7 +86,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     }
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
     match args.dry_run {
-        true => restore.print_plan(&peek_metadata(args)?),
+        true => peek_target(args).and_then(|(meta, now)| restore.print_plan(&meta, now)),
         false => with_target(args, |target, temp| restore.run(target, temp)),
     }
 }
@@ -149,7 +150,7 @@ struct Restore<'a> {
 impl<'a> Restore<'a> {
     /// Returns the metadata and the shard groups to restore, under their names in the target. Fails if
     /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous.
-    fn plan(&self, target: &ClusterMeta) -> Result<(Schema, Vec<Task<'a>>)> {
+    fn plan(&self, target: &ClusterMeta, now: i64) -> Result<(Schema, Vec<Task<'a>>)> {
         let mut schema = self.schema.clone();
         let later = self.repository.entries().unwrap_or_default().into_iter().rev();
         let later = later.take_while(|entry| entry.id != self.snapshots[0].id);
@@ -158,8 +159,9 @@ impl<'a> Restore<'a> {
         destination::check(self.snapshots, &later, &schema, self.names, target)?;
         let notes = schema.rename(self.names.database, self.names.policy);
         notes.iter().for_each(|note| outln!("note: {note}"));
-        let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
+        let parts = select::parts(self.snapshots, &self.request.scope);
         let tasks = plan::tasks(&parts, self.names, target).into_iter();
+        let now = if self.args.skip_expired { agreed_time(now) } else { now };
         let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
         let may_skip = |database| {
             self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
@@ -175,8 +177,8 @@ impl<'a> Restore<'a> {
     }
 
     /// Returns whether the snapshots list every shard that is needed. Does not read the files.
-    fn print_plan(&self, target: &ClusterMeta) -> Result<bool> {
-        let ((schema, tasks), mut is_complete) = (self.plan(target)?, true);
+    fn print_plan(&self, target: &ClusterMeta, now: i64) -> Result<bool> {
+        let ((schema, tasks), mut is_complete) = (self.plan(target, now)?, true);
         for database in &schema.databases {
             for policy in database
                 .policies
@@ -214,7 +216,7 @@ impl<'a> Restore<'a> {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
         let (started, before) = (Instant::now(), target.metadata()?);
-        let (mut schema, tasks) = self.plan(&before)?;
+        let (mut schema, tasks) = self.plan(&before, target.now_ns())?;
         let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
         let check = TypeCheck { repository, measurement, temp_parent: temp.path() };
         let (conflicts, total) = (check.run(&tasks, target, &before)?, tasks.len());

@@ -17,7 +17,6 @@ use super::{ContinuousQuery, Database, NeededPoints, OmissionCause, Schema, loca
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
-use crate::common::units::now_ns;
 
 /// Limit on the windows per range, the same as the server's: one week of one-minute windows.
 const WINDOWS_MAX: i64 = 10_080;
@@ -34,7 +33,7 @@ pub(super) fn catch_up(
     entry: &Entry,
 ) -> Result<Option<String>> {
     let (last_run, now, mut ranges) =
-        (entry.last_run, entry.claimed_until.min(now_ns()), entry.recompute.clone());
+        (entry.last_run, entry.claimed_until.min(target.now_ns()), entry.recompute.clone());
     let mut select = (*create.select).clone();
     // The server reports a query that it cannot run.
     let Ok(compiled) = compile(&select, now) else { return Ok(None) };
@@ -57,7 +56,11 @@ pub(super) fn catch_up(
     let cutoffs = measurements(&mut select).into_iter().enumerate().filter_map(|(at, measurement)| {
         let (database, policy) = location(measurement);
         let (policy, is_target) = (meta.retention_policy(database, policy)?, at == 0);
-        Some(if is_target { policy.write_cutoff(now_ns()) } else { policy.retention_cutoff(now_ns()) })
+        Some(if is_target {
+            policy.write_cutoff(target.now_ns())
+        } else {
+            policy.retention_cutoff(target.now_ns())
+        })
     });
     let retained = windows.bounds(cutoffs.fold(MIN_TIME + 1, i64::max) - 1).1;
     let (condition, _) = condition::split(select.condition.as_deref(), TimeContext { now, zone })

@@ -15,7 +15,6 @@ use super::{OmissionCause, Outcome, QUERY_DELAY_NS, Schema, location};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
-use crate::common::units::now_ns;
 
 impl Schema {
     /// Removes the grants on existing data. `meta` is the target's metadata, and `is_copy` says whether the
@@ -65,7 +64,7 @@ impl Schema {
             let (Some(run), None) = (&query.run, find_query(&meta, database, query)) else { continue };
             let Some(into) = create.select.target.as_ref().map(|into| &into.measurement) else { continue };
             let description = describe_query(database, query);
-            let newest = match newest_result(target, &meta, create, now_ns()) {
+            let newest = match newest_result(target, &meta, create, target.now_ns()) {
                 Ok(newest) => newest,
                 Err(error) => {
                     outcome.failures.push(format!(
@@ -101,14 +100,14 @@ impl Schema {
                 name: query.name.clone(),
                 last_run: run.last_run,
                 recompute: run.recompute.iter().chain(late).copied().collect(),
-                claimed_until: now_ns(),
+                claimed_until: target.now_ns(),
                 has_started: false,
                 is_done: false,
             };
             let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
             if let Some(newest) = newest.filter(|it| source_end.is_none_or(|end| !it.may_exist_at(end)))
                 && let resume_at = newest.resume_at(source_end.is_some())
-                && newest.skip_to(resume_at, &mut entry)
+                && newest.skip_to(resume_at, target.now_ns(), &mut entry)
             {
                 outcome.notes.push(format!(
                     "{description} does not compute the windows before {}, because its target has results; \
@@ -176,8 +175,8 @@ impl NewestResult {
     }
 
     /// Advances `entry` to `next_window`. Returns whether that skips any window.
-    fn skip_to(self, next_window: i64, entry: &mut Entry) -> bool {
-        let (before, now) = (entry.clone(), now_ns());
+    fn skip_to(self, next_window: i64, now: i64, entry: &mut Entry) -> bool {
+        let before = entry.clone();
         // The next run must not reach back to the result.
         entry.last_run =
             entry.last_run.max(next_window.saturating_add(self.look_back - self.interval).min(now));
@@ -200,7 +199,7 @@ fn newest_result(
     create: &CreateContinuousQuery,
     until: i64,
 ) -> Result<Option<NewestResult>> {
-    let Ok(compiled) = compile(&create.select, now_ns()) else { return Ok(None) };
+    let Ok(compiled) = compile(&create.select, target.now_ns()) else { return Ok(None) };
     let Some((interval, probe)) = compiled.interval.zip(newest_results_query(meta, create, &compiled, until))
     else {
         return Ok(None);

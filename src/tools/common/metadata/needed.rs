@@ -10,7 +10,6 @@ use super::apply::find_query;
 use super::catch_up::schedule;
 use super::{Schema, location, measurements};
 use crate::common::shard_groups::RequiredRange;
-use crate::common::units::now_ns;
 
 /// Points that the missed windows of a query may read, or that are the source's own results for them.
 pub(crate) struct NeededPoints {
@@ -24,7 +23,7 @@ pub(crate) struct NeededPoints {
 impl NeededPoints {
     /// Returns what the windows that are due after `run` need.
     pub(super) fn of(mut create: CreateContinuousQuery, run: &ContinuousQueryRun) -> Vec<Self> {
-        let interval = compile(&create.select, now_ns()).ok().and_then(|compiled| compiled.interval);
+        let interval = compile(&create.select, 0).ok().and_then(|compiled| compiled.interval);
         let Some(interval) = interval.filter(|_| run.last_run >= MIN_TIME) else { return Vec::new() };
         // A function such as `derivative` also reads the window before the first one.
         let reach = schedule(&create, interval.every).1.saturating_add(interval.every);

@@ -10,7 +10,6 @@ use crate::common::metadata::backlog::{Backlog, Entry};
 use crate::common::metadata::catch_up::catch_up;
 use crate::common::metadata::data_flow::DataFlow;
 use crate::common::metadata::{ContinuousQuery, Database, OmissionCause, location, measurements};
-use crate::common::units::now_ns;
 
 /// The time allowed for a `CREATE CONTINUOUS QUERY` to take effect if the tool is killed after sending it.
 const CREATE_DELAY_NS: i64 = 1_000_000_000;
@@ -52,7 +51,7 @@ impl<'a> Applier<'a> {
                 self.report_absent_input(&description, query, input);
             } else {
                 if let Some(entry) = backlog.entry(database, query) {
-                    entry.claimed_until = now_ns() + CREATE_DELAY_NS;
+                    entry.claimed_until = self.target.now_ns() + CREATE_DELAY_NS;
                     backlog.save()?;
                 }
                 self.create_continuous_query(database, query)?;
@@ -160,7 +159,7 @@ impl<'a> Applier<'a> {
     /// All new queries stop at the same time, and one that reads from a failed one does not advance, or it
     /// could pass a window whose input has not been written yet.
     pub(super) fn catch_up(&mut self, backlog: &mut Backlog, progress: &mut [Entry]) -> Result<Vec<String>> {
-        let (now, mut queries) = (now_ns(), self.schema.queries_in_dependency_order());
+        let (now, mut queries) = (self.target.now_ns(), self.schema.queries_in_dependency_order());
         queries.retain(|(database, query, _)| self.can_run(database, query));
         for (database, query, _) in &queries {
             // The server has taken over a query that an earlier run created.
