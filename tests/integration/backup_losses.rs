@@ -40,6 +40,7 @@ fn last_copy_of_an_abandoned_shard_stays_until_it_is_released() {
         assert_eq!(repository.ids(), [before.clone(), after.clone(), newest]);
         let release = format!("backup prune -snapshot {after}");
         repository.run("backup prune -keep-last 1").succeeds().prints(cause).prints(&release);
+        repository.restore(&node, "-dry-run").succeeds().prints(&format!("{after} records a loss"));
         repository.restore(&node, &format!("-snapshot {before}")).succeeds();
         assert_eq!(points(&node, "d").len(), 120);
         repository.run(&release).succeeds().prints("no longer keeps");

@@ -11,7 +11,7 @@ use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
 use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
-use crate::repository::loss::LossRecord;
+use crate::repository::loss::{LossRecord, affects_files};
 use crate::repository::problem::Problem;
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::{FileCheck, StoredShard};
@@ -173,12 +173,26 @@ impl Audit {
 
     /// Returns the new snapshot's loss record. `meta` must be from after the download, or a shard that was
     /// lost in the meantime would pass for a copy from before the loss.
-    pub(super) fn loss_record(&self, meta: &ClusterMeta) -> LossRecord {
+    pub(super) fn loss_record(
+        &self,
+        meta: &ClusterMeta,
+        shards: &BTreeMap<ShardId, Result<StoredShard>>,
+    ) -> LossRecord {
         let Some(last_index) = self.last_index else { return LossRecord::first(&meta.losses) };
         let mut record = self.last_loss.next(&meta.losses);
         // A server cannot tell that all of its directories were rolled back together.
         if meta.index < last_index {
             record.cause = Some("rolled-back metadata".to_owned());
+        }
+        // Nor does it report a shard again while the same report is listed.
+        let rows = |shard: &StoredShard| shard.manifest.files.iter().map(|file| file.rows).sum::<u64>();
+        let has_shrunk = |id| match (self.shards.get(&id), shards.get(&id)) {
+            (Some((_, before)), Some(Ok(now))) => rows(now) < rows(before),
+            _ => false,
+        };
+        let mut listed = meta.losses.reports.iter().filter(|report| affects_files(report.cause));
+        if let Some(report) = listed.find(|report| report.shards.iter().any(|shard| has_shrunk(shard.id))) {
+            record.cause.get_or_insert_with(|| report.cause.name().to_owned());
         }
         record
     }

@@ -70,7 +70,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     print_renamed(&audit, &scope, &unscoped);
     let is_sound = audit.conclude(checks);
-    let loss = Some(audit.loss_record(&server.metadata()?));
+    let loss = Some(audit.loss_record(&server.metadata()?, &shards));
 
     let (time, source) = (server.now_ns(), server.connection.target().address.url());
     let mut snapshot =

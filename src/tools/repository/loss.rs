@@ -29,12 +29,15 @@ impl LossRecord {
         let new = losses.reports.iter().filter(|it| it.id > self.last_id).map(|it| it.cause);
         let is_all_listed = self.last_id + new.clone().count() as u64 == losses.last_id
             && self.unlisted_shards == losses.unlisted_shards;
-        // A backup copies TSM files, so none of its points was only in a hint or a WAL.
-        let harmless = [LossCause::DroppedHints, LossCause::LostWal, LossCause::CorruptWal];
-        let mut causes = BTreeSet::from_iter(new.filter(|it| !harmless.contains(it)).map(LossCause::name));
+        let mut causes = BTreeSet::from_iter(new.filter(|it| affects_files(*it)).map(LossCause::name));
         causes.extend((!is_all_listed).then_some("a report that SHOW LOSS does not list"));
         Self { cause: (!causes.is_empty()).then(|| Vec::from_iter(causes).join(", ")), ..Self::first(losses) }
     }
+}
+
+/// Returns whether points in TSM files may be lost. A backup has none that was only in a hint or a WAL.
+pub(crate) fn affects_files(cause: LossCause) -> bool {
+    !matches!(cause, LossCause::DroppedHints | LossCause::LostWal | LossCause::CorruptWal)
 }
 
 #[cfg(test)]

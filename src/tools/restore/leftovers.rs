@@ -23,7 +23,9 @@ pub(super) fn notes(
     let (mut notes, mut reported) = (Vec::new(), BTreeSet::new());
     let mut lost_shards: BTreeSet<_> = selected.iter().flat_map(shards_with_lost_files).collect();
     let any_name = Scope { time: request.scope.time, ..Scope::ALL };
+    let mut losses = BTreeSet::from_iter(selected.iter().filter_map(loss_note));
     for other in older {
+        losses.extend(loss_note(&other));
         let mut names = Vec::new();
         for group in any_name.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
             let (database, policy) = later_names(group, &other, selected);
@@ -64,7 +66,13 @@ pub(super) fn notes(
             ));
         }
     }
+    notes.extend(losses);
     notes
+}
+
+fn loss_note(snapshot: &Snapshot) -> Option<String> {
+    let (id, cause) = (&snapshot.id, snapshot.loss_cause()?);
+    Some(format!("snapshot {id} records a loss ({cause}); the ones before it may have more points"))
 }
 
 /// Returns a note for each retention policy that a rename has moved out of `scope`. Snapshots are given
