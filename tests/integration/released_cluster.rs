@@ -8,6 +8,7 @@ use std::process::Command;
 
 use crate::backup::stdout_of_success;
 use crate::cluster::all_nodes_up;
+use crate::support::repository::unpack_released;
 use crate::support::{Node, free_port, wait_until};
 
 /// The points of each host, as (time, value), once all hints and the delete are applied.
@@ -19,7 +20,7 @@ const HOSTS: u64 = 12;
 const CONFIGURATION: &str = "[engine]\ncores = 2\n[hinted-handoff]\nmax-age = \"1752000h\"";
 
 /// Points a `tidemarkd` command at the directories of one unpacked node.
-fn use_directories<'a>(command: &'a mut Command, node_dir: &Path) -> &'a mut Command {
+pub fn use_directories<'a>(command: &'a mut Command, node_dir: &Path) -> &'a mut Command {
     command
         .env("TIDEMARK_META_DIR", node_dir.join("meta"))
         .env("TIDEMARK_DATA_DIR", node_dir.join("data"))
@@ -28,9 +29,7 @@ fn use_directories<'a>(command: &'a mut Command, node_dir: &Path) -> &'a mut Com
 
 /// Unpacks an archive and returns the directory of each node.
 fn unpack(version: &str, into: &Path) -> [PathBuf; 3] {
-    let archive = format!("{}/tests/released/cluster/{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(into).output();
-    stdout_of_success(&output.expect("failed to run tar"));
+    unpack_released(&format!("cluster/{version}"), into);
     ["1", "2", "3"].map(|name| into.join(name))
 }
 
@@ -92,17 +91,42 @@ fn expected_lines(points: &[(u64, u64)]) -> Vec<String> {
     lines
 }
 
-#[test]
-fn released_cluster_applies_its_pending_hints_and_delete() {
-    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let node_dirs = unpack("7031218", dir.path());
-    let mut nodes = start(&node_dirs);
+/// Runs the cluster until it has recovered and `check_node` has passed on each node, and stops it. Checks the
+/// databases that all archives have.
+fn recover(node_dirs: &[PathBuf; 3], check_node: impl Fn(&Node)) {
+    let mut nodes = start(node_dirs);
     wait_until_recovered(&nodes);
+    nodes.iter().for_each(check_node);
     assert!(metric(&nodes, "tidemark_hint_points_sent_total") > 0.0);
     assert_eq!(metric(&nodes, "tidemark_hints_dropped_total"), 0.0);
     nodes.iter_mut().for_each(|node| _ = node.stop());
     for (index, node) in node_dirs.chunks(1).enumerate() {
         assert_eq!(stored_lines(node, "replicated"), expected_lines(REPLICATED), "node {}", index + 1);
     }
-    assert_eq!(stored_lines(&node_dirs, "single"), expected_lines(SINGLE));
+    assert_eq!(stored_lines(node_dirs, "single"), expected_lines(SINGLE));
+}
+
+#[test]
+fn released_cluster_applies_its_pending_hints_and_delete() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    recover(&unpack("7031218", dir.path()), |_| {});
+}
+
+#[test]
+fn released_cluster_applies_its_pending_renames_and_field_drop() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let node_dirs = unpack("b23b4cde", dir.path());
+    recover(&node_dirs, |node| {
+        let check = |statement, expected| node.client().query_until("third", statement, expected);
+        check("SHOW DATABASES", r#"[["replicated"],["single"],["third"],["second"]]"#);
+        check("SHOW FIELD KEYS", r#"[["late","boolean"],["v","integer"]]"#);
+        check("SELECT count(*) FROM raw.m", "[[0,12,36]]");
+    });
+    let mut renamed = expected_lines(&[(10, 1), (20, 2), (30, 3)]);
+    renamed.extend((0..HOSTS).map(|host| format!("m,host=h{host} late=true 40")));
+    renamed.sort();
+    for node in node_dirs.chunks(1) {
+        assert_eq!(stored_lines(node, "third"), renamed, "{node:?}");
+        assert_eq!(stored_lines(node, "second"), expected_lines(&[(50, 5)]), "{node:?}");
+    }
 }

@@ -24,11 +24,16 @@ pub struct OfflineMeta {
 
 /// Reads the journal in `dir`.
 pub async fn read<D: Disk>(disk: D, dir: &str) -> OfflineMeta {
+    read_up_to(disk, dir, u64::MAX).await
+}
+
+/// Like [`read`], but applies no entry after `last_index` to the journal's snapshot.
+pub async fn read_up_to<D: Disk>(disk: D, dir: &str, last_index: u64) -> OfflineMeta {
     let (mut replayed, mut result) = (ReplayState::default(), OfflineMeta::default());
     result.error = replay_journal(disk, dir, &mut replayed, &mut result.report).await.err();
     result.meta = match replayed.state.take() {
         None => Arc::new(replayed.legacy_meta),
-        Some(state) => apply_committed(state, &replayed).unwrap_or_else(|(meta, malformed)| {
+        Some(state) => apply_committed(state, &replayed, last_index).unwrap_or_else(|(meta, malformed)| {
             result.error.get_or_insert(corrupted(dir, malformed));
             meta
         }),
@@ -58,8 +63,9 @@ pub(super) async fn replay_journal<D: Disk>(
 fn apply_committed(
     mut state: SnapshotState,
     replayed: &ReplayState,
+    last_index: u64,
 ) -> Result<Arc<ClusterMeta>, (Arc<ClusterMeta>, Malformed)> {
-    let commit_index = state.known_commit_index(&replayed.log);
+    let commit_index = state.known_commit_index(&replayed.log).min(last_index);
     let entries = replayed
         .log
         .all_entries()

@@ -28,9 +28,7 @@ impl Repository {
     /// Unpacks the backup of release 7031218. `tests/released/backup/make` describes its data.
     pub fn released() -> Self {
         let repository = Self::new();
-        fs::create_dir(&repository.path).expect("failed to create the directory");
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/backup/7031218.tar.gz");
-        Run::of(Command::new("tar").args(["-xzf", archive, "-C"]).arg(&repository.path)).succeeds();
+        unpack_released("backup/7031218", &repository.path);
         repository
     }
 
@@ -182,6 +180,13 @@ impl Fault {
         }
         fs::write(path, bytes).expect("failed to write the file");
     }
+}
+
+/// Unpacks an archive in `tests/released/`. `name` has no extension.
+pub fn unpack_released(name: &str, into: &Path) {
+    fs::create_dir_all(into).expect("failed to create the directory");
+    let archive = format!("{}/tests/released/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    Run::of(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(into)).succeeds();
 }
 
 pub fn path_str(path: &Path) -> &str {
