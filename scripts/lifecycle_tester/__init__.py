@@ -2,4 +2,6 @@
 
 `steps` does the operator's part on a `cluster`. The clients in `workload` compare each response with their
 `model`, and `goals` measures latency and balance. All findings go to the `report`.
+
+`upgrade` is a second test on the same parts, with the clients in `upgrade_client`.
 """

@@ -5,8 +5,8 @@ point. It has exactly one allowed value, unless its last change failed or may st
 """
 
 import math
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 # The seconds after which a write must be visible through every node.
 REPLICATION_DELAY = 5.0
@@ -17,6 +17,20 @@ SERIES = 1000
 Value = str | None
 # A timestamp, a series and a value.
 Row = tuple[int, str, str]
+
+# InfluxQL's functions, over values in time order.
+AGGREGATES: dict[str, Callable[[list[int]], float]] = {
+    "count": len,
+    "sum": sum,
+    "mean": lambda values: sum(values) / len(values),
+    "min": min,
+    "max": max,
+    "spread": lambda values: max(values) - min(values),
+    "first": lambda values: values[0],
+    "last": lambda values: values[-1],
+}
+# The rounding error of a mean, relative to the largest value.
+MEAN_TOLERANCE = 1e-12
 
 
 def series_of(timestamp: int) -> str:
@@ -71,3 +85,28 @@ class Model:
         least, most = sum(None not in it for it in points), sum(it != {None} for it in points)
         if not least <= count <= most:
             yield f"a count of {count} instead of {least} to {most}"
+
+    def integers(self, span: range, view: View) -> list[int] | None:
+        """Returns the values in `span`, or None if any point has several allowed values."""
+        points = [self.allowed(timestamp, view) for timestamp in span]
+        if any(len(it) > 1 for it in points):
+            return None
+        return [int(value) for (value,) in points if value is not None]
+
+    def check_aggregates(
+        self, windows: list[range], view: View, functions: list[str], rows: list[list[Any]]
+    ) -> Iterator[str]:
+        """Yields what is wrong with a response of one row per nonempty window. Skips uncertain windows."""
+        found = {row[0]: row[1:] for row in rows}
+        if [row[0] for row in rows] != [window.start for window in windows if window.start in found]:
+            yield "unexpected, repeated or unordered windows"
+        for window in windows:
+            values, results = self.integers(window, view), found.get(window.start)
+            if values and results:
+                for function, result in zip(functions, results, strict=True):
+                    expected = AGGREGATES[function](values)
+                    tolerance = MEAN_TOLERANCE * max(map(abs, values)) if function == "mean" else 0
+                    if result is None or abs(result - expected) > tolerance:
+                        yield f"a {function} of {result} at {window.start} instead of {expected}"
+            elif values or (results and values is not None):
+                yield f"{results} at {window.start} for the values {values}"

@@ -13,8 +13,7 @@ from backup_tester.cluster import TIMEOUT, NotYet, reserve_ports, retry
 
 FIRST_PORT = 24000
 
-# Whole shards move, so a node gets as many as on a machine with six cores. The cache is small, so that nearly
-# all data is in TSM files.
+# The cache is small, so that nearly all data is in TSM files. `settings` continues the last section.
 CONFIG = """\
 bind-address = "{rpc_address}"
 join = "{join}"
@@ -23,13 +22,12 @@ dir = "{root}/meta"
 [data]
 dir = "{root}/data"
 cache-snapshot-memory-size = "1m"
-[engine]
-cores = 1
-shards-per-node = 6
-memory = "1g"
 [http]
 bind-address = "{address}"
 log-enabled = false
+[engine]
+cores = 1
+memory = "1g"
 {settings}
 """
 
@@ -38,10 +36,15 @@ class RequestFailed(NotYet):
     """A request got an error, a warning or no response."""
 
 
+class Exited(Exception):
+    """A node exited before it was ready."""
+
+
 class Node:
     def __init__(self, root: Path, cpu: int) -> None:
         self.root = root
         self.name = root.name
+        self.binary: Path | None = None
         self._cpu = cpu
         self._reservation = reserve_ports(FIRST_PORT)
         port = self._reservation.getsockname()[1]
@@ -56,6 +59,7 @@ class Node:
 
     def start(self, binary: Path, join: str, settings: str) -> None:
         """Returns once the node is ready."""
+        self.binary = binary
         config = self.root / "tidemark.conf"
         addresses = {"address": self.address, "rpc_address": self.rpc_address, "join": join}
         config.write_text(CONFIG.format(root=self.root, settings=settings, **addresses))
@@ -70,7 +74,8 @@ class Node:
 
     def check_ready(self) -> None:
         if self._process and self._process.poll() is not None:
-            raise RuntimeError(f"{self.name} has exited with {self._process.returncode}")
+            last_line = (self.root / "log").read_text().strip().rpartition("\n")[2]
+            raise Exited(f"{self.name} has exited with {self._process.returncode}: {last_line}")
         self.request("GET", "/ready")
 
     def stop(self) -> None:
@@ -104,6 +109,9 @@ class Node:
         if problem := result.get("error") or warnings:
             raise RequestFailed(f"{self.name}: {statement}: {problem}")
         return [row for series in result.get("series", []) for row in series.get("values", [])]
+
+    def feature_level(self) -> int:
+        return int(json.loads(self.request("GET", "/cluster/status"))["feature_level"])
 
     def metric(self, name: str) -> int:
         pattern = rf"^tidemark_{name}(?:{{.*}})? (\d+)$"

@@ -48,4 +48,5 @@ class Report:
             ("Goals missed", self.missed_goals),
             ("Correctness failures", [f"{name}: {count}" for name, count in self.failures.items()]),
         ]:
-            print(f"\n{title}:", *(lines or ["none"]), sep="\n  ")
+            if self._met_goals or self.missed_goals or not title.startswith("Goals"):
+                print(f"\n{title}:", *(lines or ["none"]), sep="\n  ")

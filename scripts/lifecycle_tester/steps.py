@@ -1,4 +1,4 @@
-"""What the operator does. The upgrade comes early, because the later steps need the new feature level."""
+"""What the operator does. The upgrade comes early, so that the later steps test the new binary."""
 
 import json
 import shutil
@@ -21,6 +21,13 @@ from .workload import GROUP_WEIGHTS, Outage, Workload
 DWELL = 3
 # This many seconds after a crash, only writes at `all` may still fail.
 FAILOVER_DEADLINE = 6
+
+
+def check_replicas(report: Report, cluster: Cluster) -> None:
+    repair = json.loads(cluster.command("repair", "-json"))
+    log(f"cluster repair verified {repair['verified']} shards")
+    if repair["repaired"]:
+        report.fail("replicas differed", f"cluster repair changed {repair['repaired']} shards")
 
 
 @dataclass
@@ -60,13 +67,9 @@ class Lifecycle:
         time.sleep(DWELL)
 
     def grow_to_three(self) -> None:
-        # First, because the old binary adds no replica to a shard until a minute after it has moved.
-        self._set_replication(single=2, double=2, triple=3)
-        # It also makes a node an owner while that node is still starting.
-        self.workload.outage = Outage.RESTART
         for _ in range(2):
             self.cluster.add(self.old_binary)
-        # Rebalancing takes minutes at the old feature level, so the upgrade begins in the middle of it.
+        self._set_replication(single=2, double=2, triple=3)
         retry(partial(self.cluster.command, "status"))
 
     def upgrade(self) -> None:
@@ -166,10 +169,7 @@ class Lifecycle:
         for node in self.cluster.members:
             self.workload.check_content(node)
         goals.check_balance(self.report, self.cluster)
-        repair = json.loads(self.cluster.command("repair", "-json"))
-        log(f"cluster repair verified {repair['verified']} shards")
-        if repair["repaired"]:
-            self.report.fail("replicas differed", f"cluster repair changed {repair['repaired']} shards")
+        check_replicas(self.report, self.cluster)
         log(self.cluster.command("status"))
 
     def _set_replication(self, **factors: int) -> None:

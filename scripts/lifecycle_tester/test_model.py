@@ -35,3 +35,22 @@ class ModelTest(unittest.TestCase):
     def test_a_count_may_include_a_failed_write(self) -> None:
         accepted = [count for count in range(6) if not any(self.model.check_count(SPAN, LATE, count))]
         self.assertEqual(accepted, [2, 3])
+
+    def test_only_exact_aggregates_are_accepted(self) -> None:
+        model, windows = Model(), [range(2), range(2, 4), range(4, 6)]
+        model.record({0: "-4", 1: "7", 2: None}, View(1, 0))
+        model.record({4: "9"}, OPTIONAL)
+
+        def check(rows: list[list[float | None]], is_right: bool) -> None:
+            errors = model.check_aggregates(windows, LATE, ["sum", "mean"], rows)
+            self.assertEqual(not any(errors), is_right, rows)
+
+        check([[0, 3, 1.5]], True)
+        check([[0, 3, 1.5], [4, 9, 9]], True)
+        check([], False)
+        check([[0, 4, 1.5]], False)
+        check([[0, 3, 1]], False)
+        check([[0, 3, None]], False)
+        check([[0, 3, 1.5], [0, 3, 1.5]], False)
+        check([[0, 3, 1.5], [2, 1, 1]], False)
+        check([[0, 3, 1.5], [6, 1, 1]], False)
