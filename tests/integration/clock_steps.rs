@@ -44,10 +44,10 @@ fn points_that_are_current_by_either_time_are_accepted() {
     }
 }
 
-/// Waits until the scheduler has seen the current clock. A new query is due in the next round.
+/// Waits until the scheduler has seen the current clock. A new query that looks back runs at once.
 fn wait_for_scheduled_round(node: &Node, name: &str) {
     let select = "SELECT sum(v) INTO unused FROM absent GROUP BY time(1h)";
-    execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d RESAMPLE FOR 2h BEGIN {select} END"));
     wait_until("the query has run", || node.log().contains(&format!("name={name}")));
 }
 
