@@ -63,7 +63,7 @@ fn relay(client: TcpStream, server: &str, commands: &mut usize, reached: &mpsc::
         let request = read_message(&mut client)?;
         server.get_mut().write_all(&request).ok()?;
         let response = read_message(&mut server)?;
-        *commands -= usize::from(request.starts_with(b"POST"));
+        *commands -= usize::from(request.starts_with(b"POST /move/"));
         if *commands == 0 {
             reached.send(()).ok()?;
             return read_message(&mut client).map(drop);
