@@ -13,6 +13,7 @@ use super::plan::case_names::check_case_names;
 use super::plan::compile::compile;
 use super::plan::grouped_tags::GroupedTags;
 use super::plan::prune::prune_sources;
+use super::plan::pushdown::ScanSupport;
 use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
@@ -47,10 +48,14 @@ pub(crate) async fn prepare<D: DataSource>(
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
     let mut resolved = resolve(source, &limits, compiled, &GroupedTags::default()).await?;
     context.query.yield_if_due().await?;
-    let plan = match plan(&resolved, &context.query, source.supports_extended_scans()).await {
+    let support = ScanSupport {
+        is_extended: source.supports_extended_scans(),
+        has_exact_sums: source.has_exact_sums(),
+    };
+    let plan = match plan(&resolved, &context.query, support).await {
         Err(QueryError::UnsupportedType(_)) => {
             prune_sources(source, &mut resolved, &context.query).await?;
-            plan(&resolved, &context.query, source.supports_extended_scans()).await?
+            plan(&resolved, &context.query, support).await?
         }
         planned => planned?,
     };

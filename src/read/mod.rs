@@ -84,6 +84,9 @@ const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How often a read is routed again with newer metadata. Rebalancing changes it several times a second.
 const REROUTES_MAX: u32 = 8;
 
+/// The feature level from which partial sums of integers have carries.
+const EXACT_SUMS_LEVEL: u32 = 5;
+
 /// The error of a read that [needs current replicas](FanOut::for_statement).
 pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
 
@@ -463,6 +466,10 @@ impl DataSource for FanOut {
 
     fn supports_extended_scans(&self) -> bool {
         self.cores.view().current().feature_level >= EXTENDED_SCANS_LEVEL
+    }
+
+    fn has_exact_sums(&self) -> bool {
+        self.cores.view().current().feature_level >= EXACT_SUMS_LEVEL
     }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {

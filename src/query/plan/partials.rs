@@ -18,13 +18,13 @@ pub(crate) struct PartialAggregates {
 
 impl PartialAggregates {
     /// Returns the partial aggregates for the plan's calls, or `None` if any call cannot be split.
-    pub(crate) fn for_plan(plan: &Plan) -> Option<Self> {
+    pub(crate) fn for_plan(plan: &Plan, has_exact_sums: bool) -> Option<Self> {
         if !plan.aux.is_empty() {
             return None;
         }
         let mut partials = Self::default();
         for call in &plan.calls {
-            let (column, kinds) = split(&call.node, plan)?;
+            let (column, kinds) = split(&call.node, plan, has_exact_sums)?;
             kinds.iter().for_each(|&kind| partials.add(PartialCall { column, kind }));
         }
         Some(partials)
@@ -45,10 +45,10 @@ impl PartialAggregates {
 
 /// Returns the input of the innermost aggregate and the partial aggregates that make it up, or `None` if the
 /// cores cannot compute it with InfluxQL's semantics.
-fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])> {
+fn split(node: &CallNode, plan: &Plan, has_exact_sums: bool) -> Option<(usize, &'static [PartialKind])> {
     let CallNode::Reduce { function, input, windows, uses_window_time, .. } = node else {
         let CallInput::Call(inner) = node.input() else { return None };
-        return split(&inner.node, plan);
+        return split(&inner.node, plan, has_exact_sums);
     };
     let column = match input {
         CallInput::Column(column) => *column,
@@ -68,6 +68,7 @@ fn split(node: &CallNode, plan: &Plan) -> Option<(usize, &'static [PartialKind])
         Reduce::Sketch(aggregate) if aggregate.merges => &[PartialKind::SketchUnion],
         Reduce::Sketch(_) => &[PartialKind::Sketch],
         _ if !kind.is_number() => return None,
+        Reduce::Mean | Reduce::FloatSum if kind != Type::Float && !has_exact_sums => return None,
         Reduce::Segment => &[PartialKind::Segments],
         Reduce::Sum | Reduce::FloatSum => &[PartialKind::Sum],
         Reduce::Mean => &[PartialKind::Sum, PartialKind::Count],

@@ -20,7 +20,7 @@ use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
 use super::operators::Operator;
 use super::placeholders::with_placeholders;
-use super::pushdown::push_down_functions;
+use super::pushdown::{ScanSupport, push_down_functions};
 use super::rewrite::{ResolvedMeasurement, ResolvedSelect, ResolvedSource, type_in_schema, type_in_sources};
 use super::subquery_limit::push_down_limit;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
@@ -35,7 +35,7 @@ use crate::functions::fill::fill_value;
 pub(crate) async fn plan(
     resolved: &ResolvedSelect,
     context: &QueryContext,
-    has_extended_scans: bool,
+    mut support: ScanSupport,
 ) -> Result<Plan> {
     let mut dimensions = resolved.dimensions.clone();
     dimensions.sort();
@@ -47,7 +47,8 @@ pub(crate) async fn plan(
     push_down_limit(&mut plan, context.limits().windows_max());
     context.yield_if_due().await?;
     // `max-select-point` counts the points that reach the coordinator.
-    push_down_functions(&mut plan, has_extended_scans && context.limits().points_max == 0);
+    support.is_extended &= context.limits().points_max == 0;
+    push_down_functions(&mut plan, support);
     Ok(plan)
 }
 

@@ -32,21 +32,30 @@ pub(crate) enum Reduction {
     Candidates(Selection),
 }
 
-/// Sets the pushdown of the plan and its subqueries. Unless `is_extended`, uses only the kinds of scans that
-/// every release understands.
-pub(super) fn push_down_functions(plan: &mut Plan, is_extended: bool) {
+/// What the scans of all nodes can do. It is less during an upgrade.
+#[derive(Clone, Copy)]
+pub(crate) struct ScanSupport {
+    /// Summaries, candidates and derivations.
+    pub is_extended: bool,
+    /// Integer sums with carries, which a mean needs.
+    pub has_exact_sums: bool,
+}
+
+/// Sets the pushdown of the plan and its subqueries.
+pub(super) fn push_down_functions(plan: &mut Plan, support: ScanSupport) {
     for source in &mut plan.sources {
         if let PlannedSource::Subquery(subquery) = source {
-            push_down_functions(&mut subquery.plan, is_extended);
+            push_down_functions(&mut subquery.plan, support);
         }
     }
     // Reading rows stops at the LIMIT in this case, whereas the cores would reduce all windows.
     let stops_early =
         plan.rows_needed() < u64::MAX && plan.dimensions.is_empty() && plan.windows.interval.is_some();
-    plan.pushdown = choose(plan).filter(|pushdown| !pushdown.may_fall_back || (is_extended && !stops_early));
+    plan.pushdown = choose(plan, support)
+        .filter(|pushdown| !pushdown.may_fall_back || (support.is_extended && !stops_early));
 }
 
-fn choose(plan: &Plan) -> Option<Pushdown> {
+fn choose(plan: &Plan, support: ScanSupport) -> Option<Pushdown> {
     if plan.calls.is_empty() {
         return None;
     }
@@ -55,7 +64,7 @@ fn choose(plan: &Plan) -> Option<Pushdown> {
         None => None,
         Some(_) => Some(plan.windows.for_scan(plan.read_range)?),
     };
-    let reduction = match PartialAggregates::for_plan(plan) {
+    let reduction = match PartialAggregates::for_plan(plan, support.has_exact_sums) {
         Some(partials) => Reduction::Partials(partials),
         None => Reduction::Candidates(selection(plan, window)?),
     };

@@ -120,6 +120,15 @@ fn only_results_reach_the_coordinator() {
     }
 }
 
+#[test]
+fn mean_of_integers_reads_rows_if_some_node_wraps_its_sums() {
+    let mut source = source("m i=1i,f=1 1\nm i=2i,f=2 2\n", "");
+    source.lacks_exact_sums = true;
+    for (call, points) in [("mean(i)", 2), ("sum(i)", 1), ("mean(f)", 1)] {
+        assert_eq!(query_chunks(&source, &format!("SELECT {call} FROM m")).1, points, "{call}");
+    }
+}
+
 pub(super) fn run(source: &MemorySource, query: &str, limits: Limits, now: i64) -> Result<Vec<Series>> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let (context, mut sink) =

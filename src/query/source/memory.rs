@@ -36,6 +36,7 @@ pub(crate) struct MemorySource {
     pub chunks_left: Rc<Cell<Option<usize>>>,
     /// Makes the source act like a cluster with nodes of an older release.
     pub lacks_extended_scans: bool,
+    pub lacks_exact_sums: bool,
     /// If there are any, each series moves to the other core from one shard group to the next.
     pub shard_groups: Vec<TimeRange>,
     /// The requests of all scans so far.
@@ -146,6 +147,10 @@ impl DataSource for MemorySource {
 
     fn supports_extended_scans(&self) -> bool {
         !self.lacks_extended_scans
+    }
+
+    fn has_exact_sums(&self) -> bool {
+        !self.lacks_exact_sums
     }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {

@@ -40,6 +40,11 @@ pub trait DataSource {
         true
     }
 
+    /// Returns whether all nodes send the carries of integer sums that wrap.
+    fn has_exact_sums(&self) -> bool {
+        true
+    }
+
     /// Resolves a retention policy. An empty name means the database's default. Fails with "database not
     /// found: x", "default retention policy not set for: x" or "retention policy not found: x".
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName>;
