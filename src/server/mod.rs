@@ -120,6 +120,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
+        pinned = resources.cpus.iter().all(Option::is_some),
         simd = tidemark_engine::cpu::vector_instructions(),
         memory_per_core_mib = resources.core_bytes >> 20,
         open_files_max = host.open_files_max,
