@@ -299,7 +299,12 @@ fn to_select_statement(
 ) -> Result<(Statement, Vec<NameMatcher>), String> {
     let regex_kinds = [MatcherKind::Matches as i32, MatcherKind::NotMatches as i32];
     let regexes = query.matchers.iter().filter(|matcher| regex_kinds.contains(&matcher.kind)).count();
-    check_size(2 * query.matchers.len(), regexes).map_err(|error| error.to_string())?;
+    check_size(2 * query.matchers.len(), regexes).map_err(|_| {
+        format!(
+            "query is too large: it has {} matchers, {regexes} of them with regexes",
+            query.matchers.len()
+        )
+    })?;
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
     let (mut conditions, mut name_matchers) = (Vec::new(), Vec::new());
     for matcher in &query.matchers {
