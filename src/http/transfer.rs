@@ -61,7 +61,9 @@ impl Http {
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
             "catalogue" if is_get => {
                 self.cores.catch_up().await;
-                let meta = self.cores.view().current();
+                let mut meta = (*self.cores.view().current()).clone();
+                // The tools of earlier releases cannot decode a pattern.
+                meta.pending_deletes.iter_mut().for_each(|delete| delete.target.inline_pattern());
                 match head.parameters.find("format") {
                     Some(_) if number_parameter(head, "format")? >= FORMAT.into() => encode_meta(&meta),
                     _ => encode_meta_format_3(&meta),

@@ -387,6 +387,9 @@ impl Command {
     /// Returns the feature level that the cluster must have before this command is logged. It follows from
     /// the command's number, so that a new command cannot reach a released node.
     pub(crate) fn feature_level(&self) -> u32 {
+        if let Self::StartNamedDelete { target: DeleteTarget { pattern: Some(_), .. }, .. } = self {
+            return DeleteTarget::PATTERN_LEVEL;
+        }
         match self.number() {
             ..=64 => 0,
             65..=73 => OPERATIONS_LEVEL,

@@ -222,6 +222,10 @@ pub struct DeleteTarget {
     pub time: TimeRange,
     /// Whether the measurements themselves are dropped, including their field types.
     pub drops_measurements: bool,
+    /// A filter on the measurement name, which selects the rows instead of `measurements`. Those are then the
+    /// matches that the coordinator knew, and limit the effects on field types and continuous queries. Needs
+    /// [`Self::PATTERN_LEVEL`], and excludes `drops_measurements` and `fields`.
+    pub pattern: Option<TagFilter>,
     /// If set, only these fields and their types are dropped, from all series and times of the measurements.
     pub fields: Option<FieldSet>,
 }
@@ -231,9 +235,20 @@ impl DeleteTarget {
     /// the fields can be written with different types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
 
+    pub const PATTERN_LEVEL: u32 = 5;
+
+    /// Moves the pattern into the series filter. The result removes the same rows, at every feature level.
+    pub fn inline_pattern(&mut self) {
+        if let Some(pattern) = self.pattern.take() {
+            self.measurements = None;
+            self.series = Some(TagFilter::all([pattern].into_iter().chain(self.series.take())));
+        }
+    }
+
     /// Returns whether the delete can remove any rows.
     pub fn removes_rows(&self) -> bool {
-        self.series != Self::NO_SERIES && self.measurements.as_ref().is_none_or(|names| !names.is_empty())
+        self.series != Self::NO_SERIES
+            && (self.pattern.is_some() || self.measurements.as_ref().is_none_or(|names| !names.is_empty()))
     }
 
     /// Returns whether the delete is certain to remove every series of its named measurements from `group`.

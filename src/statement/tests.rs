@@ -320,7 +320,7 @@ fn subscription_destinations_are_validated() {
 }
 
 #[test]
-fn delete_targets_do_not_depend_on_stored_measurements() {
+fn deletes_carry_their_pattern_and_its_known_matches() {
     use tidemark_engine::model::{TagFilter, TimeRange};
 
     let server = Server::new();
@@ -349,8 +349,9 @@ fn delete_targets_do_not_depend_on_stored_measurements() {
         TagFilter::any([TagFilter::Matches { name: "_name".into(), pattern: pattern.into() }])
     };
     let host = TagFilter::Equal { name: "host".into(), value: "server01".into() };
-    assert_eq!((&range.measurements, &range.series), (&None, &Some(TagFilter::all([named("c|g"), host]))));
-    assert_eq!(unmatched.series, Some(named("nothing")));
+    assert_eq!(range.measurements, Some(vec!["cpu".into(), "gpu".into(), "notags".into()]));
+    assert_eq!((&range.pattern, &range.series), (&Some(named("c|g")), &Some(host)));
+    assert_eq!((&unmatched.pattern, &unmatched.measurements), (&Some(named("nothing")), &Some(Vec::new())));
     assert_eq!(range.time, TimeRange::new(TimeRange::ALL.start, 10));
     assert!(measurement.drops_measurements);
 }

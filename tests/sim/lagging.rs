@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_lite::future::zip;
-use tidemark::write::Consistency::{All, One, Quorum};
+use tidemark::write::Consistency::{All, Any, One, Quorum};
 
 use crate::cluster::World;
 use crate::outages::{assert_replicas_have_rows, node, start_stable_cluster};
@@ -57,8 +57,31 @@ fn pattern_delete_covers_a_measurement_that_its_coordinator_lacks() {
                 let left = node(&world, index).query(0, "SELECT v FROM job").await.expect("query failed");
                 assert!(left.series.is_empty(), "{statement} left rows on node {index}");
             }
+            if statement.starts_with("DELETE") {
+                node(&world, 0).write(0, "job v=1.5 1").await.expect("the field's type was not freed");
+            }
         });
     }
+}
+
+#[test]
+fn pattern_delete_covers_rows_that_only_an_unreachable_node_has() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (first, third) = (node(&world, 0), node(&world, 2));
+        let write_and_delete = async {
+            world.simulation.runtime().sleep(Duration::from_secs(10)).await;
+            third.write_with_consistency(Any, 0, "job v=1i 1").await.expect("write failed");
+            first.query(0, "DELETE FROM /^job/").await.expect("delete failed");
+        };
+        world.partition(&world.links_of(2), write_and_delete).await;
+        assert_replicas_have_rows(&world, "v", ROWS).await;
+        for node in [&first, &third] {
+            assert!(node.query(0, "SELECT v FROM job").await.expect("query failed").series.is_empty());
+        }
+        // The continuous queries of other measurements must not be affected.
+        assert!(first.cores().view().current().removals.iter().all(|removal| removal.measurement.is_some()));
+    });
 }
 
 #[test]

@@ -154,6 +154,7 @@ mod tests {
             series: None,
             time: TimeRange::ALL,
             drops_measurements: false,
+            pattern: None,
             fields: None,
         };
         let delete = Command::StartDelete { version: (9, 2), coordinator: LEAVING, target };

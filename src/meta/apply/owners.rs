@@ -325,6 +325,7 @@ pub(crate) mod tests {
             series: None,
             time: tidemark_engine::model::TimeRange::ALL,
             drops_measurements: false,
+            pattern: None,
             fields: None,
         };
         let start = Command::StartDelete { version: (9, 2), coordinator: NodeId(2), target };
@@ -350,6 +351,7 @@ pub(crate) mod tests {
             series: None,
             time: TimeRange::ALL,
             drops_measurements: false,
+            pattern: None,
             fields: None,
         };
         let (version, coordinator) = ((9, 1), NodeId(1));

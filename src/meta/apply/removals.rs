@@ -115,6 +115,8 @@ fn of_delete(meta: &ClusterMeta, version: Version, target: &DeleteTarget) -> Opt
     let database = meta.database_by_id(target.database)?.name.clone();
     let measurement = match target.measurements.as_deref() {
         Some([name]) => Some(name.clone()),
+        // No measurement has this name, so the delete affects no continuous query.
+        Some([]) if target.pattern.is_some() => Some(Vec::new()),
         _ => None,
     };
     let applies_to_all = target.removes_rows() && target.retention_policy.is_none();
@@ -213,6 +215,7 @@ mod tests {
             series: None,
             time: TimeRange::new(at.into(), i64::from(at) + 1),
             drops_measurements: false,
+            pattern: None,
             fields: None,
         };
         Command::StartDelete { version: (at.into(), 1), coordinator: NodeId(1), target }

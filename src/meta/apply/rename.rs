@@ -157,6 +157,7 @@ mod tests {
             series: None,
             time: TimeRange::ALL,
             drops_measurements: false,
+            pattern: None,
             fields: Some(FieldSet::from_iter([b"f".to_vec()])),
         };
         Command::StartNamedDelete { version, coordinator: NodeId(1), target, name: name(database, Some("r")) }

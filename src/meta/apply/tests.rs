@@ -252,6 +252,7 @@ fn delete_is_pending_until_every_owner_has_applied_it() {
             series: None,
             time,
             drops_measurements: false,
+            pattern: None,
             fields: None,
         };
         apply(meta, &Command::StartDelete { version: (7, 2), coordinator: NodeId(2), target }).unwrap().id

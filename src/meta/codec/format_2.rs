@@ -274,6 +274,7 @@ mod tests {
             series: None,
             time: TimeRange::new(0, 5),
             drops_measurements: true,
+            pattern: None,
             fields: None,
         };
         let expected = Command::LegacyStartDelete { version: (0, 0), coordinator: NodeId(1), target };

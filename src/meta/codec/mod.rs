@@ -164,6 +164,8 @@ binary_struct!(ShardMove { group, shard, from, to });
 
 /// Replaces the boolean `drops_measurements` if a list of fields follows. Earlier releases reject it.
 const DROPS_FIELDS: u8 = 2;
+/// The same if a pattern follows.
+const HAS_PATTERN: u8 = 3;
 
 impl BinaryCodec for DeleteTarget {
     fn put(&self, out: &mut Vec<u8>) {
@@ -171,9 +173,13 @@ impl BinaryCodec for DeleteTarget {
         self.measurements.put(out);
         self.series.put(out);
         self.time.put(out);
-        match &self.fields {
-            None => self.drops_measurements.put(out),
-            Some(fields) => {
+        match (&self.fields, &self.pattern) {
+            (None, None) => self.drops_measurements.put(out),
+            (None, Some(pattern)) => {
+                out.push(HAS_PATTERN);
+                pattern.put(out);
+            }
+            (Some(fields), _) => {
                 out.push(DROPS_FIELDS);
                 fields.put(out);
             }
@@ -183,12 +189,22 @@ impl BinaryCodec for DeleteTarget {
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let (database, retention_policy) = BinaryCodec::take(bytes)?;
         let (measurements, series, time) = BinaryCodec::take(bytes)?;
-        let (drops_measurements, fields) = match take_byte(bytes)? {
-            flag @ (0 | 1) => (flag == 1, None),
-            DROPS_FIELDS => (false, Some(BinaryCodec::take(bytes)?)),
+        let (drops_measurements, pattern, fields) = match take_byte(bytes)? {
+            flag @ (0 | 1) => (flag == 1, None, None),
+            DROPS_FIELDS => (false, None, Some(BinaryCodec::take(bytes)?)),
+            HAS_PATTERN => (false, Some(BinaryCodec::take(bytes)?), None),
             _ => return Err(Malformed("unknown kind of delete")),
         };
-        Ok(Self { database, retention_policy, measurements, series, time, drops_measurements, fields })
+        Ok(Self {
+            database,
+            retention_policy,
+            measurements,
+            series,
+            time,
+            drops_measurements,
+            pattern,
+            fields,
+        })
     }
 }
 
@@ -389,6 +405,7 @@ pub(super) mod tests {
                     series: Some(filter),
                     time: TimeRange::ALL,
                     drops_measurements: false,
+                    pattern: None,
                     fields: None,
                 },
             },

@@ -103,6 +103,7 @@ fn marked_command(marker: &str) -> Command {
         series: None,
         time: TimeRange::ALL,
         drops_measurements: false,
+        pattern: None,
         fields: None,
     };
     Command::StartDelete { version: (1, 1), coordinator: NodeId(1), target }

@@ -191,7 +191,7 @@ async fn all_measurements(
     }
 }
 
-pub(crate) async fn measurements(
+pub async fn measurements(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,

@@ -80,9 +80,12 @@ impl Deletes {
     }
 
     /// Deletes the rows, then frees the field types of measurements that have no series left.
-    async fn delete_and_free_types(&self, target: DeleteTarget, name: &ContainerName) -> Result<()> {
+    async fn delete_and_free_types(&self, mut target: DeleteTarget, name: &ContainerName) -> Result<()> {
         self.cores.refuse_if_draining().map_err(QueryError::statement)?;
         let _request = self.cores.in_flight().begin_request();
+        if self.cores.view().current().feature_level < DeleteTarget::PATTERN_LEVEL {
+            target.inline_pattern();
+        }
         let source =
             FanOut::new(self.cores.clone(), self.peers.clone()).for_statement(self.cores.clone(), false);
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
@@ -361,6 +364,8 @@ async fn delete_rows(
     version: Version,
     target: &DeleteTarget,
 ) -> Result<(), Error> {
+    let mut target = target.clone();
+    target.inline_pattern();
     // Otherwise no row can be newer than the delete.
     let version = cores.needs_versions().then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];

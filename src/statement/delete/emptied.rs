@@ -79,6 +79,7 @@ pub(crate) async fn types_to_free(
             series: DeleteTarget::NO_SERIES,
             time,
             drops_measurements: true,
+            pattern: None,
             fields: None,
         };
         // Each delete costs two metadata commands, so adjacent groups share one.

@@ -36,6 +36,7 @@ pub(crate) async fn drop_fields(
         series: None,
         time: TimeRange::ALL,
         drops_measurements: false,
+        pattern: None,
         fields: Some(FieldSet::from_iter(fields.iter().map(|field| field.as_bytes().to_vec()))),
     };
     environment.delete(target, ContainerName { database: name.to_owned(), retention_policy: None }).await

@@ -1,7 +1,7 @@
 //! DELETE, DROP SERIES, DROP MEASUREMENT, DROP FIELD.
 //!
-//! This module resolves the target of a statement, and [`coordinator`] applies it. The target never
-//! depends on stored data, because the replicas that this node reads may lack recent writes.
+//! This module resolves the target of a statement, and [`coordinator`] applies it. Each replica evaluates a
+//! regex itself, because the replicas that this node reads may lack recent writes.
 
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
@@ -60,6 +60,7 @@ pub(crate) async fn drop_measurement(
         series: None,
         time: TimeRange::ALL,
         drops_measurements: true,
+        pattern: None,
         fields: None,
     };
     let name = ContainerName { database: database.name.clone(), retention_policy: None };
@@ -80,36 +81,35 @@ async fn delete_matching(
     };
     let condition = Condition::for_delete(condition, request)?;
     let policy = named_policy(sources, database)?;
-    let (measurements, pattern) = match Measurements::new(sources)? {
-        Measurements::All => (None, None),
-        Measurements::Named(names) => (Some(names), None),
-        Measurements::Matching(pattern) => (None, Some(pattern)),
-    };
+    let mut locations = data_source.policies(&database.name)?;
+    locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
+    let (mut names, pattern) = names_and_pattern(sources)?;
     if condition.time().is_empty() {
         return Ok(());
     }
+    if pattern.is_some() {
+        let selected = MeasurementFilter::new(sources)?;
+        for location in &locations {
+            names.extend(schema::measurements(data_source, location, &selected, request).await?);
+        }
+    }
     let series = match &condition.expr {
-        None => pattern,
+        None => None,
         Some(expr) => {
-            let mut locations = data_source.policies(&database.name)?;
-            locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
             let selected = MeasurementFilter::new(sources)?;
             reject_field_conditions(expr, &selected, database, &locations, data_source, request).await?;
             reject_non_string_comparisons(expr)?;
-            let tags = tag_filter(expr, &|_| false)?;
-            Some(match pattern {
-                Some(pattern) => TagFilter::all([pattern, tags]),
-                None => tags,
-            })
+            Some(tag_filter(expr, &|_| false)?)
         }
     };
     let target = DeleteTarget {
         database: database.id,
         retention_policy: policy.map(|policy| policy.id),
-        measurements,
+        measurements: (!sources.is_empty()).then(|| Vec::from_iter(names)),
         series,
         time: condition.time(),
         drops_measurements: false,
+        pattern,
         fields: None,
     };
     let retention_policy = policy.map(|policy| policy.name.clone());
@@ -137,41 +137,24 @@ fn named_policy<'a>(
     }
 }
 
-/// The measurements that a statement selects.
-enum Measurements {
-    All,
-    /// Sorted and distinct.
-    Named(Vec<Vec<u8>>),
-    /// A filter on the measurement name, which each replica evaluates, also for rows that reach it late.
-    Matching(TagFilter),
-}
-
-impl Measurements {
-    fn new(sources: &[Source]) -> Result<Self> {
-        if sources.is_empty() {
-            return Ok(Self::All);
-        }
-        let (mut names, mut patterns) = (BTreeSet::new(), Vec::new());
-        let tag = || TagFilter::MEASUREMENT.to_vec();
-        for source in sources {
-            match source {
-                Source::Measurement(Measurement { name: MeasurementName::Name(name), .. }) => {
-                    names.insert(name.as_bytes().to_vec());
-                }
-                Source::Measurement(Measurement { name: MeasurementName::Regex(regex), .. }) => {
-                    // Replicas would retry a delete with an invalid pattern forever.
-                    regex.compile().map_err(QueryError::statement)?;
-                    patterns.push(regex_filter(regex, tag(), false));
-                }
-                _ => return Err(QueryError::statement("invalid measurement")),
+/// Returns the names in `sources`. If there is a regex, also returns a filter for all of the sources.
+fn names_and_pattern(sources: &[Source]) -> Result<(BTreeSet<Vec<u8>>, Option<TagFilter>)> {
+    let (mut names, mut patterns) = (BTreeSet::new(), Vec::new());
+    let tag = || TagFilter::MEASUREMENT.to_vec();
+    for source in sources {
+        match source {
+            Source::Measurement(Measurement { name: MeasurementName::Name(name), .. }) => {
+                names.insert(name.as_bytes().to_vec());
             }
+            Source::Measurement(Measurement { name: MeasurementName::Regex(regex), .. }) => {
+                patterns.push(regex_filter(regex, tag(), false));
+            }
+            _ => return Err(QueryError::statement("invalid measurement")),
         }
-        if patterns.is_empty() {
-            return Ok(Self::Named(Vec::from_iter(names)));
-        }
-        patterns.extend(names.into_iter().map(|value| TagFilter::Equal { name: tag(), value }));
-        Ok(Self::Matching(TagFilter::any(patterns)))
     }
+    let named = names.iter().map(|name| TagFilter::Equal { name: tag(), value: name.clone() });
+    let pattern = (!patterns.is_empty()).then(|| TagFilter::any(patterns.into_iter().chain(named)));
+    Ok((names, pattern))
 }
 
 /// Rejects conditions on fields, which would require reading every row. The error names a shard, as

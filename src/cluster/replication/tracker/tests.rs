@@ -322,6 +322,7 @@ fn start_delete(cluster: &mut Cluster, timestamp: u64) -> u64 {
         series: None,
         time: TimeRange::ALL,
         drops_measurements: false,
+        pattern: None,
         fields: None,
     };
     let command = Command::StartDelete { version: (timestamp, 2), coordinator: NodeId(2), target };
