@@ -9,7 +9,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use tidemark::cores::TimeBounds;
+use tidemark::cores::Now;
 use tidemark::write::router::Router;
 use tidemark_engine::model::{ShardGroupId, ShardId};
 use tidemark_line_protocol::{Options, Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction, Step};
@@ -184,7 +184,7 @@ fn benches(c: &mut Criterion) {
             b.iter_batched(
                 &mut next,
                 |body| {
-                    router.begin(policy.clone(), TimeBounds::exactly(START));
+                    router.begin(policy.clone(), Now::exactly(START));
                     scratch = Some(parse(body, scratch.take().unwrap_or_default(), &mut router));
                     router.take_batches(1, 1)
                 },

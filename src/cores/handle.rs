@@ -35,7 +35,7 @@ use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
-use super::time_bounds::TimeBounds;
+use super::time_bounds::{ERROR_MAX_NS, Now, TimeBounds};
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.
@@ -79,6 +79,8 @@ struct Inner {
     /// The random initial value of this core's schema change counter.
     schema_change_base: u64,
     clock: Clock,
+    /// The time of day at which monotonic time began, according to the system clock at startup.
+    initial_origin: TimeBounds,
     promise_wanted: Cell<u64>,
     recovered_until: Cell<u64>,
     in_flight: InFlightWrites,
@@ -117,6 +119,7 @@ impl Cores {
             gauges: endpoint.gauges.clone(),
             schema_change_base,
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
+            initial_origin: TimeBounds::exactly(wall_ns.saturating_sub_unsigned(monotonic_ns)),
             promise_wanted: Cell::default(),
             recovered_until: Cell::default(),
             in_flight: InFlightWrites::default(),
@@ -318,17 +321,20 @@ impl Cores {
     }
 
     /// Returns bounds for the current time since the Unix epoch.
-    pub fn time_bounds(&self) -> TimeBounds {
-        self.time_bounds_at(self.runtime().wall_ns())
+    pub fn now(&self) -> Now {
+        self.now_at(self.runtime().wall_ns())
     }
 
-    /// Like [`time_bounds`](Self::time_bounds), for a caller that has already read the system clock.
-    pub(crate) fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
-        let trusted = match self.cluster_progress().time_origin {
-            Some(origin) => origin.after(self.runtime().monotonic_ns()),
-            None => TimeBounds::exactly(self.runtime().steady_ns()),
-        };
-        trusted.including(wall_ns)
+    /// Like [`now`](Self::now), for a caller that has already read the system clock.
+    pub(crate) fn now_at(&self, wall_ns: i64) -> Now {
+        let (runtime, origin) = (self.runtime(), self.cluster_progress().time_origin);
+        let current = |origin: TimeBounds| origin.after(runtime.monotonic_ns());
+        let possible =
+            origin.map_or_else(|| TimeBounds::exactly(runtime.steady_ns()), current).including(wall_ns);
+        let disagrees = |origin: TimeBounds| current(origin).correct(wall_ns) != wall_ns;
+        let is_disputed = possible.width_ns() > ERROR_MAX_NS
+            && (disagrees(self.0.initial_origin) || origin.is_some_and(disagrees));
+        Now { possible, observed: if is_disputed { possible } else { TimeBounds::exactly(wall_ns) } }
     }
 
     /// Returns the time of the system clock, or that of a majority of the nodes if they disagree with it.

@@ -54,7 +54,7 @@ pub use request::{
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch};
-pub use time_bounds::TimeBounds;
+pub use time_bounds::{Now, TimeBounds};
 
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,12 @@
 //! The current time as an interval, because any one clock may be wrong.
 //!
-//! Whatever deletes or refuses data for its age must use `Cores::time_bounds` instead of the system clock.
+//! Whatever deletes or refuses data for its age must use `Cores::now` instead of the system clock.
 //! A node's own bounds span its system clock and its [steady clock](tidemark_runtime::steady_clock). In a
 //! cluster, the bounds of a majority replace the steady clock, so that a minority cannot expire data, no
 //! matter for how long its clocks are wrong.
 
 /// Exceeds the delay with which the clocks of other nodes are read.
-const ERROR_MAX_NS: u64 = 10_000_000_000;
+pub(super) const ERROR_MAX_NS: u64 = 10_000_000_000;
 
 /// Inclusive bounds in nanoseconds. Data is too old only if it is so at `earliest`, and too new only if it is
 /// so at `latest`.
@@ -31,9 +31,29 @@ impl TimeBounds {
         if nearest.abs_diff(time) > ERROR_MAX_NS { nearest } else { time }
     }
 
+    pub(crate) fn width_ns(self) -> u64 {
+        self.latest.abs_diff(self.earliest)
+    }
+
     pub(super) fn after(self, elapsed_ns: u64) -> Self {
         let [earliest, latest] =
             [self.earliest, self.latest].map(|time| time.saturating_add_unsigned(elapsed_ns));
         Self { earliest, latest }
+    }
+}
+
+/// What a node knows about the current time.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// Allows for a step of the clock while the node was down. Retention needs that.
+    pub possible: TimeBounds,
+    /// Only the system clock's time, unless the node has seen it step or a majority disagrees with it. This
+    /// is for limits that must stay exact after ordinary downtime.
+    pub observed: TimeBounds,
+}
+
+impl Now {
+    pub fn exactly(time: i64) -> Self {
+        Self { possible: TimeBounds::exactly(time), observed: TimeBounds::exactly(time) }
     }
 }

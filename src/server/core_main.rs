@@ -180,7 +180,7 @@ impl CoreMain {
         }
         hints.close().await.map_err(error_text)?;
         if let Some(rejects) = registry.rejects.get() {
-            rejects.close(cores.time_bounds().earliest).await.map_err(error_text)?;
+            rejects.close(cores.now().possible.earliest).await.map_err(error_text)?;
         }
         if let Some(meta) = meta {
             meta.close().await.map_err(error_text)?;

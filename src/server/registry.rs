@@ -152,7 +152,9 @@ impl NodeServices for ServiceRegistry {
         let store = self.rejects.get().cloned().zip(self.services.get().cloned());
         Box::pin(async move {
             match store {
-                Some((store, services)) => store.list(&database, services.cores.time_bounds().earliest).await,
+                Some((store, services)) => {
+                    store.list(&database, services.cores.now().possible.earliest).await
+                }
                 None => Ok(Vec::new()),
             }
         })

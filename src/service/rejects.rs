@@ -140,7 +140,7 @@ impl<D: Disk> RejectStore<D> {
     pub(crate) async fn run(self: Rc<Self>, cores: Cores) {
         loop {
             cores.runtime().sleep(FLUSH_INTERVAL).await;
-            if let Err(error) = self.flush(cores.time_bounds().earliest).await {
+            if let Err(error) = self.flush(cores.now().possible.earliest).await {
                 tracing::debug!(%error, "failed to store rejected lines");
             }
         }

@@ -17,7 +17,7 @@ pub(crate) async fn run(cores: Cores, check_interval: Duration) {
     loop {
         cores.runtime().sleep(check_interval).await;
         if cores.is_leader().await {
-            enforce(&cores, cores.time_bounds().earliest).await;
+            enforce(&cores, cores.now().possible.earliest).await;
         }
     }
 }

@@ -426,10 +426,14 @@ impl Executor {
                 tidemark_query::explain::explain(source, explain, &self.context(query_context), &clock, sink)
                     .await
             }
-            _ => {
+            other => {
+                let now = inner.cores.runtime().wall_ns();
+                if let Statement::Delete(delete) = other {
+                    super::delete::check_clock(delete, inner.cores.now_at(now).observed)?;
+                }
                 let context = super::Context {
                     user: user.cloned(),
-                    now: inner.cores.runtime().wall_ns(),
+                    now,
                     budget_bytes: inner.limits.budget_bytes,
                     yield_budget: Default::default(),
                 };

@@ -14,7 +14,7 @@ use super::replicas::LocalReplica;
 use super::{Backend, Consistency, RoutedBatch, WriteError, WriteVersion};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
-use crate::cores::{Cores, InFlightWrites, LaggingReplicas, TimeBounds};
+use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -111,8 +111,8 @@ impl Backend for LocalCores {
         self.cores.view().current()
     }
 
-    fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
-        self.cores.time_bounds_at(wall_ns)
+    fn now_at(&self, wall_ns: i64) -> Now {
+        self.cores.now_at(wall_ns)
     }
 
     async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {

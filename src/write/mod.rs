@@ -42,7 +42,7 @@ use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
 
-use crate::cores::TimeBounds;
+use crate::cores::Now;
 use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
 use stream_queue::StreamQueue;
@@ -84,8 +84,8 @@ pub trait Backend {
     fn metadata(&self) -> Arc<ClusterMeta>;
 
     /// Returns bounds for the current time, given a reading of the system clock.
-    fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
-        TimeBounds::exactly(wall_ns)
+    fn now_at(&self, wall_ns: i64) -> Now {
+        Now::exactly(wall_ns)
     }
 
     /// Fails with a retryable error if this node must not coordinate a write at the given level now.
@@ -231,7 +231,7 @@ impl<B: Backend> Writer<B> {
         points: &Points,
         router: &mut Router,
     ) -> Result<WriteSummary, WriteError> {
-        router.begin(self.policy(request)?, self.backend.time_bounds_at(request.now));
+        router.begin(self.policy(request)?, self.backend.now_at(request.now));
         let mut at = 0;
         self.route_and_send(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
         build_result(router.points(), &router.drops, None)
@@ -264,7 +264,7 @@ impl<B: Backend> Writer<B> {
         buffers: &mut WriteBuffers,
     ) -> Result<WriteSummary, WriteError> {
         let WriteBuffers { scratch, router } = buffers;
-        router.begin(self.policy(request)?, self.backend.time_bounds_at(request.now));
+        router.begin(self.policy(request)?, self.backend.now_at(request.now));
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
         self.route_and_send(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
         let errors;

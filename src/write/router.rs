@@ -21,7 +21,7 @@ use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::window::{Violations, WriteWindow};
-use crate::cores::TimeBounds;
+use crate::cores::Now;
 
 /// Flush threshold for the number of pending batches. A request may touch any number of shard groups.
 const BATCHES_MAX: usize = 1_024;
@@ -161,7 +161,7 @@ pub struct RoutedLines(Vec<u32>);
 
 impl Router {
     /// Starts a new write request. `now` determines its window.
-    pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: TimeBounds) {
+    pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: Now) {
         self.window = WriteWindow::new(&policy, now);
         self.policy = Some(policy);
         self.missing_group_time = None;

@@ -43,7 +43,7 @@ impl<B: Backend> Writer<B> {
         let policy = self.policy(&request).ok()?;
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router } = self.take_buffers();
-        router.begin(policy, self.backend.time_bounds_at(request.now));
+        router.begin(policy, self.backend.now_at(request.now));
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);
         Some(StreamingWrite { writer: self, request, parser, router, unparsed, is_stopped, ticket })

@@ -6,7 +6,7 @@ use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{RetentionPolicyInfo, WriteLimits};
 
-use crate::cores::TimeBounds;
+use crate::cores::Now;
 
 /// The timestamps that one write request may have.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -20,9 +20,13 @@ pub(super) struct WriteWindow {
 }
 
 impl WriteWindow {
-    pub(super) fn new(policy: &RetentionPolicyInfo, now: TimeBounds) -> Self {
-        let (limits, retention_cutoff) = (policy.write_limits, policy.retention_cutoff(now.earliest));
-        let (earliest, latest) = (policy.write_cutoff(now.earliest), limits.latest(now.latest));
+    pub(super) fn new(policy: &RetentionPolicyInfo, now: Now) -> Self {
+        let (limits, retention_cutoff) =
+            (policy.write_limits, policy.retention_cutoff(now.possible.earliest));
+        let (earliest, latest) = (
+            limits.earliest(now.observed.earliest).max(retention_cutoff),
+            limits.latest(now.possible.latest),
+        );
         Self { earliest, latest, retention_cutoff, duration: policy.duration, limits }
     }
 

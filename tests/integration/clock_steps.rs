@@ -27,6 +27,7 @@ fn forward_step_expires_only_what_is_old_by_the_true_time() {
     clock.set_ahead(YEAR_SECONDS);
     execute(&node, "ALTER RETENTION POLICY autogen ON old DURATION 7d");
     wait_until("retention has run", || !node.client().query("old", "SELECT v FROM m").contains("values"));
+    assert!(node.client().query("d", "DELETE WHERE time < now() - 7d").contains("clock has jumped"));
     assert_points(&node, "d", &[&current]);
     assert!(execute(&node, "SHOW REJECTS").contains("unparsable"));
 }
@@ -42,6 +43,21 @@ fn points_that_are_current_by_either_time_are_accepted() {
         let outside = format!("m v=3 {}", hour - direction * 5);
         assert_eq!(node.client().write("db=d&precision=h", &outside).status, 400);
     }
+}
+
+#[test]
+fn downtime_leaves_the_past_limit_and_deletes_exact() {
+    let clock = Clock::new();
+    clock.set_ahead(-2 * 86_400);
+    let (mut node, hour) = start(&clock);
+    execute(&node, "CREATE DATABASE d WITH PAST LIMIT 2h");
+    node.stop();
+    clock.set_ahead(0);
+    node.restart();
+    assert_eq!(node.client().write("db=d&precision=h", &format!("m v=1 {}", hour - 5)).status, 400);
+    write(&node, "d", &[&format!("m v=1 {hour}")]);
+    execute(&node, "DELETE WHERE time <= now()");
+    assert_points(&node, "d", &[]);
 }
 
 /// Waits until the scheduler has seen the current clock. A new query that looks back runs at once.

@@ -26,7 +26,7 @@ fn wrong_clock_is_outvoted_and_reported() {
             for (ahead_ms, problems) in [(ahead_ms, vec![problem]), (0, vec![])] {
                 world.set_clock(0, ahead_ms);
                 runtime.sleep(Duration::from_secs(5)).await;
-                assert!(first.cores().time_bounds().earliest <= runtime.wall_ns());
+                assert!(first.cores().now().possible.earliest <= runtime.wall_ns());
                 first.write_with_consistency(Quorum, 0, &line).await.expect("a current point was refused");
                 for index in 0..NODES {
                     let status = node(&world, index).cluster_commands(0).status().await.expect("no status");

@@ -154,7 +154,7 @@ impl HintContext {
             // Versions lag behind the time of day if the nodes started with slow clocks.
             expiry_time: {
                 let cores = cores.clone();
-                Rc::new(move || cores.time_bounds().earliest.min(cores.next_version().0 as i64))
+                Rc::new(move || cores.now().possible.earliest.min(cores.next_version().0 as i64))
             },
             stale_replicas: Rc::new(move || {
                 let progress = progress_cores.cluster_progress();

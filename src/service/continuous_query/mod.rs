@@ -271,7 +271,7 @@ impl Service {
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
     fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64, request: Option<&RunRequest>) -> Vec<Job> {
-        let (mut jobs, bounds) = (Vec::new(), self.cores.time_bounds_at(now));
+        let (mut jobs, bounds) = (Vec::new(), self.cores.now_at(now).possible);
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
@@ -490,7 +490,7 @@ impl Service {
             return None;
         }
         let progress = self.progress.get_mut(&job.key)?;
-        progress.remove_expired(&job.definition, &meta, self.cores.time_bounds().earliest);
+        progress.remove_expired(&job.definition, &meta, self.cores.now().observed.earliest);
         progress.remove_deleted(&job.definition, &meta);
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }

@@ -13,7 +13,9 @@ use tidemark_engine::model::{TagFilter, TimeRange};
 use tidemark_influxql::ast::{
     BinaryOp, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
 };
+use tidemark_influxql::display::rfc3339;
 use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
+use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_query::DataSource;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
@@ -22,6 +24,24 @@ use tidemark_query::source::PolicyName;
 use tidemark_query::tag_filter::{names, regex_filter, tag_filter};
 
 use super::Environment;
+use crate::cores::TimeBounds;
+
+/// Refuses a delete that depends on `now()` while the time is uncertain by more than the tolerated skew.
+pub(crate) fn check_clock(statement: &DeleteStatement, now: TimeBounds) -> Result<()> {
+    let mut uses_now = false;
+    if let Some(condition) = &statement.condition {
+        condition.walk(&mut |expr| uses_now |= expr.arguments_of("now").is_some());
+    }
+    if uses_now && now.width_ns() > CLOCK_SKEW_MAX_NS {
+        return Err(QueryError::statement(format!(
+            "now() may be {} or {}, because this node's clock has jumped or differs from the others; \
+             correct the clock, or delete by an absolute time",
+            rfc3339(now.earliest),
+            rfc3339(now.latest)
+        )));
+    }
+    Ok(())
+}
 
 pub(crate) async fn delete(
     statement: &DeleteStatement,

@@ -13,7 +13,7 @@ use tidemark_engine::store::DropReason;
 use tidemark_line_protocol::{Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
 
-use crate::cores::{Cores, TimeBounds};
+use crate::cores::{Cores, Now};
 use crate::write::WriteRequest;
 use crate::write::router::format_drop_reason;
 use crate::write::window::WriteWindow;
@@ -77,7 +77,7 @@ async fn check_lines(
     is_truncated: bool,
     mut types: Option<FieldTypeCache<'_>>,
 ) -> Vec<RejectedLine> {
-    let (meta, now) = (cores.view().current(), cores.time_bounds_at(request.now));
+    let (meta, now) = (cores.view().current(), cores.now_at(request.now));
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
@@ -116,7 +116,7 @@ pub(crate) async fn find_rejected_points(
     request: &WriteRequest<'_>,
     points: &Points,
 ) -> Vec<RejectedLine> {
-    let (meta, now) = (cores.view().current(), cores.time_bounds_at(request.now));
+    let (meta, now) = (cores.view().current(), cores.now_at(request.now));
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
@@ -179,7 +179,7 @@ struct LineValidator<'p> {
 }
 
 impl<'p> LineValidator<'p> {
-    fn new(policy: &'p RetentionPolicyInfo, now: TimeBounds) -> Self {
+    fn new(policy: &'p RetentionPolicyInfo, now: Now) -> Self {
         Self { policy, window: WriteWindow::new(policy, now), rejection: None, fields: None }
     }
 

@@ -58,7 +58,7 @@ use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, TaggedStats, TimeBounds};
+use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 use acks::AckTracker;
 use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
@@ -629,8 +629,8 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         self.local.metadata()
     }
 
-    fn time_bounds_at(&self, wall_ns: i64) -> TimeBounds {
-        self.local.time_bounds_at(wall_ns)
+    fn now_at(&self, wall_ns: i64) -> Now {
+        self.local.now_at(wall_ns)
     }
 
     async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {
