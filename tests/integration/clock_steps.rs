@@ -93,3 +93,18 @@ fn forward_step_does_not_skip_the_open_window() {
     clock.set_ahead(2 * YEAR_SECONDS);
     node.client().query_until("d", "SELECT sum FROM n", ",42]");
 }
+
+#[test]
+fn windows_are_computed_after_a_fast_clock_is_corrected() {
+    let clock = Clock::new();
+    clock.set_ahead(86_400);
+    let (node, _) = start(&clock);
+    // Late points do not cause a recomputation of this function.
+    let select = "SELECT cumulative_sum(sum(v)) INTO n FROM m GROUP BY time(1h)";
+    execute(&node, &format!("CREATE DATABASE d; CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
+    clock.set_ahead(0);
+    wait_for_scheduled_round(&node, "corrected");
+    write(&node, "d", &["m v=42"]);
+    clock.set_ahead(3_600);
+    node.client().query_until("d", "SELECT * FROM n", ",42]");
+}

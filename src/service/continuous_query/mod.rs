@@ -301,8 +301,9 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
-                // Wait out a backward step of the clock. Going back with it would schedule old windows, and
-                // overwrite their results with what is left of their source data.
+                let is_repeated = progress.repeat_run(&definition, now);
+                // The schedule does not go back with the clock. If the clock then returned, catching up would
+                // overwrite old results with what is left of their source data.
                 let now =
                     progress.last_run.or(info.created_at).map_or(now, |at| at.clamp(now, bounds.latest));
                 let run = match (progress.last_run, info.created_at) {
@@ -327,7 +328,7 @@ impl Service {
                     progress.schedule(definition.range(*time, *time));
                     progress.pass = Pass::default();
                 }
-                let is_due = run.is_some() || request.is_some();
+                let is_due = run.is_some() || is_repeated || request.is_some();
                 jobs.push(Job { key, database: database.name.clone(), definition, is_due });
             }
         }

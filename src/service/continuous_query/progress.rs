@@ -25,6 +25,8 @@ const NEVER: i64 = i64::MIN;
 pub(super) struct Progress {
     /// The scheduled time of the most recent run, in nanoseconds.
     pub last_run: Option<i64>,
+    /// The last scheduled time by the clock of the previous round. Not persisted.
+    clock_run: Option<i64>,
     /// The windows that are due, received a late write or failed earlier.
     pub pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
@@ -88,6 +90,18 @@ impl Progress {
     pub(super) fn schedule(&mut self, range: TimeRange) {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
+    }
+
+    /// Recomputes the windows of a run that is due again because the clock was set back. Returns whether
+    /// there is one. It must be called in every round, before `last_run` advances.
+    pub(super) fn repeat_run(&mut self, definition: &Definition, now: i64) -> bool {
+        let run = definition.last_run(now);
+        let is_due = self.clock_run.replace(run).is_some_and(|previous| previous < run);
+        let is_repeated = is_due && self.last_run >= Some(run);
+        if is_repeated {
+            self.pending_ranges.add(definition.range(run, now));
+        }
+        is_repeated
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.
