@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use tidemark_cli::outln;
+use tidemark_cli::{errln, outln};
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId};
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
 use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
-use crate::repository::loss::{LossRecord, affects_files};
+use crate::repository::loss::{LossRecord, PossibleLoss, affects_files};
 use crate::repository::problem::Problem;
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::{FileCheck, StoredShard};
@@ -51,6 +51,8 @@ pub(super) struct Audit {
     last_index: Option<u64>,
     /// Its last loss record.
     last_loss: LossRecord,
+    /// The cause of a loss that a snapshot after that record shows, or may hide.
+    unrecorded_loss: Option<&'static str>,
     /// The last backup of each of its shards, with the shard's owners at that time.
     shards: HashMap<ShardId, (ShardInfo, StoredShard)>,
     /// The shards that `SHOW LOSS` lists with a lost or rolled-back data directory.
@@ -72,6 +74,7 @@ impl Audit {
             cluster_id: meta.cluster_id,
             last_index: None,
             last_loss: LossRecord::default(),
+            unrecorded_loss: None,
             shards: HashMap::new(),
             policies: BTreeMap::new(),
             reported_lost: reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect(),
@@ -127,6 +130,7 @@ impl Audit {
                     let advice = format!("remove it with `tidemarkd backup prune -snapshot {}`", entry.id);
                     outln!("{}: {}", problem.label(), problem.with_advice(&advice));
                     self.has_unreadable_snapshot = true;
+                    self.unrecorded_loss = Some("unreadable snapshot");
                     continue;
                 }
             };
@@ -149,7 +153,9 @@ impl Audit {
             if snapshot.meta.cluster_id == self.cluster_id {
                 self.last_index = Some(snapshot.meta.index);
                 if let Some(record) = snapshot.loss {
-                    self.last_loss = record;
+                    (self.last_loss, self.unrecorded_loss) = (record, None);
+                } else if snapshot.shards.values().flatten().any(|shard| shard.has_lost_files) {
+                    self.unrecorded_loss = Some("lost files");
                 }
                 self.policies.retain(|(database, policy), _| !snapshot.scope.has_policy(database, policy));
                 for (database, policy) in snapshot.scope.policies(&snapshot.meta) {
@@ -171,18 +177,22 @@ impl Audit {
         names.find(|(database, policy)| scope.has_policy(database, policy))
     }
 
-    /// Returns the new snapshot's loss record. `meta` must be from after the download, or a shard that was
-    /// lost in the meantime would pass for a copy from before the loss.
+    /// Returns the new snapshot's loss record, and prints a note for a new loss. `meta` must be from after
+    /// the download, or a shard that was lost in the meantime would pass for a copy from before the loss.
     pub(super) fn loss_record(
         &self,
         meta: &ClusterMeta,
         shards: &BTreeMap<ShardId, Result<StoredShard>>,
+        noticed_at: i64,
     ) -> LossRecord {
-        let Some(last_index) = self.last_index else { return LossRecord::first(&meta.losses) };
-        let mut record = self.last_loss.next(&meta.losses);
+        if self.last_index.is_none() && !self.has_unreadable_snapshot {
+            return LossRecord::new(&meta.losses, None);
+        }
+        let mut causes = self.last_loss.new_causes(&meta.losses);
+        causes.extend(self.unrecorded_loss);
         // A server cannot tell that all of its directories were rolled back together.
-        if meta.index < last_index {
-            record.cause = Some("rolled-back metadata".to_owned());
+        if self.last_index.is_some_and(|last| meta.index < last) {
+            causes.insert("rolled-back metadata");
         }
         // Nor does it report a shard again while the same report is listed.
         let rows = |shard: &StoredShard| shard.manifest.files.iter().map(|file| file.rows).sum::<u64>();
@@ -192,9 +202,22 @@ impl Audit {
         };
         let mut listed = meta.losses.reports.iter().filter(|report| affects_files(report.cause));
         if let Some(report) = listed.find(|report| report.shards.iter().any(|shard| has_shrunk(shard.id))) {
-            record.cause.get_or_insert_with(|| report.cause.name().to_owned());
+            causes.insert(report.cause.name());
         }
-        record
+        // A shard keeps its flag while it is empty, which is not another loss.
+        let had_files = |id: &ShardId| self.shards.get(id).is_some_and(|(_, it)| !it.files.is_empty());
+        if shards.iter().any(|(id, it)| it.as_ref().is_ok_and(|it| it.has_lost_files) && had_files(id)) {
+            causes.insert("lost files");
+        }
+        if causes.is_empty() {
+            return LossRecord::new(&meta.losses, self.last_loss.latest.clone());
+        }
+        let cause = Vec::from_iter(causes).join(", ");
+        errln!(
+            "note: the server may have lost points that earlier snapshots have ({cause}); `tidemarkd backup \
+             prune` keeps those snapshots, and says how to restore them"
+        );
+        LossRecord::new(&meta.losses, Some(PossibleLoss { noticed_at, cause }))
     }
 
     /// Returns whether a shard's only replica was emptied or rolled back since its last backup. That shows in

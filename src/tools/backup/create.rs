@@ -70,18 +70,12 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     print_renamed(&audit, &scope, &unscoped);
     let is_sound = audit.conclude(checks);
-    let loss = Some(audit.loss_record(&server.metadata()?, &shards));
+    let loss = Some(audit.loss_record(&server.metadata()?, &shards, server.now_ns()));
 
     let (time, source) = (server.now_ns(), server.connection.target().address.url());
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks(), loss };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));
-    if let Some(cause) = snapshot.loss_cause() {
-        errln!(
-            "note: the server may have lost points that earlier snapshots have ({cause}); `tidemarkd backup \
-             prune` keeps those snapshots, and says how to restore them"
-        );
-    }
     let outcome = match staging {
         Some(staging) => staging.convert(repository, &snapshot, unscoped)?,
         None => repository.add(&mut snapshot).map(|()| format!("snapshot {}", snapshot.id))?,

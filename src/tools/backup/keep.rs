@@ -1,12 +1,12 @@
 //! Decides which snapshots a prune keeps. It performs no I/O.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use chrono::{DateTime, Datelike};
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
 
 use crate::repository::coverage::Coverage;
-use crate::repository::loss::LossRecord;
+use crate::repository::loss::{LossRecord, PossibleLoss};
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
 
@@ -41,7 +41,7 @@ pub(super) struct Candidate {
 /// A possible loss of data on the server. Snapshots are given by their positions.
 pub(super) struct Loss<'a> {
     pub cause: &'a str,
-    /// The snapshot that records the loss. Later ones look complete, so it is the only evidence.
+    /// The first remaining snapshot that shows the loss.
     pub after: usize,
     /// The snapshots that may have the last copy of the lost points.
     pub before: Vec<usize>,
@@ -71,6 +71,10 @@ enum Subject<'a> {
 }
 
 impl Candidate {
+    fn latest_loss(&self) -> Option<&PossibleLoss> {
+        self.loss.as_ref()?.latest.as_ref()
+    }
+
     fn names(&self) -> (Option<&str>, Option<&str>) {
         (self.scope.database.as_deref(), self.scope.policy.as_deref())
     }
@@ -93,6 +97,8 @@ impl Candidate {
             && self.cluster_id == older.cluster_id
             && self.coverage.includes(&older.coverage)
             && self.scope.time.intersect(&older.scope.time) == older.scope.time
+            // Release b23b4cde does not carry the evidence of a loss forward.
+            && (self.latest_loss().is_some() || older.latest_loss().is_none())
             // Without a loss record, nothing shows that a node has left its shards behind.
             && (self.loss.is_some() || older.nodes.iter().all(|node| self.nodes.contains(node)))
     }
@@ -132,7 +138,9 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
         }
     }
     for Loss { before, after, .. } in losses(snapshots) {
-        for (at, reason) in before.into_iter().map(|at| (at, BEFORE_LOSS)).chain([(after, AFTER_LOSS)]) {
+        // A snapshot of release b23b4cde may be the only evidence.
+        let evidence = snapshots[after].loss.is_none().then_some((after, AFTER_LOSS));
+        for (at, reason) in before.into_iter().map(|at| (at, BEFORE_LOSS)).chain(evidence) {
             if !reasons[at].contains(&reason) {
                 reasons[at].push(reason);
             }
@@ -143,15 +151,16 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
 
 /// Returns the recorded losses that an earlier snapshot may make up for.
 pub(super) fn losses(snapshots: &[Candidate]) -> Vec<Loss<'_>> {
-    let (mut intact, mut losses) = (HashSet::new(), Vec::new());
+    let (mut intact, mut latest, mut losses) = (HashSet::new(), HashMap::new(), Vec::new());
     for (after, snapshot) in snapshots.iter().enumerate() {
-        let mut cause = snapshot.loss.as_ref().and_then(|record| record.cause.as_deref());
+        let new = snapshot.latest_loss().filter(|it| latest.insert(snapshot.cluster_id, *it) != Some(*it));
+        let mut cause = new.map(|loss| loss.cause.as_str());
         for (shard, has_lost_files) in &snapshot.shards {
             let key = (snapshot.cluster_id, *shard);
             if !has_lost_files {
                 intact.insert(key);
-            } else if intact.remove(&key) {
-                cause = cause.or(Some("lost files"));
+            } else if intact.remove(&key) && snapshot.loss.is_none() {
+                cause = Some("lost files");
             }
         }
         let Some(cause) = cause else { continue };
@@ -165,6 +174,11 @@ pub(super) fn losses(snapshots: &[Candidate]) -> Vec<Loss<'_>> {
         losses.extend((!before.is_empty()).then_some(Loss { cause, after, before }));
     }
     losses
+}
+
+/// Returns the cause of the loss for which the snapshot at position `at` is kept, if any.
+pub(super) fn loss_after<'a>(losses: &[Loss<'a>], at: usize) -> Option<&'a str> {
+    losses.iter().find(|loss| loss.before.contains(&at)).map(|loss| loss.cause)
 }
 
 #[cfg(test)]
@@ -225,12 +239,16 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_around_a_loss_are_kept() {
-        let candidate = |kind| {
+    fn last_snapshot_before_a_loss_is_kept() {
+        // A digit names the latest loss. Release b23b4cde wrote `o`, `O` and `F`.
+        let candidate = |kind: char| {
             let mut it = on("2026-01-01T01");
             match kind {
-                'L' => it.loss.as_mut().unwrap().cause = Some(String::new()),
-                'F' => (it.is_complete, it.shards[0].1) = (false, true),
+                '1' | '2' => {
+                    let loss = PossibleLoss { noticed_at: kind as i64, cause: String::new() };
+                    it.loss.as_mut().unwrap().latest = Some(loss);
+                }
+                'F' => (it.loss, it.is_complete, it.shards[0].1) = (None, false, true),
                 'i' => it.is_complete = false,
                 'c' => it.cluster_id = 2,
                 'o' => it.loss = None,
@@ -244,11 +262,16 @@ mod tests {
         };
         check("..FF..", "-kk--k");
         check("F.", "-k");
-        check("..L..L..", "-kk-kk-k");
-        check("i.iL..", "-kkk-k");
-        check("ccL.", "-k-k");
-        check("ooL..", "kkk-k");
-        check("oo.L.", "--kkk");
+        check("oFoo", "kk-k");
+        check("..111222", "-k--k--k");
+        check(".2", "kk");
+        check("11", "-k");
+        check(".11oo", "k-k-k");
+        check(".1o1", "k--k");
+        check("i.i111", "-kk--k");
+        check("cc11", "-k-k");
+        check("oo111", "kk--k");
+        check("oo.11", "--k-k");
         check("OOoo", "-k-k");
         check("OOo.", "---k");
     }

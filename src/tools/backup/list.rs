@@ -5,6 +5,7 @@ use tidemark_cli::server::ListArgs;
 use tidemark_cli::{errln, outln};
 use tidemark_engine::model::TimeRange;
 
+use super::keep::{Candidate, loss_after, losses};
 use crate::Result;
 use crate::common::table::print_table;
 use crate::common::units::{format_size, format_time};
@@ -15,7 +16,7 @@ use crate::storage::Access;
 /// Prints the snapshots. Returns whether all of them are readable.
 pub fn list_snapshots(args: &ListArgs) -> Result<bool> {
     let repository = Repository::open(&args.dir, Access::Read)?;
-    let (entries, mut objects) = (repository.entries()?, Vec::new());
+    let (entries, mut objects, mut candidates) = (repository.entries()?, Vec::new(), Vec::new());
     let mut rows = vec![["ID", "TIME", "SIZE", "STATE", "SOURCE", "SCOPE"].map(str::to_owned)];
     for entry in &entries {
         match repository.load(entry) {
@@ -23,8 +24,15 @@ pub fn list_snapshots(args: &ListArgs) -> Result<bool> {
             Ok(snapshot) => {
                 objects.push(to_json(&snapshot));
                 rows.push(to_row(&snapshot));
+                candidates.push(Candidate::from(&snapshot));
             }
         }
+    }
+    let losses = losses(&candidates);
+    for (at, (object, [_, _, _, state, ..])) in objects.iter_mut().zip(&mut rows[1..]).enumerate() {
+        let cause = loss_after(&losses, at);
+        object["before_loss"] = json!(cause);
+        state.extend(cause.map(|_| ", before a loss"));
     }
     let is_readable = objects.len() == entries.len();
     match args.json {

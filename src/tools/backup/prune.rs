@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use tidemark_cli::outln;
 use tidemark_cli::server::PruneArgs;
 
-use super::keep::{Candidate, KeepRules, Loss, losses, reasons_to_keep};
+use super::keep::{Candidate, KeepRules, Loss, loss_after, losses, reasons_to_keep};
 use crate::Result;
 use crate::common::units::format_size;
 use crate::repository::files::{FILES_DIR, is_file_key, is_part_key};
@@ -26,7 +26,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             outln!("{verb} what an interrupted prune left of snapshot {id}");
             Vec::new()
         }
-        (Some(id), _) => vec![select_by_id(&repository, id, verb)?],
+        (Some(id), _) => vec![select_by_id(&repository, &kept, id, verb)?],
         (None, Some(rules)) => select_by_rules(&repository, &kept, rules, verb)?,
         (None, None) => Vec::new(),
     };
@@ -187,11 +187,15 @@ fn released_files(
     (keys, unread)
 }
 
-fn select_by_id(repository: &Repository, id: &str, verb: &str) -> Result<Entry> {
+fn select_by_id(repository: &Repository, entries: &[Entry], id: &str, verb: &str) -> Result<Entry> {
     let entry = repository.find(id)?;
     outln!("{verb} snapshot {}", entry.id);
-    if let Some(cause) = repository.load(&entry).ok().as_ref().and_then(|it| it.loss_cause()) {
-        outln!("note: without it, a prune no longer keeps the snapshots from before its loss ({cause})");
+    let load = |it| Some((it, Candidate::from(&repository.load(it).ok()?)));
+    let (readable, candidates): (Vec<&Entry>, Vec<_>) = entries.iter().filter_map(load).unzip();
+    if let Some(at) = readable.iter().position(|it| **it == entry)
+        && let Some(cause) = loss_after(&losses(&candidates), at)
+    {
+        outln!("note: it may have the last copy of lost points ({cause})");
     }
     Ok(entry)
 }
@@ -221,14 +225,14 @@ fn select_by_rules(
             outln!("keep {name}: {}", reasons.join(", "));
         }
     }
-    for Loss { cause, after, before } in losses(&candidates) {
+    for Loss { cause, before, .. } in losses(&candidates) {
         // The values that are restored first win.
         let before = Vec::from_iter(before.iter().rev().map(|at| entries[*at].id.as_str())).join(", ");
-        let after = &entries[after].id;
         outln!(
-            "note: snapshot {after} records a loss ({cause}); if the server lacks points, run `tidemarkd \
-             restore -snapshot ID` with {before}; once a later backup has all that you need, run `tidemarkd \
-             backup prune -snapshot {after}`"
+            "note: a possible loss ({cause}) follows {before}; if the server lacks points, run `tidemarkd \
+             restore -host HOST -snapshot ID -database NAME -start TIME -end TIME -skip-expired` with the \
+             database and times from SHOW LOSS; once a later backup has all that you need, run `tidemarkd \
+             backup prune -snapshot ID`"
         );
     }
     Ok(removed)

@@ -13,25 +13,31 @@ pub(crate) struct LossRecord {
     /// The counters of the server's [`Losses`] after the last shard was copied.
     last_id: u64,
     unlisted_shards: u64,
-    /// Why the server may have lost points since the cluster's previous snapshot, if it may.
-    pub cause: Option<String>,
+    /// The cluster's latest loss. Each snapshot repeats it, so that none is the only evidence. A loss lies
+    /// between two snapshots that differ in it.
+    pub latest: Option<PossibleLoss>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PossibleLoss {
+    /// When a backup noticed it, in Unix nanoseconds. It only tells losses apart, so the clock may be wrong.
+    pub noticed_at: i64,
+    pub cause: String,
 }
 
 impl LossRecord {
-    /// Returns the record of a cluster's first snapshot.
-    pub(crate) fn first(losses: &Losses) -> Self {
-        Self { last_id: losses.last_id, unlisted_shards: losses.unlisted_shards, cause: None }
+    pub(crate) fn new(losses: &Losses, latest: Option<PossibleLoss>) -> Self {
+        Self { last_id: losses.last_id, unlisted_shards: losses.unlisted_shards, latest }
     }
 
-    /// Returns the record that follows this one. It has a cause unless all reports in between are known to
-    /// be harmless.
-    pub(crate) fn next(&self, losses: &Losses) -> Self {
+    /// Returns the causes of the reports since this record, except those that are known to be harmless.
+    pub(crate) fn new_causes(&self, losses: &Losses) -> BTreeSet<&'static str> {
         let new = losses.reports.iter().filter(|it| it.id > self.last_id).map(|it| it.cause);
         let is_all_listed = self.last_id + new.clone().count() as u64 == losses.last_id
             && self.unlisted_shards == losses.unlisted_shards;
         let mut causes = BTreeSet::from_iter(new.filter(|it| affects_files(*it)).map(LossCause::name));
         causes.extend((!is_all_listed).then_some("a report that SHOW LOSS does not list"));
-        Self { cause: (!causes.is_empty()).then(|| Vec::from_iter(causes).join(", ")), ..Self::first(losses) }
+        causes
     }
 }
 
@@ -54,9 +60,9 @@ mod tests {
             let report =
                 |&(id, cause)| LossReport { id, node: NodeId(1), cause, detected_at: 0, shards: Vec::new() };
             let losses = Losses { reports: reports.iter().map(report).collect(), last_id, unlisted_shards };
-            let record = LossRecord { last_id: 1, ..LossRecord::default() }.next(&losses);
-            assert_eq!(record.cause.as_deref(), expected, "{losses:?}");
-            assert_eq!(record.next(&losses).cause, None);
+            let causes = LossRecord { last_id: 1, ..LossRecord::default() }.new_causes(&losses);
+            assert_eq!(causes, BTreeSet::from_iter(expected), "{losses:?}");
+            assert!(LossRecord::new(&losses, None).new_causes(&losses).is_empty());
         };
         let unknown = Some("a report that SHOW LOSS does not list");
         check(&[], 1, 0, None);

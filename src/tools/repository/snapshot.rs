@@ -12,7 +12,7 @@ use tidemark_meta::codec::{decode_meta, encode_backup_meta};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files::{StoredFile, is_file_key};
-use super::loss::LossRecord;
+use super::loss::{LossRecord, PossibleLoss};
 use super::scope::{Scope, groups};
 use crate::Result;
 use crate::common::units::format_time;
@@ -165,9 +165,9 @@ impl Snapshot {
         })
     }
 
-    /// Returns why the server may have lost points since the cluster's previous snapshot, if it may.
-    pub(crate) fn loss_cause(&self) -> Option<&str> {
-        self.loss.as_ref()?.cause.as_deref()
+    /// Returns the cluster's latest loss before this snapshot.
+    pub(crate) fn latest_loss(&self) -> Option<&PossibleLoss> {
+        self.loss.as_ref()?.latest.as_ref()
     }
 
     pub(crate) fn is_complete(&self) -> bool {

@@ -23,9 +23,20 @@ pub(super) fn notes(
     let (mut notes, mut reported) = (Vec::new(), BTreeSet::new());
     let mut lost_shards: BTreeSet<_> = selected.iter().flat_map(shards_with_lost_files).collect();
     let any_name = Scope { time: request.scope.time, ..Scope::ALL };
-    let mut losses = BTreeSet::from_iter(selected.iter().filter_map(loss_note));
+    let latest_loss = |it: &Snapshot| Some((it.meta.cluster_id, it.latest_loss()?.clone()));
+    let mut losses = BTreeMap::from_iter(selected.first().and_then(latest_loss));
     for other in older {
-        losses.extend(loss_note(&other));
+        if request.scope.groups(&other.meta).next().is_some() {
+            if let Some(loss) = losses.remove(&other.meta.cluster_id)
+                && other.latest_loss() != Some(&loss)
+            {
+                let (id, cause) = (&other.id, loss.cause);
+                notes.push(format!(
+                    "a possible loss ({cause}) follows snapshot {id}; to restore that one, add -snapshot {id}"
+                ));
+            }
+            losses.extend(latest_loss(&other));
+        }
         let mut names = Vec::new();
         for group in any_name.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
             let (database, policy) = later_names(group, &other, selected);
@@ -66,13 +77,7 @@ pub(super) fn notes(
             ));
         }
     }
-    notes.extend(losses);
     notes
-}
-
-fn loss_note(snapshot: &Snapshot) -> Option<String> {
-    let (id, cause) = (&snapshot.id, snapshot.loss_cause()?);
-    Some(format!("snapshot {id} records a loss ({cause}); the ones before it may have more points"))
 }
 
 /// Returns a note for each retention policy that a rename has moved out of `scope`. Snapshots are given
