@@ -45,6 +45,8 @@ pub(super) struct Audit {
     /// The checks of files that no earlier snapshot has.
     new_checks: Vec<FileCheck>,
     has_unreadable_snapshot: bool,
+    /// The time of the last readable snapshot.
+    pub last_time: Option<i64>,
     /// The cluster that is being backed up.
     cluster_id: u64,
     /// The metadata index of its last snapshot, if it has one.
@@ -71,6 +73,7 @@ impl Audit {
             files: BTreeMap::new(),
             new_checks: Vec::new(),
             has_unreadable_snapshot: false,
+            last_time: None,
             cluster_id: meta.cluster_id,
             last_index: None,
             last_loss: LossRecord::default(),
@@ -162,7 +165,7 @@ impl Audit {
                     self.policies.insert((database.name.clone(), policy.name.clone()), policy.id);
                 }
             }
-            checks = snapshot.checks;
+            (checks, self.last_time) = (snapshot.checks, Some(snapshot.time));
         }
         Ok(checks)
     }

@@ -13,12 +13,14 @@ use super::portable;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::login::{DEFAULT_HOST, connect};
+use crate::common::server_clock::{ServerClock, snapshot_time};
 use crate::common::units::{format_duration, format_size, parse_size};
 use crate::repository::Repository;
 use crate::repository::scope::{Scope, groups};
 use crate::repository::snapshot::Snapshot;
 
-/// Runs the backup. Returns whether it is complete and the repository has no known corruption.
+/// Runs the backup. Returns whether it is complete and the repository has no known corruption. If the
+/// clocks disagree, it saves the snapshot and then fails.
 pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (started, scope) = (Instant::now(), requested_scope(args)?);
     let bytes_per_second = match args.rate.as_str() {
@@ -72,7 +74,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let is_sound = audit.conclude(checks);
     let loss = Some(audit.loss_record(&server.metadata()?, &shards, server.now_ns()));
 
-    let (time, source) = (server.now_ns(), server.connection.target().address.url());
+    let previous = if args.portable { portable::last_time(&args.dir) } else { audit.last_time };
+    let (time, skew) = snapshot_time(server.now_ns(), ServerClock::local().now_ns(), previous);
+    let source = server.connection.target().address.url();
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks(), loss };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));
@@ -84,6 +88,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     if missing > 0 {
         outln!("{missing} shards are missing; fix the causes above, and then run the same command again");
     } else if is_sound
+        && skew.is_none()
         && snapshot.scope.time == TimeRange::ALL
         && let Err(error) = server.record_backup()
     {
@@ -101,7 +106,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         format_size(downloaded),
         format_duration(started.elapsed())
     );
-    Ok(missing == 0 && is_sound)
+    skew.map_or(Ok(missing == 0 && is_sound), Err)
 }
 
 fn requested_scope(args: &BackupArgs) -> Result<Scope> {

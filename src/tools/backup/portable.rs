@@ -201,3 +201,11 @@ impl<W: Write> Write for CountingWriter<W> {
         self.inner.flush()
     }
 }
+
+/// Returns the time of the newest backup in `dir`.
+pub(super) fn last_time(dir: &Path) -> Option<i64> {
+    let times = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| {
+        chrono::NaiveDateTime::parse_from_str(entry.file_name().to_str()?, "%Y%m%dT%H%M%SZ.manifest").ok()
+    });
+    times.max()?.and_utc().timestamp_nanos_opt()
+}
