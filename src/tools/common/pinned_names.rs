@@ -47,14 +47,7 @@ impl PinnedNames {
     }
 
     pub(crate) fn load(work: &WorkDir) -> Result<Self> {
-        let version_1 = |_| {
-            work.load_or_default(NAMES).map(|(cluster_id, names)| Self {
-                cluster_id,
-                names,
-                ..Self::default()
-            })
-        };
-        work.load_or_default(NAMES).or_else(version_1).map_err(|error| {
+        work.load_or_default(NAMES).map_err(|error| {
             format!(
                 "{error}; check that no database or retention policy was renamed since the import began, \
                  then delete the file and run the same command again"

@@ -72,7 +72,7 @@ use finish_check::{
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
-use resume::{incomplete_groups, prune_records, reset_tasks};
+use resume::{prune_records, reset_tasks};
 use retention::Retention;
 use source::{Source, SourceGroup};
 
@@ -132,7 +132,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let retention = Retention { source: &source, target: &target, work: &work };
     PinnedNames::check_saved(&work, &source.schema, &before)?;
     legacy_records::check_renames(&source, &work, &before, args)?;
-    let incomplete_groups = incomplete_groups(&source, &work, before.cluster_id)?;
+    let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
     if args.finish {
         check_containers(&source, &before, &work, args.ignore_missing)?;
     }
@@ -273,7 +273,7 @@ fn import_data(
     progress::print_plan(source, Some(target.free_space()?));
     let cluster_id = target.metadata()?.cluster_id;
     let (own_groups, incomplete_groups) =
-        (source.non_empty_group_names(), incomplete_groups(source, work, cluster_id)?);
+        (source.non_empty_group_names(), work.incomplete_groups(cluster_id)?);
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();

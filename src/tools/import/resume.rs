@@ -4,7 +4,7 @@
 //! source does that. The task's values must not count as imported if they were dropped, however. A name
 //! proves nothing, because any write creates it again, so the check looks up one value of each field.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tidemark_engine::model::{ShardGroupId, TimeRange};
 use tidemark_meta::ClusterMeta;
@@ -73,18 +73,6 @@ pub(super) fn resume(
         return Ok(Resumed { record: Some(record), note });
     }
     Ok(Resumed { record: has_same_files.then_some(record), note })
-}
-
-/// Returns the unique names of the groups whose last import was interrupted or reported missing data. An
-/// older entry that names no server is taken to be from `source`.
-pub(super) fn incomplete_groups(source: &Source, work: &WorkDir, cluster: u64) -> Result<BTreeSet<String>> {
-    let mut names = work.incomplete_groups(cluster)?;
-    for group in &source.groups {
-        if names.remove(&group.name()) {
-            names.insert(group.unique_name());
-        }
-    }
-    Ok(names)
 }
 
 /// Returns a predicate for the tasks that import one of `groups`, or may do so if their server is unknown.
