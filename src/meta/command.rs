@@ -7,12 +7,11 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, Privilege, SCHEMA_CHANGES_LEVEL, ShardInfo,
-    ShardOwner, SubscriptionMode,
+    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege,
+    SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
 use super::rename::{ContainerName, RenamePlan};
-use super::topology::OPERATIONS_LEVEL;
 use super::write_limits::WriteLimitsChange;
 
 /// The options of a new retention policy. Omitted options get their defaults.

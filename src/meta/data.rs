@@ -17,7 +17,11 @@ use crate::write_limits::WriteLimits;
 /// The highest feature level that this release supports. Release 7031218 has level 0, and b23b4cde has 4.
 pub const FEATURE_LEVEL: u32 = 5;
 
-/// The feature level of renames, write limits, `DROP FIELD` and deletes in one retention policy.
+/// The feature level of zones, decommissioning and rebalancing by size. It cannot be merged into level 4,
+/// because `cluster recover` raises level 0 to it, so released logs have commands that ran at this level.
+pub const OPERATIONS_LEVEL: u32 = 2;
+
+/// The level of renames, write limits, `DROP FIELD`, deletes in one policy, schema leases and extended scans.
 pub const SCHEMA_CHANGES_LEVEL: u32 = 4;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.

@@ -46,9 +46,9 @@ pub use command::{
 pub use container_id::ContainerId;
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
-    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, Removal, RetentionPolicyInfo,
-    SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode,
-    UserInfo,
+    MemberInfo, NodeInfo, OPERATIONS_LEVEL, OwnerState, PendingDelete, Privilege, Removal,
+    RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo,
+    SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
 pub use groups::ShardGroups;
@@ -56,6 +56,6 @@ pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
 pub use rename::{ContainerName, RenamePlan};
 pub use store::StartMode;
-pub use topology::{OPERATIONS_LEVEL, Topology};
+pub use topology::Topology;
 pub use view::View;
 pub use write_limits::{WriteLimits, WriteLimitsChange};

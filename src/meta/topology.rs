@@ -1,11 +1,8 @@
-//! What operators have decided about the placement of replicas. It is empty below [`OPERATIONS_LEVEL`].
+//! What operators have decided about the placement of replicas. It is empty at feature level 0.
 
 use tidemark_engine::model::NodeId;
 
 use crate::data::{ClusterMeta, NodeInfo};
-
-/// The feature level that adds zones, decommissioning, and rebalancing by size.
-pub const OPERATIONS_LEVEL: u32 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Topology {

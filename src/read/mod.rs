@@ -52,7 +52,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, ShardInfo};
+use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{ChunkStream, DataSource, PolicyName};
@@ -65,9 +65,6 @@ use own_writes::OwnWrites;
 use remote::{Peers, RemoteShards, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
-
-/// The feature level that has all kinds of windows, summaries, candidates and derivations in scans.
-const EXTENDED_SCANS_LEVEL: u32 = 4;
 
 /// The memory limit per core for building a [`TagCoreIndex`].
 const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
@@ -465,7 +462,7 @@ impl DataSource for FanOut {
     }
 
     fn supports_extended_scans(&self) -> bool {
-        self.cores.view().current().feature_level >= EXTENDED_SCANS_LEVEL
+        self.cores.view().current().feature_level >= SCHEMA_CHANGES_LEVEL
     }
 
     fn has_exact_sums(&self) -> bool {

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use tidemark_engine::Error;
 use tidemark_engine::model::{NodeId, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_meta::SCHEMA_CHANGES_LEVEL;
 use tidemark_runtime::Priority;
 
 use super::core_pruning::requires_stored_tag;
@@ -16,9 +17,6 @@ use super::replica_selection::RemoteShard;
 use super::schema_cache::{CachedValue, LookupKind, SchemaCacheKey};
 use super::tag_values::{TagValueSet, VALUES_MAX};
 use super::{FanOut, INDEX_BUILD_BACKOFF_FACTOR};
-
-/// The feature level that adds schema leases.
-const SCHEMA_LEASE_LEVEL: u32 = 3;
 
 /// The maximum number of filter terms evaluated. Further terms are assumed to match.
 const TERMS_MAX: u32 = 256;
@@ -38,7 +36,7 @@ impl FanOut {
     /// Returns `None` unless the statement may use leases, and this core has one from `node`.
     pub(super) fn leased<'a>(&'a self, node: NodeId, shards: &'a [RemoteShard]) -> Option<LeasedShards<'a>> {
         if !self.assumptions.may_use_leases()
-            || self.cores.view().current().feature_level < SCHEMA_LEASE_LEVEL
+            || self.cores.view().current().feature_level < SCHEMA_CHANGES_LEVEL
         {
             return None;
         }

@@ -91,7 +91,7 @@ fn is_current(cores: &Cores, info: &ShardInfo) -> bool {
         && cores.fence_reason().is_none()
 }
 
-/// Succeeds if the local replica is writable and current. This is the confirmation of feature level 1.
+/// Succeeds if the local replica is writable and current. This is the confirmation of feature level 0.
 pub(super) async fn confirm_healthy(cores: &Cores, shard: ShardRef) -> FileResult {
     let meta = cores.view().current();
     let info =

@@ -32,9 +32,8 @@ const BATCH_MAX: usize = 1_024;
 const COMPARISONS_MAX: usize = 4;
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Nodes of feature level 1 confirm only that they are current, and do not refuse reads of a removed replica.
-/// This delay outlasts their writes and the start of their scans.
-const LEVEL_1_DELAY_NS: u64 = 60_000_000_000;
+/// At feature level 0, coverage is not compared. This delay outlasts writes and the start of scans.
+const LEVEL_0_DELAY_NS: u64 = 60_000_000_000;
 
 /// A shard with leaving owners that no longer serve.
 #[derive(Clone)]
@@ -104,7 +103,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             departures.next_batch(cores.cluster_progress().reachable_applied_index, runtime.monotonic_ns());
         match departures.meta.feature_level >= OPERATIONS_LEVEL {
             true => remove_confirmed(&cores, &*nodes, batch).await,
-            false => remove_at_level_1(&cores, &*nodes, batch).await,
+            false => remove_at_level_0(&cores, &*nodes, batch).await,
         }
     }
 }
@@ -162,10 +161,10 @@ async fn confirmed_states(
     join_all(responses.collect()).await.into_iter().flatten().collect()
 }
 
-/// Finishes the moves that a leader of the previous release has started.
-async fn remove_at_level_1(cores: &Cores, nodes: &dyn Nodes, mut batch: Vec<Departure>) {
+/// Finishes the moves that release 7031218 started, while a node that is not upgraded keeps the level at 0.
+async fn remove_at_level_0(cores: &Cores, nodes: &dyn Nodes, mut batch: Vec<Departure>) {
     let runtime = cores.runtime();
-    batch.retain(|it| it.known_since_ns.is_some_and(|ns| runtime.monotonic_ns() >= ns + LEVEL_1_DELAY_NS));
+    batch.retain(|it| it.known_since_ns.is_some_and(|ns| runtime.monotonic_ns() >= ns + LEVEL_0_DELAY_NS));
     for Departure { group, shard, .. } in batch {
         let reference = ShardRef { shard: shard.id, group };
         let confirm = |node| call_replica(cores, nodes, node, reference, ShardFilesOp::ConfirmHealthy);

@@ -47,7 +47,7 @@ pub(crate) enum ShardFilesOp {
     RequestRepair(RepairRequest),
     /// Starts verifying the replica's files, because the caller has received a corrupt one.
     Verify,
-    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own. For level 1.
+    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own. For level 0.
     ConfirmHealthy,
 }
 

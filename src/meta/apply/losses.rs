@@ -86,7 +86,7 @@ pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Out
     if let Some(id) = id.filter(|id| meta.losses.reports.iter().all(|report| report.id != *id)) {
         return Err(MetaError::LossNotFound(id));
     }
-    // Nodes at level 1 lack this check, and all nodes must reach the same state.
+    // Released logs must replay as they ran, which at level 0 was without this check.
     if meta.feature_level >= OPERATIONS_LEVEL
         && let Some(report) = being_repaired(meta).find(|report| id.is_none_or(|id| id == report.id))
     {

@@ -14,7 +14,7 @@ use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_gr
 use crate::command::{NewOwner, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
-use crate::{OPERATIONS_LEVEL, shard_group};
+use crate::shard_group;
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
@@ -66,8 +66,8 @@ pub(super) fn refuse_only_replicas(
 /// Any other leaving owner then serves again.
 pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     let epoch = meta.index;
-    // Even if the node was leaving, its WAL may have the only copy of some writes. Nodes at level 1 remove
-    // such an owner, and all nodes must reach the same state.
+    // Even if the node was leaving, its WAL may have the only copy of some writes. Released logs must
+    // replay as they ran, and at level 0 they removed such an owner.
     let removes_leaving_owner = meta.feature_level < OPERATIONS_LEVEL;
     let can_copy = |shard: &ShardInfo| shard.has_replica_on(node) && shard.has_copy_besides(node);
     for_each_live_group(meta, |_, group| {
@@ -299,7 +299,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn leaving_owner_without_data_joins_again_except_at_level_1() {
+    fn leaving_owner_without_data_joins_again_except_at_level_0() {
         use OwnerState::{Joining, Leaving, Serving};
 
         let check = |level: u32, expected: &[(u64, OwnerState)]| {
@@ -311,7 +311,7 @@ pub(crate) mod tests {
             restart_copies(&mut meta, NodeId(1));
             assert_eq!(owners(&meta), vec![expected.to_vec(); 2]);
         };
-        check(1, &[(2, Serving)]);
+        check(0, &[(2, Serving)]);
         check(OPERATIONS_LEVEL, &[(1, Joining), (2, Serving)]);
     }
 
