@@ -62,9 +62,9 @@ impl Claim {
         let Self { node, address, .. } = self;
         format!(
             "this server is standalone, but a running cluster has its node {node} at {address}: check that \
-             the disks are mounted. If that node's directories are lost, run `DROP SERVER {node}` in the \
-             cluster, or stop that cluster. Then restart this server: with -join to add it, or without to \
-             keep it standalone"
+             the disks are mounted. If that node's directories are lost, run `tidemarkd cluster remove \
+             {node}` in the cluster, or stop that cluster. Then restart this server: with -join to add it, \
+             or without to keep it standalone"
         )
     }
 }

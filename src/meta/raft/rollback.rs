@@ -163,8 +163,8 @@ fn diverged_error() -> Error {
     Error::Invalid(
         "the cluster has lost metadata changes that this node has committed, because other nodes were \
          restored from older copies. This node's files are kept, and may hold the only copy of some writes. \
-         Stop it, save those writes with `tidemarkd inspect export`, and replace it: run DROP SERVER on \
-         another node, move the contents of its directories aside, and start it with -join"
+         Stop it, save those writes with `tidemarkd inspect export`, and replace it: run `tidemarkd cluster \
+         remove` on another node, move the contents of its directories aside, and start it with -join"
             .to_owned(),
     )
 }

@@ -142,15 +142,15 @@ impl Refusal {
         const MOVE_ASIDE: &str = "move the contents of meta.dir, data.dir and data.wal-dir aside";
         let id = if node == NodeId(0) { "<id>".to_owned() } else { node.0.to_string() };
         let replace = format!(
-            "If it is lost, replace this node: run `DROP SERVER {id}` on another node, {MOVE_ASIDE}, and \
-             start with -join. Keep the old files until the cluster is fully replicated"
+            "If it is lost, replace this node: run `tidemarkd cluster remove {id}` on another node, \
+             {MOVE_ASIDE}, and start with -join. Keep the old files until the cluster is fully replicated"
         );
         let start_over = format!("{MOVE_ASIDE}, start the server, and restore a backup");
         match self {
             Self::OnlyWal => format!(
                 "found a WAL, but no metadata or data: mount or correct meta.dir and data.dir. If they are \
-                 lost, {MOVE_ASIDE} and start again; for a cluster node, set -join and run `DROP SERVER` \
-                 with its old id"
+                 lost, {MOVE_ASIDE} and start again; for a cluster node, set -join and run \
+                 `tidemarkd cluster remove` with its old id"
             ),
             Self::MetaMissing => format!(
                 "this node has run before, but meta.dir has no metadata, or only an old copy: mount or \

@@ -474,7 +474,7 @@ fn node_stops_if_the_leader_lacks_its_committed_commands() {
             cluster.runtime.sleep(Duration::from_secs(5)).await;
             let (first, _) = cluster.start("a", &[], &dirs[0].after_power_cut()).await.unwrap();
             cluster.assert_recovers(&others, &[]).await;
-            assert!(first.fatal_error().is_some_and(|error| error.to_string().contains("DROP SERVER")));
+            assert!(first.fatal_error().is_some_and(|error| error.to_string().contains("cluster remove")));
             assert!(first.current().database("forgotten").is_some());
         });
     }
