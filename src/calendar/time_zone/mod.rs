@@ -156,19 +156,19 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs the system's zone files; scripts/test runs it if they exist"]
     fn system_zone_files_match_the_built_in_rules() {
-        // This needs system files of the built-in version. Times before 2000 are skipped because systems
-        // differ in how much history they include.
-        if read_version(Path::new(ZONEINFO_DIRS[0])).as_deref() != Some(IANA_TZDB_VERSION) {
-            return;
-        }
+        // Times before 2000 are skipped because systems differ in how much history they include. Another
+        // version may predict other rules, so it is compared only until 2018.
+        let version = read_version(Path::new(ZONEINFO_DIRS[0])).expect("found no zone files; install tzdata");
+        let end_week = if version == IANA_TZDB_VERSION { 3_500 } else { 2_500 };
         let mut zones = HashMap::new();
         load_zone_dir(Path::new(ZONEINFO_DIRS[0]), "", DEPTH_MAX, &mut zones);
         for name in
             ["America/New_York", "Europe/Berlin", "Australia/Sydney", "Africa/Casablanca", "Asia/Tehran"]
         {
             let built_in = Zone::BuiltIn(name.parse().expect("time zone not found"));
-            for week in 1_600..3_500 {
+            for week in 1_600..end_week {
                 let time = week * 7 * 86_400;
                 assert_eq!(zones[name].offset_at(time), built_in.offset_at(time), "{name} at {time}");
             }
