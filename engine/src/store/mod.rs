@@ -16,8 +16,6 @@
 //! The *field type authority* is the core that decides a shard group's field types.
 
 mod background;
-mod cold;
-mod cold_snapshot;
 mod commit;
 mod conflicts;
 mod delete;
@@ -46,7 +44,6 @@ mod shards;
 mod state;
 mod stats;
 mod sweep;
-mod unapplied;
 mod union;
 mod verify;
 mod versions;
@@ -58,6 +55,7 @@ pub use import_position::ImportPosition;
 pub use live_fields::FileOrigin;
 pub use options::{Placement, StoreOptions};
 pub use repair::Transfer;
+pub use replay::state::ReplayedWal;
 pub use replay::{EntryKind, ForeignEntry};
 pub use replication::ReplicaChanges;
 pub use request::{DeleteRequest, DropReason, ShardWrite, WriteOutcome};
@@ -65,7 +63,6 @@ pub use rescue::FileIdentity;
 pub use restore::{RestoreOutcome, RestoreRequest};
 pub use state::Store;
 pub use state::removal::FileCleanupProblem;
-pub use state::replay::ReplayedWal;
 pub use sweep::{LiveShards, SweepReport};
 pub use union::upload_id;
 pub use verify::VerifyCursor;

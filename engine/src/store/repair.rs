@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use super::state::commit::CommitOperation;
+use super::commit::state::CommitOperation;
 use super::versions::push_versioned_file;
 use super::{DeleteRequest, Store};
 use crate::compact::manifest::{FileEntry, Manifest};

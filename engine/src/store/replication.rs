@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use super::state::commit::version_min;
+use super::commit::state::version_min;
 use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::{Error, Result};

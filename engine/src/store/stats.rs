@@ -1,7 +1,7 @@
 //! Collects the statistics of the whole store.
 
 use super::Store;
-use super::state::commit::PendingCommit;
+use super::commit::state::PendingCommit;
 use crate::disk::Disk;
 use crate::stats::Stats;
 

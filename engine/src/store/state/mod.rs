@@ -1,17 +1,13 @@
 //! The [`Store`] handle and the state behind it.
 //!
-//! Child modules hold state only. The logic is in the `store` module of the same name; for compaction it is
-//! in `store::background`.
+//! Commit, replay and background work each define their state in their own `state` module. Child modules
+//! here hold the state of the `store` module of the same name. No state module imports logic.
 //!
 //! The *field type authority* is the core that decides a shard group's field types.
 
-pub(super) mod commit;
-pub(super) mod compaction;
 pub(super) mod export;
 pub(super) mod removal;
-pub(super) mod replay;
 pub(super) mod scrub;
-pub(super) mod unapplied;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -20,6 +16,9 @@ use std::rc::Rc;
 use hashbrown::HashSet;
 
 use super::StoreOptions;
+use super::background::state::RunningCompaction;
+use super::commit::state::PendingCommit;
+use super::replay::state::{OrphanWal, ReplayedWal, UnappliedWrites};
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::Error;
@@ -33,13 +32,9 @@ use crate::stats::Stats;
 use crate::task::{LocalMutex, Signal, YieldBudget};
 use crate::tsm::BlockCache;
 use crate::wal::Wal;
-use commit::PendingCommit;
-use compaction::RunningCompaction;
 use export::Export;
 use removal::Removals;
-use replay::{OrphanWal, ReplayedWal};
 use scrub::ScrubState;
-use unapplied::UnappliedWrites;
 
 /// One core's store.
 pub struct Store<D: Disk>(pub(super) Rc<Inner<D>>);

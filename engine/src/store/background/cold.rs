@@ -7,11 +7,11 @@
 
 use std::rc::Rc;
 
-use super::Store;
 use crate::compact::plan::{LEVEL_FULL, ShardSummary};
 use crate::disk::Disk;
 use crate::model::ShardId;
 use crate::shard::{FileSet, Shard};
+use crate::store::Store;
 
 /// How long a shard must be idle before an *early* snapshot or full compaction, meaning one that does not
 /// wait for the configured duration.

@@ -7,11 +7,15 @@
 //! A snapshot first *seals* the shard's cache: the cached rows become the *sealed generation*, which is
 //! written to a file, while new writes go to a new generation.
 
+mod cold;
+mod cold_snapshot;
+pub(super) mod state;
+
 use std::ops::Range;
 use std::rc::Rc;
 
+use self::state::RunningCompaction;
 use super::Store;
-use super::state::compaction::RunningCompaction;
 use super::versions::version_floor;
 use crate::codec::CompressionTier;
 use crate::compact::manifest::{FileEntry, Manifest};

@@ -1,10 +1,27 @@
-//! The durable writes that are waiting to be applied to the caches after startup.
+//! The results of replaying the WALs at startup, and the durable writes that have yet to reach the caches.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
+use crate::disk::Disk;
 use crate::error::Error;
+use crate::journal::ReplayReport;
 use crate::store::ShardWrite;
+use crate::wal::WalReplay;
+
+/// The result of replaying one WAL at startup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplayedWal {
+    pub wal_id: u64,
+    /// Any corruption listed here affects acknowledged writes and must be reported to the operator.
+    pub report: ReplayReport,
+}
+
+/// The fully replayed WAL of a core that no longer exists.
+pub(in crate::store) struct OrphanWal<D: Disk> {
+    pub wal_id: u64,
+    pub replay: WalReplay<D>,
+}
 
 /// Summarizes the entries in this core's WAL that are not yet in TSM files.
 #[derive(Debug, Default)]

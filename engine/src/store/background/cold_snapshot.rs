@@ -8,14 +8,14 @@
 
 use std::rc::Rc;
 
-use super::Store;
-use super::background::manifest_entry;
+use super::manifest_entry;
 use crate::codec::CompressionTier;
 use crate::compact::merge::Merge;
 use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::shard::{FileSet, Shard};
+use crate::store::Store;
 use crate::tsm::block::STATISTICS_ROWS_MIN;
 
 /// Only caches with fewer rows per series than this qualify. Blocks this small have no statistics, and their

@@ -8,8 +8,10 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
-use super::state::replay::OrphanWal;
-use super::state::unapplied::UnflushedEntries;
+pub(super) mod state;
+mod unapplied;
+
+use self::state::{OrphanWal, UnflushedEntries};
 use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;

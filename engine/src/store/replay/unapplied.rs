@@ -13,13 +13,13 @@ use std::ops::RangeInclusive;
 
 use futures_lite::future::yield_now;
 
-use super::state::unapplied::{DeferredWrite, UnflushedEntries};
-use super::{Placement, ShardWrite, Store};
+use super::state::{DeferredWrite, UnflushedEntries};
 use crate::cache::InsertCounts;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::DEFERRED_WRITE_BYTES_MAX;
 use crate::model::ShardRef;
+use crate::store::{Placement, ShardWrite, Store};
 use crate::wal::{WalReplay, dir};
 
 /// Deferred writes may use the write pool's size divided by this.
@@ -35,7 +35,7 @@ impl<D: Disk> Store<D> {
 
     /// Waits until the WAL entries found at startup, and the writes deferred behind them, have been applied
     /// to the caches. The caller must not hold `shard_files_lock`.
-    pub(super) async fn wait_for_wal_replay(&self) -> Result<()> {
+    pub(in crate::store) async fn wait_for_wal_replay(&self) -> Result<()> {
         let inner = &*self.0;
         let is_done = || !inner.unapplied.borrow().is_pending || inner.is_closed.get();
         inner.wal_replayed.until(is_done).await;
@@ -49,14 +49,14 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether a new write should be deferred. If too many bytes are already deferred, returns false,
     /// and the caller must wait for the replay to finish.
-    pub(super) fn should_defer_writes(&self) -> bool {
+    pub(in crate::store) fn should_defer_writes(&self) -> bool {
         let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
         let unapplied = self.0.unapplied.borrow();
         unapplied.is_pending && unapplied.error.is_none() && unapplied.deferred_bytes <= bytes_max
     }
 
     /// Defers a durable write until the WAL is replayed. `sequence` is the sequence number of its WAL record.
-    pub(super) fn defer_write(&self, write: ShardWrite, sequence: u64) {
+    pub(in crate::store) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
         let mut unapplied = self.0.unapplied.borrow_mut();
@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
     /// are none or another task is applying them.
     ///
     /// Not cancellation safe.
-    pub(super) async fn finish_wal_replay(&self) {
+    pub(in crate::store) async fn finish_wal_replay(&self) {
         let inner = &*self.0;
         let records = inner.unapplied.borrow().unflushed.records;
         let Some(sequences) = inner.unapplied.borrow_mut().unflushed.sequences.take() else { return };
@@ -121,7 +121,7 @@ impl<D: Disk> Store<D> {
                 if !is_local || !self.needs_replay(shard, wal_id, sequence).await? {
                     continue;
                 }
-                let (kind, body) = super::replay::kind_and_body(entry);
+                let (kind, body) = super::kind_and_body(entry);
                 inner.unapplied.borrow_mut().unflushed.remove_entry(body.len());
                 buffer.clear();
                 buffer.extend_from_slice(body);
@@ -145,7 +145,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Applies a durable write to its shard's cache, unless the shard was dropped.
-    pub(super) fn apply_write(&self, write: ShardWrite, sequence: u64) -> InsertCounts {
+    pub(in crate::store) fn apply_write(&self, write: ShardWrite, sequence: u64) -> InsertCounts {
         let inner = &*self.0;
         if inner.dropped_shards.borrow().contains(&write.shard) {
             self.forget_in_wal(write.shard);

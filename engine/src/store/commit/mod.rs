@@ -3,13 +3,15 @@
 //!
 //! After startup, writes are deferred until the WAL has been replayed into the caches.
 
+pub(super) mod state;
+
 use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
+use self::state::{CommitOperation, Completion, PendingCommit, version_min};
 use super::replication::Admission;
-use super::state::commit::{CommitOperation, Completion, PendingCommit, version_min};
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
