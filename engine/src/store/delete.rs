@@ -27,7 +27,7 @@ use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::SORT_RUN_MAX;
-use crate::model::{ShardId, ShardRef};
+use crate::model::ShardRef;
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
@@ -76,8 +76,7 @@ impl<D: Disk> Store<D> {
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
-            if inner.has_replayed_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX
-            {
+            if inner.replay.has_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
                 self.flush_shard(shard).await?;
             }
         }
@@ -132,7 +131,7 @@ impl<D: Disk> Store<D> {
             // Continue with the other shards after an error, to leave as little as possible for a retry.
             persisted = persisted.and(self.persist_manifest(shard).await);
         }
-        inner.background_signal.raise();
+        inner.background.signal.raise();
         persisted?;
         inner.stats.borrow_mut().deletes += 1;
         Ok(())
@@ -257,7 +256,7 @@ impl<D: Disk> Store<D> {
             return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
         }
         // A running compaction may already have read rows that are being deleted.
-        self.cancel_compaction(shard.id).await?;
+        self.0.background.cancel_compaction(Some(shard.id)).await?;
         let mut manifest = (*file_set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
         if let Some((replica, span)) = shard.replica().zip(span) {
@@ -265,21 +264,6 @@ impl<D: Disk> Store<D> {
         }
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         Ok(Some((file_set, next)))
-    }
-
-    pub(super) async fn cancel_compaction(&self, shard: ShardId) -> Result<()> {
-        let running = {
-            let mut running = self.0.compaction.borrow_mut();
-            if running.as_ref().is_some_and(|running| running.shard.id == shard) {
-                running.take()
-            } else {
-                None
-            }
-        };
-        match running {
-            Some(running) => running.merge.abandon().await,
-            None => Ok(()),
-        }
     }
 }
 

@@ -1,14 +1,14 @@
 //! Opens and closes the store.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use hashbrown::HashSet;
 
+use super::background::state::BackgroundState;
 use super::state::Inner;
 use super::state::removal::Removals;
-use super::{ForeignEntry, ReplayedWal, Store, StoreOptions};
+use super::{ForeignEntry, Store, StoreOptions};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::FieldTypes;
@@ -47,29 +47,15 @@ impl<D: Disk> Store<D> {
             unremoved_shards: RefCell::default(),
             fields,
             field_corruptions,
-            queue: RefCell::new(VecDeque::new()),
-            queued: Signal::new(),
-            is_committing: Cell::new(false),
-            committed: Signal::new(),
-            applying: Cell::new(None),
-            unapplied: RefCell::default(),
-            wal_replayed: Signal::new(),
+            commit: Default::default(),
+            replay: Default::default(),
+            background: BackgroundState::new(work_list),
             shard_files_lock: LocalMutex::new(),
-            compaction: RefCell::new(None),
-            is_compacting: Cell::new(false),
             scrubbing: RefCell::default(),
             replaced_files: RefCell::new(Vec::new()),
             removals: Removals::default(),
             exports: RefCell::new(Vec::new()),
-            obsolete_entries: RefCell::new(Vec::new()),
-            orphan_wals: RefCell::new(Vec::new()),
-            foreign_shards: RefCell::new(Vec::new()),
             cache_size: Cell::default(),
-            background_signal: Signal::new(),
-            work_list,
-            last_background_signal_count: Cell::new(0),
-            capacity_freed: Signal::new(),
-            capacity_waiters: Cell::new(0),
             yield_budget: YieldBudget::new(),
             read_only_error: OnceCell::new(),
             became_read_only: Signal::new(),
@@ -78,12 +64,6 @@ impl<D: Disk> Store<D> {
             latest_time_ns: Cell::new(0),
             change_log: OnceCell::new(),
             fence: Cell::new(0),
-            committing: Cell::new(None),
-            next_search_ns: Cell::new(0),
-            max_replayed_hlc: Cell::new(0),
-            has_replayed_unchecked: Cell::new(false),
-            wal_written_at_ns: Cell::new(0),
-            replays: RefCell::new(Vec::new()),
             schema_changes: Cell::new(0),
             stats: RefCell::new(Stats::default()),
         }));
@@ -93,16 +73,6 @@ impl<D: Disk> Store<D> {
         Ok((store, foreign))
     }
 
-    /// Returns the result of replaying each WAL at startup, including any corruption found.
-    pub fn replays(&self) -> Vec<ReplayedWal> {
-        self.0.replays.borrow().clone()
-    }
-
-    /// Returns the highest hybrid logical clock (HLC) timestamp in the WALs replayed at startup.
-    pub fn max_replayed_hlc(&self) -> u64 {
-        self.0.max_replayed_hlc.get()
-    }
-
     /// Rejects new writes, completes those in flight, and stops the commit loop.
     ///
     /// If `snapshot` is true, also writes all caches to files, so that the next startup has nothing to
@@ -110,12 +80,12 @@ impl<D: Disk> Store<D> {
     pub async fn close(&self, snapshot: bool) -> Result<()> {
         let inner = &*self.0;
         inner.is_closing.set(true);
-        inner.committed.until(|| inner.queue.borrow().is_empty() && !inner.is_committing.get()).await;
+        inner.commit.wait_until_idle().await;
         let result = self.close_files(snapshot).await;
         inner.is_closed.set(true);
-        inner.wal_replayed.raise();
-        inner.queued.raise();
-        inner.background_signal.raise();
+        inner.replay.finished.raise();
+        inner.commit.queued.raise();
+        inner.background.signal.raise();
         let closed = match inner.wal.get() {
             Some(wal) => wal.close().await,
             None => Ok(()),
@@ -131,10 +101,7 @@ impl<D: Disk> Store<D> {
             self.wait_for_wal_replay().await?;
         }
         let _guard = inner.shard_files_lock.lock().await;
-        let running = inner.compaction.borrow_mut().take();
-        if let Some(running) = running {
-            running.merge.abandon().await?;
-        }
+        inner.background.cancel_compaction(None).await?;
         if snapshot && self.read_only_error().is_none() {
             let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
             for shard in shards.iter().filter(|shard| shard.needs_snapshot()) {

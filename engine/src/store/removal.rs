@@ -40,10 +40,10 @@ impl<D: Disk> Store<D> {
         self.forget_in_wal(shard.shard);
         self.cancel_exports(shard.shard);
         inner.stats.borrow_mut().shards_dropped += 1;
-        inner.capacity_freed.raise();
+        inner.commit.capacity_freed.raise();
         inner.removals.shards.borrow_mut().push(dropped);
-        inner.background_signal.raise();
-        self.stop_on_write_error(self.cancel_compaction(shard.shard).await)?;
+        inner.background.signal.raise();
+        self.stop_on_write_error(self.0.background.cancel_compaction(Some(shard.shard)).await)?;
         self.stop_on_write_error(self.remove_unused(inner.latest_time_ns.get()).await)
     }
 
@@ -58,7 +58,7 @@ impl<D: Disk> Store<D> {
         if is_removed() {
             self.drop_shard(shard).await?;
         } else {
-            self.0.background_signal.raise();
+            self.0.background.signal.raise();
         }
         Ok(is_removed())
     }
@@ -89,7 +89,7 @@ impl<D: Disk> Store<D> {
         let (removals, now_ns) = (&self.0.removals, self.0.latest_time_ns.get());
         if removals.retry_ns.get().is_none() {
             removals.retry_ns.set(Some(now_ns.saturating_add(RETRY_INTERVAL_NS)));
-            self.0.background_signal.raise();
+            self.0.background.signal.raise();
         }
         if now_ns >= removals.report_ns.get() {
             removals.report_ns.set(now_ns.saturating_add(REPORT_INTERVAL_NS));

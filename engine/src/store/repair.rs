@@ -169,7 +169,7 @@ impl<D: Disk> Store<D> {
         let _guard = inner.shard_files_lock.lock().await;
         let file_set = self.flush_shard(shard).await?;
         // A running compaction would put rows from the old files back.
-        self.cancel_compaction(shard.id).await?;
+        self.0.background.cancel_compaction(Some(shard.id)).await?;
         let mut manifest = (*file_set.manifest).clone();
         let Some(mut saved) = shard.replica().map(|replica| replica.save_to(&mut manifest, false).clone())
         else {
@@ -245,7 +245,7 @@ impl<D: Disk> Store<D> {
         shard.reset_seen();
         shard.set_needs_planning(true);
         self.record_schema_change();
-        inner.background_signal.raise();
+        inner.background.signal.raise();
         Ok(())
     }
 }

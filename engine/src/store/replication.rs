@@ -6,7 +6,6 @@
 
 use std::rc::Rc;
 
-use super::commit::state::version_min;
 use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -62,7 +61,7 @@ impl<D: Disk> Store<D> {
         is_wanted: impl Fn(ShardId) -> bool,
     ) -> Option<ReplicaChanges> {
         let inner = &*self.0;
-        let unapplied = inner.unapplied.borrow();
+        let unapplied = inner.replay.unapplied.borrow();
         let log = inner.change_log.get().filter(|_| !unapplied.is_pending && unapplied.error.is_none())?;
         let (shards, mut states, mut spans) = (inner.shards.borrow(), Vec::new(), 0);
         while let Some((number, id)) = log.next_after(cursor).filter(|_| spans < spans_max) {
@@ -73,8 +72,7 @@ impl<D: Disk> Store<D> {
                 states.push((id, state));
             }
         }
-        let queued = version_min(inner.queue.borrow().iter()).into_iter().chain(inner.committing.get());
-        let fenced_until = queued.map(|(timestamp, _)| timestamp).fold(inner.fence.get(), u64::min);
+        let fenced_until = inner.fence.get().min(inner.commit.version_min().map_or(u64::MAX, |it| it.0));
         if log.newest().is_some_and(|(_, shard)| !shards.contains_key(&shard)) {
             log.reset_newest(
                 shards.iter().map(|(id, shard)| (shard.replica_state().stored_until(), *id)).max(),
@@ -127,7 +125,7 @@ impl<D: Disk> Store<D> {
         let deletes = manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
         if files.chain(deletes).any(|version| (previous..shard.watermark()).contains(&version.0)) {
             shard.set_needs_planning(true);
-            inner.background_signal.raise();
+            inner.background.signal.raise();
         }
         Ok(())
     }

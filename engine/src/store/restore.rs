@@ -191,7 +191,7 @@ impl<D: Disk> Store<D> {
             if rescue.is_outdated(&file_set.manifest) {
                 return Err(Error::Invalid("the shard changed during its repair; try again".to_owned()));
             }
-            self.cancel_compaction(shard.id).await?;
+            self.0.background.cancel_compaction(Some(shard.id)).await?;
         }
         let (mut manifest, state) = ((*file_set.manifest).clone(), shard.replica_state());
         let current = ImportPosition::current(&manifest, &state);

@@ -15,7 +15,7 @@ impl<D: Disk> Store<D> {
         let new = || {
             let shard = Shard::new(shard);
             self.0.change_log.get().into_iter().for_each(|log| shard.enable_replication(log));
-            self.0.work_list.register(shard)
+            self.0.background.work_list.register(shard)
         };
         self.0.shards.borrow_mut().entry(shard.shard).or_insert_with(new).clone()
     }

@@ -1,7 +1,6 @@
 //! Collects the statistics of the whole store.
 
 use super::Store;
-use super::commit::state::PendingCommit;
 use crate::disk::Disk;
 use crate::stats::Stats;
 
@@ -41,11 +40,9 @@ impl<D: Disk> Store<D> {
         stats.block_cache_bytes_now = inner.block_cache.bytes() as u64;
         stats.block_cache_max_now = pools.block_cache.max();
         (stats.block_cache_hits, stats.block_cache_misses) = inner.block_cache.hits_and_misses();
-        stats.compactions_now = u64::from(inner.is_compacting.get() || inner.compaction.borrow().is_some());
-        let queue = inner.queue.borrow();
-        stats.commit_queue_now = queue.len() as u64;
-        stats.commit_queue_bytes_now = queue.iter().map(PendingCommit::bytes).sum();
-        stats.backlog_bytes_now = inner.unapplied.borrow().bytes();
+        stats.compactions_now = u64::from(inner.background.has_compaction());
+        (stats.commit_queue_now, stats.commit_queue_bytes_now) = inner.commit.queue_size();
+        stats.backlog_bytes_now = inner.replay.unapplied.borrow().bytes();
         if let Some(wal) = inner.wal.get() {
             let wal = wal.stats();
             stats.wal_writes = wal.records;

@@ -45,7 +45,7 @@ impl<D: Disk> Store<D> {
     /// Returns the lowest version that may still arrive in a shard. WAL entries that have not been applied
     /// since startup count as not yet arrived.
     fn watermark(&self, shard: &Shard<D>) -> Version {
-        let is_complete = !self.has_peers() || !self.0.unapplied.borrow().is_pending();
+        let is_complete = !self.has_peers() || !self.0.replay.unapplied.borrow().is_pending;
         if is_complete { (shard.watermark(), 0) } else { (0, 0) }
     }
 
@@ -80,7 +80,7 @@ impl<D: Disk> Store<D> {
     /// Returns the WAL record that is currently being applied, if any. Its entries reach the caches one at a
     /// time, so a snapshot taken now may contain only some of them, and replay must apply the record again.
     pub(super) fn partly_applied_record(&self) -> Option<PartialRecord> {
-        let (sequence, version_min) = self.0.applying.get()?;
+        let (sequence, version_min) = self.0.commit.applying.get()?;
         Some(PartialRecord { wal_id: self.0.options.wal_id, sequence, version_min })
     }
 

@@ -34,7 +34,7 @@ impl<D: Disk> Store<D> {
     /// Returns the shard written least recently among those whose snapshot is due.
     pub(super) fn coldest_shard(&self, now_ns: u64) -> Option<Rc<Shard<D>>> {
         let pinning_shard = self.shard_pinning_wal();
-        let due = self.0.work_list.filter_map(|shard| {
+        let due = self.0.background.work_list.filter_map(|shard| {
             if !shard.needs_snapshot() {
                 return None;
             }
@@ -79,7 +79,7 @@ impl<D: Disk> Store<D> {
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
             times.into_iter().filter(|time| shard.needs_planning() && *time > now_ns).min()
         };
-        self.0.work_list.filter_map(|shard| due(&shard)).into_iter().min()
+        self.0.background.work_list.filter_map(|shard| due(&shard)).into_iter().min()
     }
 
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.

@@ -39,7 +39,7 @@ impl<D: Disk> Store<D> {
         // As with a full compaction, a small amount of new data does not justify rewriting everything.
         let has_enough_rows = cached.rows > rows / FULL_COMPACTION_DIVISOR;
         let is_compacting =
-            inner.compaction.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
+            inner.background.compaction.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
         (1..=FILES_MIN).contains(&file_set.files.len())
             && files().map(|file| file.bytes).sum::<u64>() <= FILE_BYTES_MAX
             && has_enough_rows

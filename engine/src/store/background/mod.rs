@@ -66,7 +66,7 @@ impl<D: Disk> Store<D> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
         }
-        self.0.last_background_signal_count.set(self.0.background_signal.count());
+        self.0.background.last_signal_count.set(self.0.background.signal.count());
         // Leave the caches and files alone. The WAL has everything that the next startup needs.
         if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
@@ -90,8 +90,8 @@ impl<D: Disk> Store<D> {
                 return Ok(Step::More);
             }
         }
-        if now_ns < inner.next_search_ns.get() {
-            return Ok(Step::IdleUntil(inner.next_search_ns.get()));
+        if now_ns < inner.background.next_search_ns.get() {
+            return Ok(Step::IdleUntil(inner.background.next_search_ns.get()));
         }
         if let Some(shard) = self.coldest_shard(now_ns) {
             match self.should_compact_cache(&shard) {
@@ -112,14 +112,14 @@ impl<D: Disk> Store<D> {
         }
         let pause_ns = inner.shards.borrow().len() as u64 / 1_000 * SEARCH_PAUSE_PER_1000_SHARDS_NS;
         if pause_ns > 0 {
-            inner.next_search_ns.set(now_ns.saturating_add(pause_ns));
+            inner.background.next_search_ns.set(now_ns.saturating_add(pause_ns));
         }
         Ok(Step::IdleUntil(self.next_due(now_ns)))
     }
 
     /// Returns the running compaction's shard, bytes read so far, and total input bytes.
     pub fn compaction_progress(&self) -> Option<(ShardId, u64, u64)> {
-        let running = self.0.compaction.borrow();
+        let running = self.0.background.compaction.borrow();
         running
             .as_ref()
             .map(|running| (running.shard.id, running.merge.counts.bytes_read, running.bytes_total))
@@ -129,16 +129,16 @@ impl<D: Disk> Store<D> {
     /// release.
     async fn release_idle_wal(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
-        if inner.wal_written_at_ns.get() == 0 {
+        if inner.background.wal_written_at_ns.get() == 0 {
             // The WAL was last written before the restart, so start the idle timer now.
-            inner.wal_written_at_ns.set(now_ns);
+            inner.background.wal_written_at_ns.set(now_ns);
         }
         let Some(wal) = inner.wal.get().filter(|wal| wal.can_reclaim_space()) else { return Ok(false) };
-        if now_ns < inner.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS) {
+        if now_ns < inner.background.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS) {
             return Ok(false);
         }
         // Avoid an immediate retry if this fails.
-        inner.wal_written_at_ns.set(now_ns);
+        inner.background.wal_written_at_ns.set(now_ns);
         match wal.reclaim_space().await {
             Ok(()) | Err(Error::DiskFull { .. }) => Ok(true),
             Err(error) if error.is_failed_removal() => self.schedule_removal_retry(error).map(|()| true),
@@ -149,7 +149,7 @@ impl<D: Disk> Store<D> {
     /// Waits until background work becomes available ahead of the time that the last step returned.
     pub async fn wait_for_background_work(&self) {
         // Include signals raised during the last step, which may have arrived after it checked for work.
-        self.0.background_signal.wait_after(self.0.last_background_signal_count.get()).await;
+        self.0.background.signal.wait_after(self.0.background.last_signal_count.get()).await;
     }
 
     /// Returns whether memory use or the WAL size requires a snapshot.
@@ -171,7 +171,7 @@ impl<D: Disk> Store<D> {
     /// blocked or the index pool or WAL is nearly full.
     fn is_under_pressure(&self) -> bool {
         let inner = &*self.0;
-        inner.capacity_waiters.get() > 0
+        inner.commit.capacity_waiters.get() > 0
             || inner.pools.index.used() >= inner.pools.index.max() / 4 * 3
             || inner.wal.get().is_some_and(|wal| {
                 wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0
@@ -281,13 +281,13 @@ impl<D: Disk> Store<D> {
         stats.snapshot_rows += meta.map_or(0, |meta| meta.rows);
         stats.snapshot_bytes += meta.map_or(0, |meta| meta.bytes);
         drop(stats);
-        inner.capacity_freed.raise();
+        inner.commit.capacity_freed.raise();
         Ok(())
     }
 
     /// Allocates the shard's next file ID, skipping the ID that a running compaction is writing.
     pub(super) fn allocate_file_id(&self, shard: &Shard<D>, manifest: &mut Manifest) -> u64 {
-        let running = self.0.compaction.borrow();
+        let running = self.0.background.compaction.borrow();
         let reserved =
             running.as_ref().filter(|running| running.shard.id == shard.id).map_or(0, |running| running.id);
         let id = manifest.next_file.max(reserved + 1);
@@ -298,14 +298,14 @@ impl<D: Disk> Store<D> {
     /// Advances the running compaction. Returns false if there is none.
     async fn compaction_step(&self, budget_bytes: u64) -> Result<bool> {
         let inner = &*self.0;
-        let running = inner.compaction.borrow_mut().take();
+        let running = inner.background.compaction.borrow_mut().take();
         let Some(mut running) = running else { return Ok(false) };
-        inner.is_compacting.set(true);
+        inner.background.is_compacting.set(true);
         let step_result = running.merge.step(budget_bytes, &inner.yield_budget).await;
-        inner.is_compacting.set(false);
+        inner.background.is_compacting.set(false);
         match step_result {
             Ok(true) => {
-                *inner.compaction.borrow_mut() = Some(running);
+                *inner.background.compaction.borrow_mut() = Some(running);
                 Ok(true)
             }
             Ok(false) => {
@@ -384,7 +384,8 @@ impl<D: Disk> Store<D> {
     /// Starts a compaction of the first shard that needs one. Returns false if none does.
     async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
-        let mut candidates = inner.work_list.filter_map(|shard| shard.needs_planning().then_some(shard));
+        let mut candidates =
+            inner.background.work_list.filter_map(|shard| shard.needs_planning().then_some(shard));
         candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
             inner.yield_budget.consume(PLANNING_COST_NS).await;
@@ -449,7 +450,7 @@ impl<D: Disk> Store<D> {
             shard.set_needs_planning(false);
             inner.stats.borrow_mut().compaction_errors += 1;
         })?;
-        *inner.compaction.borrow_mut() = Some(RunningCompaction {
+        *inner.background.compaction.borrow_mut() = Some(RunningCompaction {
             shard: shard.clone(),
             merge,
             bytes_total,
@@ -465,7 +466,7 @@ impl<D: Disk> Store<D> {
     fn next_due(&self, now_ns: u64) -> u64 {
         let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold_time(now_ns).unwrap_or(u64::MAX));
         if self.0.wal.get().is_some_and(|wal| wal.can_reclaim_space()) {
-            due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
+            due = due.min(self.0.background.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
         }
         self.scrub_due().into_iter().chain(self.removal_due(now_ns)).fold(due, u64::min).max(now_ns + 1)
     }

@@ -1,15 +1,59 @@
-//! The state of the running compaction, kept between calls to `Store::background_step`.
+//! The state of the background task, kept between calls to `Store::background_step`.
 
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 
 use crate::compact::merge::Merge;
 use crate::disk::Disk;
-use crate::model::Version;
+use crate::error::Result;
+use crate::model::{ShardId, Version};
 use crate::shard::Shard;
+use crate::shard::work_list::WorkList;
+use crate::task::Signal;
+
+pub(in crate::store) struct BackgroundState<D: Disk> {
+    /// Wakes the background task.
+    pub signal: Signal,
+    /// The count of `signal` when the last call to `Store::background_step` began.
+    pub(super) last_signal_count: Cell<u64>,
+    pub work_list: Rc<WorkList<D>>,
+    /// The earliest time for the next search for idle shards and compactions.
+    pub(super) next_search_ns: Cell<u64>,
+    /// When this core's WAL was last written.
+    pub wal_written_at_ns: Cell<u64>,
+    pub(super) compaction: RefCell<Option<RunningCompaction<D>>>,
+    /// True while the background task has taken the value out of `compaction` to work on it.
+    pub(super) is_compacting: Cell<bool>,
+}
+
+impl<D: Disk> BackgroundState<D> {
+    pub(crate) fn new(work_list: Rc<WorkList<D>>) -> Self {
+        Self {
+            signal: Signal::new(),
+            last_signal_count: Cell::new(0),
+            work_list,
+            next_search_ns: Cell::new(0),
+            wal_written_at_ns: Cell::new(0),
+            compaction: RefCell::new(None),
+            is_compacting: Cell::new(false),
+        }
+    }
+
+    pub(crate) fn has_compaction(&self) -> bool {
+        self.is_compacting.get() || self.compaction.borrow().is_some()
+    }
+
+    /// Abandons the running compaction if it is of `shard`, or of any shard if that is `None`.
+    pub(crate) async fn cancel_compaction(&self, shard: Option<ShardId>) -> Result<()> {
+        let running = self.compaction.borrow_mut().take_if(|it| shard.is_none_or(|id| it.shard.id == id));
+        let Some(running) = running else { return Ok(()) };
+        running.merge.abandon().await
+    }
+}
 
 /// A compaction in progress.
-pub(in crate::store) struct RunningCompaction<D: Disk> {
+pub(super) struct RunningCompaction<D: Disk> {
     pub shard: Rc<Shard<D>>,
     pub merge: Merge<D>,
     /// Total size of the input files.

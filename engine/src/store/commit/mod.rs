@@ -75,7 +75,7 @@ impl<D: Disk> Store<D> {
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
         let reservation = self.reserve_capacity(pool_bytes(&writes)).inspect_err(|_| {
             inner.stats.borrow_mut().writes_rejected += 1;
-            inner.background_signal.raise();
+            inner.background.signal.raise();
         })?;
         let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
@@ -135,14 +135,14 @@ impl<D: Disk> Store<D> {
         if has_capacity() {
             return;
         }
-        let _waiting = CapacityWaiter::new(&inner.capacity_waiters);
+        let _waiting = CapacityWaiter::new(&inner.commit.capacity_waiters);
         loop {
-            let seen = inner.capacity_freed.count();
+            let seen = inner.commit.capacity_freed.count();
             if has_capacity() {
                 return;
             }
-            inner.background_signal.raise();
-            inner.capacity_freed.wait_after(seen).await;
+            inner.background.signal.raise();
+            inner.commit.capacity_freed.wait_after(seen).await;
         }
     }
 
@@ -165,13 +165,13 @@ impl<D: Disk> Store<D> {
         reservation: Option<Reservation>,
     ) -> Result<()> {
         let completion = Rc::new(Completion::default());
-        self.0.queue.borrow_mut().push_back(PendingCommit {
+        self.0.commit.queue.borrow_mut().push_back(PendingCommit {
             work,
             bytes,
             reservation,
             completion: completion.clone(),
         });
-        self.0.queued.raise();
+        self.0.commit.queued.raise();
         completion.done.until(|| completion.result.borrow().is_some()).await;
         let result = completion.result.borrow_mut().take();
         result.unwrap_or(Err(Error::Closed))
@@ -192,25 +192,25 @@ impl<D: Disk> Store<D> {
     }
 
     async fn commit_groups(&self) {
-        let inner = &*self.0;
+        let state = &self.0.commit;
         loop {
-            inner.queued.until(|| !inner.queue.borrow().is_empty() || inner.is_closed.get()).await;
+            state.queued.until(|| !state.queue.borrow().is_empty() || self.0.is_closed.get()).await;
             let group = self.take_group();
             if group.is_empty() {
                 return;
             }
-            inner.is_committing.set(true);
-            inner.committing.set(version_min(group.iter()));
+            state.is_committing.set(true);
+            state.committing.set(version_min(group.iter()));
             self.commit(group).await;
-            inner.committing.set(None);
-            inner.is_committing.set(false);
-            inner.committed.raise();
+            state.committing.set(None);
+            state.is_committing.set(false);
+            state.committed.raise();
         }
     }
 
     /// Dequeues the operations for the next WAL record: up to `COMMIT_BYTES_MAX`, or one larger operation.
     fn take_group(&self) -> Vec<PendingCommit> {
-        let mut queue = self.0.queue.borrow_mut();
+        let mut queue = self.0.commit.queue.borrow_mut();
         let mut group: Vec<PendingCommit> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = queue.front() {
@@ -232,7 +232,7 @@ impl<D: Disk> Store<D> {
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
             Some(wal) => {
-                wal.expect_append(group.iter().map(PendingCommit::bytes).sum(), inner.latest_time_ns.get());
+                wal.expect_append(group.iter().map(|it| it.bytes as u64).sum(), inner.latest_time_ns.get());
                 self.stop_on_write_error(wal.append(&entries).await)
             }
             None => Err(Error::Closed),
@@ -240,8 +240,8 @@ impl<D: Disk> Store<D> {
         drop(entries);
         match appended {
             Ok(sequence) => {
-                inner.wal_written_at_ns.set(inner.latest_time_ns.get());
-                inner.applying.set(Some((sequence, inner.committing.get())));
+                inner.background.wal_written_at_ns.set(inner.latest_time_ns.get());
+                inner.commit.applying.set(Some((sequence, inner.commit.committing.get())));
                 let last = group.len() - 1;
                 for (at, pending) in group.into_iter().enumerate() {
                     self.apply(pending, sequence, at == last).await;
@@ -249,7 +249,7 @@ impl<D: Disk> Store<D> {
             }
             Err(error) => {
                 // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
-                inner.background_signal.raise();
+                inner.background.signal.raise();
                 for pending in group {
                     pending.completion.complete(Err(error.clone()));
                 }
@@ -294,11 +294,11 @@ impl<D: Disk> Store<D> {
             }
         }
         if is_last {
-            inner.applying.set(None);
+            inner.commit.applying.set(None);
         }
         drop(pending.reservation);
         // The rows may use less memory in the cache than was reserved for them.
-        inner.capacity_freed.raise();
+        inner.commit.capacity_freed.raise();
         // Rows that a cache rejected must not be acknowledged, even though they are in the WAL. A replay may
         // restore them, as it may for any failed write.
         pending.completion.complete(match (replay_error, rows_rejected) {
@@ -308,7 +308,7 @@ impl<D: Disk> Store<D> {
         });
         // The background task may be in a long idle sleep, and it now has work to schedule.
         if is_shard_newly_dirty || rows_rejected > 0 || self.is_snapshot_due() {
-            inner.background_signal.raise();
+            inner.background.signal.raise();
         }
         // Applying a batch can take a millisecond, so let other tasks run.
         yield_now().await;

@@ -1,6 +1,7 @@
-//! The entries of the commit queue.
+//! The commit queue and the progress of the commit loop.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::compact::tombstone::Tombstone;
@@ -11,8 +12,47 @@ use crate::store::ShardWrite;
 use crate::task::Signal;
 use crate::wal::Entry;
 
+#[derive(Default)]
+pub(in crate::store) struct CommitState {
+    /// Writes and deletes waiting to be appended to the WAL, in arrival order.
+    pub(super) queue: RefCell<VecDeque<PendingCommit>>,
+    /// Raised when an operation is added to `queue`, and on close.
+    pub queued: Signal,
+    /// True while the commit loop holds requests that it has not completed.
+    pub(super) is_committing: Cell<bool>,
+    /// The lowest version among the operations that the commit loop holds.
+    pub(super) committing: Cell<Option<Version>>,
+    /// Raised after each group commit, whether or not it succeeded.
+    pub(super) committed: Signal,
+    /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
+    /// record may be partly applied.
+    pub applying: Cell<Option<(u64, Option<Version>)>>,
+    /// Raised when memory may have been returned to the write pool or the index pool.
+    pub capacity_freed: Signal,
+    /// Number of writes waiting for `capacity_freed`.
+    pub capacity_waiters: Cell<usize>,
+}
+
+impl CommitState {
+    /// Waits until every queued operation has completed.
+    pub(crate) async fn wait_until_idle(&self) {
+        self.committed.until(|| self.queue.borrow().is_empty() && !self.is_committing.get()).await;
+    }
+
+    /// Returns the lowest version among the operations that are queued or being committed.
+    pub(crate) fn version_min(&self) -> Option<Version> {
+        version_min(self.queue.borrow().iter()).into_iter().chain(self.committing.get()).min()
+    }
+
+    /// Returns the number of queued operations and their size in bytes.
+    pub(crate) fn queue_size(&self) -> (u64, u64) {
+        let queue = self.queue.borrow();
+        (queue.len() as u64, queue.iter().map(|pending| pending.bytes as u64).sum())
+    }
+}
+
 /// A write or delete queued for the commit loop.
-pub(in crate::store) struct PendingCommit {
+pub(super) struct PendingCommit {
     pub work: CommitOperation,
     /// Size of the operation's WAL entries, excluding their headers.
     pub bytes: usize,
@@ -26,14 +66,8 @@ pub(in crate::store) enum CommitOperation {
     Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
 }
 
-impl PendingCommit {
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes as u64
-    }
-}
-
 /// Returns the lowest version among writes and deletes.
-pub(in crate::store) fn version_min<'a>(commits: impl Iterator<Item = &'a PendingCommit>) -> Option<Version> {
+pub(super) fn version_min<'a>(commits: impl Iterator<Item = &'a PendingCommit>) -> Option<Version> {
     let operation_version = |work: &CommitOperation| match work {
         CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
@@ -43,13 +77,13 @@ pub(in crate::store) fn version_min<'a>(commits: impl Iterator<Item = &'a Pendin
 
 /// Passes the result of a commit from the commit loop to the waiting caller.
 #[derive(Default)]
-pub(in crate::store) struct Completion {
+pub(super) struct Completion {
     pub result: RefCell<Option<Result<()>>>,
     pub done: Signal,
 }
 
 impl Completion {
-    pub(crate) fn complete(&self, result: Result<()>) {
+    pub(super) fn complete(&self, result: Result<()>) {
         *self.result.borrow_mut() = Some(result);
         self.done.raise();
     }
@@ -57,7 +91,7 @@ impl Completion {
 
 impl CommitOperation {
     /// Appends this operation's WAL entries to `entries`.
-    pub(crate) fn append_wal_entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
+    pub(super) fn append_wal_entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
             Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
                 shard: write.shard,

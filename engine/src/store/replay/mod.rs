@@ -50,7 +50,7 @@ pub enum EntryKind {
 }
 
 /// Returns the kind and body of an entry.
-pub(super) fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
+fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
     match entry {
         Entry::Write { batch, .. } => (EntryKind::Write, batch),
         Entry::Delete { body, .. } => (EntryKind::Delete, body),
@@ -76,10 +76,10 @@ impl<D: Disk> Store<D> {
                 wal.mark_snapshotted(shard.id, file_set.manifest.replayed_up_to(local_wal_id));
             }
         }
-        for (shard, sequence) in inner.obsolete_entries.take() {
+        for (shard, sequence) in inner.replay.obsolete_entries.take() {
             wal.mark_snapshotted(shard, sequence);
         }
-        *inner.foreign_shards.borrow_mut() = foreign.iter().map(|entry| entry.shard.shard).collect();
+        *inner.replay.foreign_shards.borrow_mut() = foreign.iter().map(|entry| entry.shard.shard).collect();
         let _ = inner.wal.set(wal);
         let orphan_ids: Vec<u64> =
             inner.options.wal_ids_replayed.iter().copied().filter(|wal_id| *wal_id != local_wal_id).collect();
@@ -92,7 +92,7 @@ impl<D: Disk> Store<D> {
         for wal_id in orphan_ids {
             let replay = self.read_wal(wal_id, &mut foreign, None).await?;
             self.record_replay(wal_id, replay.report());
-            inner.orphan_wals.borrow_mut().push(OrphanWal { wal_id, replay });
+            inner.replay.orphan_wals.borrow_mut().push(OrphanWal { wal_id, replay });
         }
         // Entries from orphaned WALs are not in this core's WAL, so a snapshot must make them durable.
         self.snapshot_adopted().await?;
@@ -100,6 +100,16 @@ impl<D: Disk> Store<D> {
             self.release_foreign().await?;
         }
         Ok(foreign)
+    }
+
+    /// Returns the result of replaying each WAL at startup, including any corruption found.
+    pub fn replays(&self) -> Vec<ReplayedWal> {
+        self.0.replay.results.borrow().clone()
+    }
+
+    /// Returns the highest hybrid logical clock (HLC) timestamp in the WALs replayed at startup.
+    pub fn max_replayed_hlc(&self) -> u64 {
+        self.0.replay.max_hlc.get()
     }
 
     /// Loads all manifests concurrently. Replay would otherwise load them one at a time.
@@ -121,7 +131,7 @@ impl<D: Disk> Store<D> {
         let mut stats = inner.stats.borrow_mut();
         stats.wal_records_replayed += report.records;
         stats.wal_corruptions += report.corruptions.len() as u64 + report.corruptions_unlisted;
-        inner.replays.borrow_mut().push(ReplayedWal { wal_id, report: report.clone() });
+        inner.replay.results.borrow_mut().push(ReplayedWal { wal_id, report: report.clone() });
     }
 
     /// Reads one WAL to its end. If `unflushed` is given, entries for this core's shards are counted there
@@ -146,7 +156,7 @@ impl<D: Disk> Store<D> {
                 inner.stats.borrow_mut().wal_entries_replayed += 1;
                 if let Entry::Write { batch, .. } = entry {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
-                    inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
+                    inner.replay.max_hlc.set(inner.replay.max_hlc.get().max(hlc));
                 }
                 match (inner.options.placement)(shard) {
                     Placement::Here => {
@@ -166,7 +176,7 @@ impl<D: Disk> Store<D> {
                         foreign.push(ForeignEntry { shard, wal_id, sequence, kind, body: body.to_vec() });
                     }
                     Placement::Gone if wal_id == inner.options.wal_id => {
-                        inner.obsolete_entries.borrow_mut().push((shard.shard, sequence));
+                        inner.replay.obsolete_entries.borrow_mut().push((shard.shard, sequence));
                     }
                     Placement::Gone => {}
                 }
@@ -182,7 +192,7 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether an entry must be replayed, which is the case if its shard still exists and the shard's
     /// files do not contain it.
-    pub(super) async fn needs_replay(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
+    async fn needs_replay(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
         if self.0.dropped_shards.borrow().contains(&shard.shard) {
             return Ok(false);
         }
@@ -201,7 +211,7 @@ impl<D: Disk> Store<D> {
 
     /// Applies one entry unless the shard's files already contain it. Returns `body` so that the caller can
     /// reuse the buffer.
-    pub(super) async fn replay_entry(
+    async fn replay_entry(
         &self,
         shard: ShardRef,
         kind: EntryKind,
@@ -229,7 +239,7 @@ impl<D: Disk> Store<D> {
                 // Batches are type-checked before they are logged, so this normally removes nothing. Only
                 // WALs from earlier releases still contain rejected rows.
                 if !batch.are_types_checked() {
-                    inner.has_replayed_unchecked.set(true);
+                    inner.replay.has_unchecked.set(true);
                 }
                 inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
                 // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
@@ -266,7 +276,7 @@ impl<D: Disk> Store<D> {
     /// the caches.
     ///
     /// Call this only between records. A manifest can only mark whole records as flushed.
-    pub(super) async fn snapshot_while_over_limit(&self) -> Result<()> {
+    async fn snapshot_while_over_limit(&self) -> Result<()> {
         let inner = &*self.0;
         let bytes_max = inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2;
         while inner.cache_size.get().row_bytes > bytes_max {
@@ -340,13 +350,13 @@ impl<D: Disk> Store<D> {
     /// after all owning cores have adopted their entries.
     pub async fn release_foreign(&self) -> Result<()> {
         let inner = &*self.0;
-        let shards: Vec<ShardId> = inner.foreign_shards.take();
+        let shards: Vec<ShardId> = inner.replay.foreign_shards.take();
         if let Some(wal) = inner.wal.get() {
             for shard in shards {
                 wal.forget_shard(shard);
             }
         }
-        let orphans: Vec<_> = inner.orphan_wals.borrow_mut().drain(..).collect();
+        let orphans: Vec<_> = inner.replay.orphan_wals.borrow_mut().drain(..).collect();
         for orphan in orphans {
             let highest_flushed = self.highest_flushed_sequence(orphan.wal_id).await?;
             orphan.replay.retire(highest_flushed).await?;

@@ -1,13 +1,50 @@
 //! The results of replaying the WALs at startup, and the durable writes that have yet to reach the caches.
 
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use crate::disk::Disk;
 use crate::error::Error;
 use crate::journal::ReplayReport;
+use crate::model::ShardId;
 use crate::store::ShardWrite;
+use crate::task::Signal;
 use crate::wal::WalReplay;
+
+pub(in crate::store) struct ReplayState<D: Disk> {
+    pub unapplied: RefCell<UnappliedWrites>,
+    /// Raised when all unapplied writes have reached the caches.
+    pub finished: Signal,
+    /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
+    /// replay.
+    pub(super) obsolete_entries: RefCell<Vec<(ShardId, u64)>>,
+    /// WALs of cores that no longer exist, replayed but not yet emptied.
+    pub(super) orphan_wals: RefCell<Vec<OrphanWal<D>>>,
+    /// Shards that have entries in this core's WAL but are now owned by another core.
+    pub(super) foreign_shards: RefCell<Vec<ShardId>>,
+    /// The highest hybrid logical clock timestamp in the WALs replayed at startup.
+    pub(super) max_hlc: Cell<u64>,
+    /// Whether a replayed batch came from an earlier release, so that its rows depend on the field types.
+    pub has_unchecked: Cell<bool>,
+    /// One result for each WAL replayed at startup.
+    pub(super) results: RefCell<Vec<ReplayedWal>>,
+}
+
+impl<D: Disk> Default for ReplayState<D> {
+    fn default() -> Self {
+        Self {
+            unapplied: RefCell::default(),
+            finished: Signal::new(),
+            obsolete_entries: RefCell::default(),
+            orphan_wals: RefCell::default(),
+            foreign_shards: RefCell::default(),
+            max_hlc: Cell::new(0),
+            has_unchecked: Cell::new(false),
+            results: RefCell::default(),
+        }
+    }
+}
 
 /// The result of replaying one WAL at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,14 +55,14 @@ pub struct ReplayedWal {
 }
 
 /// The fully replayed WAL of a core that no longer exists.
-pub(in crate::store) struct OrphanWal<D: Disk> {
+pub(super) struct OrphanWal<D: Disk> {
     pub wal_id: u64,
     pub replay: WalReplay<D>,
 }
 
 /// Summarizes the entries in this core's WAL that are not yet in TSM files.
 #[derive(Debug, Default)]
-pub(in crate::store) struct UnflushedEntries {
+pub(super) struct UnflushedEntries {
     /// The sequence numbers of the first and last WAL records that contain an unflushed entry.
     pub sequences: Option<RangeInclusive<u64>>,
     /// Number of records read since the start of `sequences`, including records after its end.
@@ -39,7 +76,7 @@ pub(in crate::store) struct UnflushedEntries {
 }
 
 /// A durable write that is waiting to be applied to the cache.
-pub(in crate::store) struct DeferredWrite {
+pub(super) struct DeferredWrite {
     pub write: ShardWrite,
     pub sequence: u64,
 }
@@ -47,12 +84,12 @@ pub(in crate::store) struct DeferredWrite {
 /// Durable writes that have not been applied to the caches since startup.
 #[derive(Default)]
 pub(in crate::store) struct UnappliedWrites {
-    pub unflushed: UnflushedEntries,
+    pub(super) unflushed: UnflushedEntries,
     /// True until all unapplied writes have reached the caches.
     pub is_pending: bool,
     /// Writes that arrived after startup. They are applied after `unflushed`.
-    pub deferred_writes: VecDeque<DeferredWrite>,
-    pub deferred_bytes: u64,
+    pub(super) deferred_writes: VecDeque<DeferredWrite>,
+    pub(super) deferred_bytes: u64,
     /// The error that prevented the WAL entries from being applied.
     pub error: Option<Error>,
 }
@@ -78,11 +115,6 @@ impl UnflushedEntries {
 }
 
 impl UnappliedWrites {
-    /// Returns whether any entries or writes are waiting to be applied.
-    pub(crate) fn is_pending(&self) -> bool {
-        self.is_pending
-    }
-
     /// Returns the bytes waiting to be applied, both in the WAL and in memory.
     pub(crate) fn bytes(&self) -> u64 {
         self.unflushed.bytes + self.deferred_bytes

@@ -28,7 +28,7 @@ const POOL_DIVISOR: u64 = 4;
 impl<D: Disk> Store<D> {
     /// Defers the unflushed entries until [`finish_wal_replay`](Self::finish_wal_replay) is called.
     pub(super) fn defer_replay(&self, unflushed: UnflushedEntries) {
-        let mut unapplied = self.0.unapplied.borrow_mut();
+        let mut unapplied = self.0.replay.unapplied.borrow_mut();
         unapplied.is_pending = unflushed.sequences.is_some();
         unapplied.unflushed = unflushed;
     }
@@ -37,9 +37,9 @@ impl<D: Disk> Store<D> {
     /// to the caches. The caller must not hold `shard_files_lock`.
     pub(in crate::store) async fn wait_for_wal_replay(&self) -> Result<()> {
         let inner = &*self.0;
-        let is_done = || !inner.unapplied.borrow().is_pending || inner.is_closed.get();
-        inner.wal_replayed.until(is_done).await;
-        let unapplied = inner.unapplied.borrow();
+        let is_done = || !inner.replay.unapplied.borrow().is_pending || inner.is_closed.get();
+        inner.replay.finished.until(is_done).await;
+        let unapplied = inner.replay.unapplied.borrow();
         match &unapplied.error {
             Some(error) => Err(error.clone()),
             None if unapplied.is_pending => Err(Error::Closed),
@@ -51,7 +51,7 @@ impl<D: Disk> Store<D> {
     /// and the caller must wait for the replay to finish.
     pub(in crate::store) fn should_defer_writes(&self) -> bool {
         let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
-        let unapplied = self.0.unapplied.borrow();
+        let unapplied = self.0.replay.unapplied.borrow();
         unapplied.is_pending && unapplied.error.is_none() && unapplied.deferred_bytes <= bytes_max
     }
 
@@ -59,7 +59,7 @@ impl<D: Disk> Store<D> {
     pub(in crate::store) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
-        let mut unapplied = self.0.unapplied.borrow_mut();
+        let mut unapplied = self.0.replay.unapplied.borrow_mut();
         unapplied.deferred_bytes += bytes;
         unapplied.deferred_writes.push_back(DeferredWrite { write, sequence });
     }
@@ -70,28 +70,28 @@ impl<D: Disk> Store<D> {
     /// Not cancellation safe.
     pub(in crate::store) async fn finish_wal_replay(&self) {
         let inner = &*self.0;
-        let records = inner.unapplied.borrow().unflushed.records;
-        let Some(sequences) = inner.unapplied.borrow_mut().unflushed.sequences.take() else { return };
+        let records = inner.replay.unapplied.borrow().unflushed.records;
+        let Some(sequences) = inner.replay.unapplied.borrow_mut().unflushed.sequences.take() else { return };
         if let Err(error) = self.apply_unflushed(sequences, records).await {
             // These rows were acknowledged, so queries must fail rather than return results without them. A
             // restart either recovers the rows or reports the loss.
             self.set_read_only(&error);
-            inner.unapplied.borrow_mut().error = Some(error);
+            inner.replay.unapplied.borrow_mut().error = Some(error);
         }
         while let Some(DeferredWrite { write, sequence }) = self.pop_deferred_write() {
             self.apply_write(write, sequence);
             yield_now().await;
         }
-        let mut unapplied = inner.unapplied.borrow_mut();
+        let mut unapplied = inner.replay.unapplied.borrow_mut();
         unapplied.unflushed = UnflushedEntries::default();
         unapplied.is_pending = false;
         drop(unapplied);
-        inner.wal_replayed.raise();
-        inner.background_signal.raise();
+        inner.replay.finished.raise();
+        inner.background.signal.raise();
     }
 
     fn pop_deferred_write(&self) -> Option<DeferredWrite> {
-        let mut unapplied = self.0.unapplied.borrow_mut();
+        let mut unapplied = self.0.replay.unapplied.borrow_mut();
         let next = unapplied.deferred_writes.pop_front()?;
         let bytes = next.write.batch.as_bytes().len() as u64;
         unapplied.deferred_bytes -= bytes;
@@ -122,7 +122,7 @@ impl<D: Disk> Store<D> {
                     continue;
                 }
                 let (kind, body) = super::kind_and_body(entry);
-                inner.unapplied.borrow_mut().unflushed.remove_entry(body.len());
+                inner.replay.unapplied.borrow_mut().unflushed.remove_entry(body.len());
                 buffer.clear();
                 buffer.extend_from_slice(body);
                 buffer = self.replay_entry(shard, kind, buffer, wal_id, sequence).await?;
