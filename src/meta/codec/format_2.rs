@@ -1,6 +1,4 @@
 //! Decodes metadata from releases without clustering, in which a shard only has a list of node ids.
-//!
-//! Format 1 is format 2 without the last field, the continuous query runs.
 
 use std::sync::Arc;
 
@@ -243,13 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn format_1_has_no_continuous_query_runs() {
+    fn format_2_is_the_oldest_that_decodes() {
         let mut meta = ClusterMeta::default();
         apply(&mut meta, &Command::Bootstrap { cluster_id: 7 }).expect("failed to apply the command");
-        // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero.
-        assert_eq!(decode_meta(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(meta.clone()));
+        // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero; no runs.
         assert_eq!(decode_meta(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(meta));
-        assert!(decode_meta(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert!(decode_meta(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]).is_err());
     }
 
     #[test]

@@ -18,12 +18,11 @@ use super::data::*;
 
 pub use tidemark_engine::model::binary::Malformed;
 
-/// Current format version. Format 1 has no continuous query runs. Formats 1 and 2 have no Raft members and no
+/// Current format version. Format 2, the first that was released, has no Raft members and no
 /// `ShardOwner::slot`, which selects the core that holds a replica. Format 3 has no [`Additions`].
 pub const FORMAT: u8 = 4;
 const FORMAT_WITHOUT_ADDITIONS: u8 = 3;
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
-const FORMAT_WITHOUT_RUNS: u8 = 1;
 
 pub fn encode_command(command: &Command) -> Vec<u8> {
     binary::encode(command)
@@ -85,10 +84,6 @@ pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
         }
         FORMAT_WITHOUT_ADDITIONS => binary::decode_exact(rest),
         FORMAT_WITHOUT_SLOTS => binary::decode_exact::<format_2::State>(rest).map(ClusterMeta::from),
-        FORMAT_WITHOUT_RUNS => {
-            // Append an empty list of runs to get format 2.
-            binary::decode_exact::<format_2::State>(&[rest, &[0]].concat()).map(ClusterMeta::from)
-        }
         _ => Err(Malformed("unknown metadata format")),
     }
 }
