@@ -1,7 +1,7 @@
 """Converts the JSON lines of a comparison run to Markdown.
 
-`table.py LINES` prints all results. `table.py LINES README` also writes the results that have a goal into
-README, between the BEGIN and END markers.
+`table.py LINES` prints all results. `table.py LINES --goals` also compares them with their goals, which
+needs a run of every workload on every server.
 """
 
 import json
@@ -51,7 +51,6 @@ LOADS = [
     ("the same series again, settled", "Cardinality 1000000 x 5", 1, SETTLED, 1.0),
 ]
 SERVERS = {"tidemark": "Tidemark", "victoria": "VictoriaMetrics", "influxd": "influxd"}
-BEGIN, END = "<!-- scripts/compare writes what follows -->\n", "<!-- to here -->\n"
 
 
 def machine() -> str:
@@ -118,7 +117,7 @@ def speedup_goal(query: str, influxd_ms: float) -> int | str:
 
 
 def with_goals(loads: list[Result], queries: QueryResults) -> str:
-    text = machine() + "\n\n" + head("CPU seconds per million values", "goal", *SERVERS.values())
+    text = "\n## Goals\n\n" + head("CPU seconds per million values", "goal", *SERVERS.values())
     for title, name, which, metric, goal in LOADS:
         runs = {
             server: [load for load in loads if (load["load"], load["server"]) == (name, server)]
@@ -139,17 +138,11 @@ def with_goals(loads: list[Result], queries: QueryResults) -> str:
     return text
 
 
-def replace_section(page: Path, begin: str, text: str) -> None:
-    """Replaces the text between the marker `begin` and the next END marker."""
-    before, rest = page.read_text("utf-8").split(begin)
-    page.write_text(before + begin + text + END + rest.split(END, 1)[1], "utf-8")
-
-
 def main() -> None:
     loads, queries = read(sys.argv[1])
     print(full_report(loads, queries), end="")
-    if len(sys.argv) > 2:
-        replace_section(Path(sys.argv[2]), BEGIN, with_goals(loads, queries))
+    if "--goals" in sys.argv[2:]:
+        print(with_goals(loads, queries), end="")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,72 @@
+"""Writes the README's figures from the reports in bench/results, which are their only source."""
+
+import argparse
+import sys
+from pathlib import Path
+
+from table import row, short
+
+RESULTS = Path(__file__).resolve().parent / "results"
+README = RESULTS.parent.parent / "README.md"
+BEGIN, END = "<!-- bench/headline.py writes what follows -->\n", "<!-- to here -->\n"
+SERVERS = {"tidemark": "Tidemark", "victoria": "VictoriaMetrics", "influxd": "InfluxDB"}
+# Each of these maps a name in a report to its title in the README.
+INGEST = {
+    "CPU s per million values, settled": (
+        "Ingest from 4,000 hosts: CPU seconds per million values, including compaction"
+    ),
+    "peak RSS, MiB": "The same load: peak memory, MiB",
+    "disk bytes per value": "The same load: bytes on disk per value",
+}
+QUERIES = {
+    "single-groupby-1-1-1": "Query one field of one host over an hour: median ms",
+    "double-groupby-all": "Query hourly means of ten fields of 100 hosts over 12 hours: median ms",
+}
+FUNCTIONS = {
+    "Speedup over influxd, geometric mean": "Speedup over InfluxDB, geometric mean",
+    "Time relative to DuckDB, geometric mean": "Time relative to DuckDB, geometric mean",
+    "Queries slower than DuckDB": "Queries slower than DuckDB",
+}
+SIZES = {"100 hosts × 25,920 points": "100 hosts", "4,000 hosts × 360 points": "4,000 hosts"}
+
+
+def find_row(report: str, section: str, *key: str) -> dict[str, str]:
+    """Returns the cells, by column heading, of the section's first table row that starts with `key`."""
+    text = (RESULTS / report).read_text("utf-8").partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    for block in text.strip().split("\n\n"):
+        rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in block.splitlines()]
+        for cells in rows:
+            if tuple(cells[: len(key)]) == key:
+                return dict(zip(rows[0], cells, strict=True))
+    sys.exit(f"{RESULTS / report} has no row {key} under {section!r}")
+
+
+def figures() -> str:
+    text = row("Lower is better", *SERVERS.values()) + "|---|--:|--:|--:|\n"
+    loads = [find_row("compare.md", "Ingest", "CpuOnly 4000 x 300", server) for server in SERVERS]
+    for column, title in INGEST.items():
+        text += row(title, *(short(float(load[column])) for load in loads))
+    for query, title in QUERIES.items():
+        latencies = find_row("compare.md", "Queries on CpuOnly 100 x 25920", query)
+        text += row(title, *(short(float(latencies[server].split()[0])) for server in SERVERS))
+    text += "\n" + row("Queries that cover every InfluxQL function", *SIZES.values()) + "|---|--:|--:|\n"
+    for name, title in FUNCTIONS.items():
+        results = (find_row("functions.md", size, name)["Result"] for size in SIZES)
+        text += row(title, *(result.replace("**", "") for result in results))
+    return text
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="only fail if the figures are stale")
+    options = parser.parse_args()
+    before, rest = README.read_text("utf-8").split(BEGIN)
+    current, after = rest.split(END)
+    if not options.check:
+        README.write_text(before + BEGIN + figures() + END + after, "utf-8")
+    elif current != figures():
+        sys.exit("the figures in README.md are stale: run python3 bench/headline.py")
+
+
+if __name__ == "__main__":
+    main()
