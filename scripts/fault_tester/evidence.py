@@ -12,7 +12,7 @@ from .history import Delete, History, Outage, Outcome, Point, Read, Series, Writ
 
 # The delay that G3 and G7 allow, in seconds.
 GUARANTEED_DELAY = 5.0
-# Changes through different nodes are ordered only if they are this far apart (docs/cluster.md).
+# Changes through different nodes are ordered only if they are this far apart (docs/guarantees.md).
 ORDERING_MARGIN = 0.010
 # The clock of a node that starts without peers can be this far ahead (decision 012).
 RESTART_CLOCK_LEAD = 30.0

@@ -1,4 +1,4 @@
-"""The values that a query may return, according to the guarantees in docs/cluster.md. Does no I/O.
+"""The values that a query may return, according to the guarantees in docs/guarantees.md. Does no I/O.
 
 A model describes one measurement that one client changes, one request at a time. A timestamp identifies a
 point. It has exactly one allowed value, unless its last change failed or may still be replicating.

@@ -28,7 +28,7 @@ HISTORICAL_VALUE_BYTES, LIVE_VALUE_BYTES = 1000, 12
 # Points per request.
 WRITE_POINTS, QUERY_POINTS, BULK_POINTS = 10, 100, 2000
 APPENDERS_PER_DATABASE = 2
-# Changes through different nodes are ordered only if they are this many seconds apart (docs/cluster.md).
+# Changes through different nodes are ordered only if this many seconds apart (docs/guarantees.md).
 ORDERING_GAP = 0.01
 
 

@@ -6,7 +6,7 @@
 //!   disk looks the same as a lost one.
 //! - A refusal names the next step, and never advises deleting anything.
 //!
-//! docs/cluster.md has the same table for operators.
+//! docs/internals/startup.md has the same table.
 
 use tidemark_engine::model::NodeId;
 
