@@ -6,7 +6,7 @@
 use std::process::ExitCode;
 
 use tidemark::http::INFLUXDB_VERSION;
-use tidemark::server::{self, RunOptions};
+use tidemark::node::{self, RunOptions};
 use tidemark::{BUILD_BRANCH, BUILD_COMMIT};
 use tidemark_cli::server::{Command, ConfigArgs, Request, RunArgs, config_file};
 use tidemark_cli::{errln, out, outln};
@@ -68,7 +68,7 @@ fn execute(command: Command) -> Result<ExitCode, String> {
 fn run(args: RunArgs) -> Result<(), String> {
     abort_on_panic();
     retain_freed_memory();
-    server::run(&RunOptions {
+    node::run(&RunOptions {
         config: config_file(args.config.as_ref()),
         pidfile: args.pidfile,
         join: args.join,
@@ -91,7 +91,7 @@ fn print_config(args: &ConfigArgs) -> Result<(), String> {
     let message = |error: ConfigError| error.to_string();
     let effective =
         EffectiveConfig::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(message)?;
-    server::validate_config(&effective.config().map_err(message)?)?;
+    node::validate_config(&effective.config().map_err(message)?)?;
     let ignored = effective.ignored_keys();
     if !ignored.is_empty() {
         errln!("these settings have no effect in Tidemark: {}", ignored.join(", "));

@@ -15,13 +15,13 @@ use tidemark::cores::{
     ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, KillOutcome, LatePointsPoll,
     LatePointsReport, MeshEndpoint, NodeHistory, QueryInfo, StatementStats, TaggedStats,
 };
-use tidemark::server::bootstrap::identity::Identity;
-use tidemark::server::bootstrap::join::NodeDescriptor;
-use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, StartedCore, start};
-use tidemark::server::cluster_commands::ClusterCommands;
-use tidemark::server::rpc_dispatch::RpcDispatcher;
-use tidemark::server::services::attach_to_cluster;
-use tidemark::server::{rpc_listener, wals_replayed};
+use tidemark::node::bootstrap::identity::Identity;
+use tidemark::node::bootstrap::join::NodeDescriptor;
+use tidemark::node::bootstrap::open::{BARRIER_COUNT, Disks, StartedCore, start};
+use tidemark::node::cluster_commands::ClusterCommands;
+use tidemark::node::rpc_dispatch::RpcDispatcher;
+use tidemark::node::services::attach_to_cluster;
+use tidemark::node::{rpc_listener, wals_replayed};
 use tidemark::statement::executor::{Executor, RequestContext};
 use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
 use tidemark_config::{Config, EffectiveConfig};

@@ -1,6 +1,6 @@
 //! Enforces the layers of `docs/internals/architecture.md`. Cargo enforces those between crates.
 
-use crate::source::{assert_none, files, product_files};
+use crate::source::{assert_none, files, paths, product_files};
 
 /// The modules of the server crate, lowest layer first. A module may use lower layers only.
 const LAYERS: [&[&str]; 8] = [
@@ -11,7 +11,7 @@ const LAYERS: [&[&str]; 8] = [
     &["statement"],
     &["service"],
     &["http", "input"],
-    &["server"],
+    &["node"],
 ];
 
 /// The paths that may use glommio: the production implementations of the disk, socket and runtime traits.
@@ -46,8 +46,21 @@ fn occurrences(dirs: &[&str], words: &[&str], allowed: &[&str]) -> Vec<String> {
 }
 
 #[test]
+fn every_child_of_src_except_bin_is_a_crate() {
+    let paths = paths();
+    let mut children: Vec<_> = paths
+        .iter()
+        .filter_map(|path| path.strip_prefix("src/")?.split('/').next())
+        .map(str::to_owned)
+        .collect();
+    children.dedup();
+    children.retain(|child| child != "bin" && !paths.contains(&format!("src/{child}/Cargo.toml")));
+    assert_none(&children, "move these children of src/ into a crate");
+}
+
+#[test]
 fn every_server_module_has_a_layer() {
-    let (_, code) = &product_files(&["src/lib.rs"])[0];
+    let (_, code) = &product_files(&["src/server/lib.rs"])[0];
     let modules = code.lines().filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'));
     let missing: Vec<_> = modules.filter(|module| layer(module).is_none()).map(str::to_owned).collect();
     assert_none(&missing, "add these modules to LAYERS");
@@ -56,8 +69,8 @@ fn every_server_module_has_a_layer() {
 #[test]
 fn modules_use_lower_layers_only() {
     let mut violations = Vec::new();
-    for (path, code) in product_files(&["src/"]) {
-        let module = path.split(['/', '.']).nth(1).unwrap_or_default();
+    for (path, code) in product_files(&["src/server/"]) {
+        let module = path.split(['/', '.']).nth(2).unwrap_or_default();
         let Some(own_layer) = layer(module) else { continue };
         if code.contains("crate::{") {
             violations.push(format!("{path}: write one `use crate::module` per module"));

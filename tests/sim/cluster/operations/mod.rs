@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_lite::future::zip;
-use tidemark::server::cluster_commands::ClusterCommands;
+use tidemark::node::cluster_commands::ClusterCommands;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::ClusterMeta;
 

@@ -143,7 +143,7 @@ VA==
         check(VERSION_1, ENCRYPTED, Err("the private key is encrypted"));
         check(&VERSION_1[..200], KEY, Err("invalid PEM: the -----END line is missing"));
         check(&VERSION_1.replace('\n', "\r\n"), &KEY.replace('\n', "\r\n"), Ok(()));
-        let localhost = include_str!("../../../tests/integration/support/localhost.pem");
+        let localhost = include_str!("../../../../tests/integration/support/localhost.pem");
         check(VERSION_1, localhost, Err("the certificate does not match the private key"));
     }
 }

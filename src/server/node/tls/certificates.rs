@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tidemark_config::Config;
 
-use crate::server::tls::{self, InputTls};
+use crate::node::tls::{self, InputTls};
 
 /// A listener's TLS configuration, or `None` if it does not use TLS.
 type Tls = Option<Arc<rustls::ServerConfig>>;

@@ -21,7 +21,7 @@ use super::registrar::RETRY_INTERVAL;
 use super::{BootstrapPeers, Result, error_text};
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::server::bootstrap::identity::Identity;
+use crate::node::bootstrap::identity::Identity;
 
 /// The handler does no I/O, so this only has to cover a handshake with a busy machine.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@
 //! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |
 //!
 //! This layer must not know about statements, client protocols or the write and read coordinators. It
-//! provides RPC handlers, but `server::rpc_dispatch` decides which one serves each method.
+//! provides RPC handlers, but `node::rpc_dispatch` decides which one serves each method.
 
 pub(crate) mod admin;
 pub(crate) mod handoff;

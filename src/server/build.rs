@@ -34,7 +34,7 @@ fn record_commit() {
 
 fn git(arguments: &[&str]) -> Option<String> {
     // A source archive may have been unpacked inside an unrelated repository.
-    if !Path::new("../.git").exists() {
+    if !Path::new("../../.git").exists() {
         return None;
     }
     let output =

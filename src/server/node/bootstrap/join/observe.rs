@@ -13,8 +13,8 @@ use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
 use super::lineage::Lineage;
-use crate::server::bootstrap::identity::Identity;
-use crate::server::bootstrap::wal_link::LABEL_PREFIX;
+use crate::node::bootstrap::identity::Identity;
+use crate::node::bootstrap::wal_link::LABEL_PREFIX;
 
 /// The operator creates this directory in an empty data directory to confirm that the old one is lost.
 pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";

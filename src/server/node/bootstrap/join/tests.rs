@@ -14,7 +14,7 @@ use tidemark_runtime::{LocalFuture, Priority};
 
 use super::*;
 use crate::cluster::{NodeState, Responder, ResponseStream, RpcError, RpcMethod};
-use crate::server::rpc_dispatch::RpcDispatcher;
+use crate::node::rpc_dispatch::RpcDispatcher;
 
 type MetaServiceSlot = Rc<RefCell<Option<Rc<MetaService>>>>;
 

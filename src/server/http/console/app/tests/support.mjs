@@ -9,7 +9,7 @@ import os from 'node:os'
 import path from 'node:path'
 import { chromium } from 'playwright-core'
 
-const BINARY = process.env.TIDEMARK_BINARY ?? path.resolve('../../../../target/debug/tidemarkd')
+const BINARY = process.env.TIDEMARK_BINARY ?? path.resolve('../../../../../target/debug/tidemarkd')
 const CHROMIUM = process.env.CHROMIUM ?? '/usr/bin/chromium'
 const SCREENSHOT_DIR = process.env.TIDEMARK_PICTURES
 /** A directory of built assets to serve instead of the embedded ones, which avoids rebuilding the server. */

@@ -17,7 +17,7 @@ use tidemark_meta::store::recover::former_journal;
 use tidemark_meta::{ClusterMeta, LossCause};
 
 use crate::cores::losses;
-use crate::server::bootstrap::identity::Identity;
+use crate::node::bootstrap::identity::Identity;
 
 /// Holds a journal in which each record is a list of shards. Does not exist if there are none.
 const DIR: &str = "retained-shards";

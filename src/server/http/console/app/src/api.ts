@@ -222,7 +222,7 @@ export function parseExact(json: string) {
   return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
 }
 
-/** The server's analysis of a query. The fields are documented in `src/http/console/parse.rs`. */
+/** The server's analysis of a query. The fields are documented in `src/server/http/console/parse.rs`. */
 export type Parsed = {
   effect: 'read' | 'change' | 'destructive'
   hasSecret: boolean

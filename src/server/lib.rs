@@ -37,4 +37,4 @@ pub mod http;
 mod input;
 
 // Startup, shutdown and the wiring of all other modules.
-pub mod server;
+pub mod node;

@@ -102,9 +102,18 @@ impl Drop for EventWriter {
     fn drop(&mut self) {
         if !self.text.is_empty() {
             let text = String::from_utf8_lossy(&self.text).into_owned();
-            let _ = self.lines.try_send(text);
+            let _ = self.lines.try_send(with_released_target(text));
         }
     }
+}
+
+/// Gives the `node` module its released name, `server`, in the `target` of a JSON line, because log
+/// collectors may filter on it. Other formats have no target. A message cannot match: its quotes are escaped.
+fn with_released_target(line: String) -> String {
+    if !line.starts_with('{') {
+        return line;
+    }
+    line.replace(r#""target":"tidemark::node"#, r#""target":"tidemark::server"#)
 }
 
 #[derive(Clone)]
@@ -161,6 +170,16 @@ pub(crate) fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_lines_keep_their_released_targets() {
+        let line = |target: &str| format!(r#"{{"message":"tidemark::node","target":"{target}"}}"#);
+        let check = |target, expected| assert_eq!(with_released_target(line(target)), line(expected));
+        check("tidemark::node", "tidemark::server");
+        check("tidemark::node::tls::node", "tidemark::server::tls::node");
+        check("tidemark::stats::node", "tidemark::stats::node");
+        check(module_path!(), "tidemark::server::process::log::tests");
+    }
 
     #[test]
     fn drain_writes_all_queued_lines() {

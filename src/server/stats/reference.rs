@@ -20,17 +20,17 @@ const STATISTICS: &str = include_str!("statistics.md");
 
 /// The files that build the statistics of listeners, subscriptions, hinted handoff and databases.
 const STATISTIC_SOURCES: [&str; 5] = [
-    "src/cluster/handoff/mod.rs",
-    "src/cluster/handoff/queue.rs",
-    "src/server/inputs.rs",
-    "src/service/subscriber/mod.rs",
-    "src/stats/shards.rs",
+    "src/server/cluster/handoff/mod.rs",
+    "src/server/cluster/handoff/queue.rs",
+    "src/server/node/inputs.rs",
+    "src/server/service/subscriber/mod.rs",
+    "src/server/stats/shards.rs",
 ];
 
 const INTRODUCTION: &str = "\
 # Metrics
 
-<!-- Generated from src/stats. To update it, run the tests with TIDEMARK_REGENERATE=1. -->
+<!-- Generated from src/server/stats. To update it, run the tests with TIDEMARK_REGENERATE=1. -->
 
 Each node reports its own [Prometheus metrics](#prometheus-metrics) and [statistics](#statistics). Counters
 start at zero when the process starts. [Monitoring](../monitoring.md) says which ones to watch.
@@ -49,7 +49,7 @@ names that end in `_ns_total`.
 ";
 
 fn path(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)
 }
 
 fn read(file: &str) -> String {
@@ -115,7 +115,7 @@ fn documented_statistics_match_the_code() {
         for (field, _) in statistic.values {
             assert!(
                 documented.remove(&(statistic.name, field)),
-                "{}.{field} is missing from src/stats/statistics.md",
+                "{}.{field} is missing from src/server/stats/statistics.md",
                 statistic.name
             );
         }
@@ -133,7 +133,10 @@ fn documented_statistics_match_the_code() {
             && name.chars().all(char::is_alphanumeric)
     };
     for name in names.into_iter().filter(is_camel_case) {
-        assert!(STATISTICS.contains(&format!("`{name}`")), "describe {name} in src/stats/statistics.md");
+        assert!(
+            STATISTICS.contains(&format!("`{name}`")),
+            "describe {name} in src/server/stats/statistics.md"
+        );
     }
 }
 
