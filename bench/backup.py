@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the speed and memory of backup and restore on one node, and the effect of a backup on writes.
 
-Prints one line per result in the format of scripts/measure, and progress to standard error.
+Prints one line per result in the format of bench/measure, and progress to standard error.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 Only some of the groups get a point (--filled), because creating all their files takes minutes. CPU time is
 that of all server processes together. The single node also shows the cost of /debug/vars.
 
-Prints one line per result in the format of scripts/measure, and progress to standard error.
+Prints one line per result in the format of bench/measure, and progress to standard error.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 rest     CPU, disk writes and traffic of an idle cluster with many shard groups, versus one with ten
 rebuild  the time to rebuild a node that lost its data and WAL directories, versus `tidemarkd backup`
 
-Prints one line per result in the format of scripts/measure, and progress to standard error.
+Prints one line per result in the format of bench/measure, and progress to standard error.
 """
 
 import argparse

@@ -3,7 +3,7 @@
 
 Every case (series per request, seconds between requests) gets a fresh server of each kind, and all of them run at
 the same time. The figure is the growth of `write_bytes` in /proc/PID/io over whole intervals, scaled to a day.
-Prints one line per case in the format of scripts/measure.
+Prints one line per case in the format of bench/measure.
 """
 
 import argparse

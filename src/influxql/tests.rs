@@ -27,7 +27,7 @@ fn parameters(json: &serde_json::Value) -> Parameters {
 
 /// Checks that each recorded case produces the same canonical text or error. Requires the conformance data.
 #[test]
-#[ignore = "needs the conformance data: scripts/conformance"]
+#[ignore = "needs the conformance data: scripts/checks/conformance"]
 fn recorded_cases_match_influxdb() {
     let dir = std::env::var("TIDEMARK_CONFORMANCE")
         .expect("TIDEMARK_CONFORMANCE must be set to the data directory");

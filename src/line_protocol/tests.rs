@@ -76,7 +76,7 @@ fn parse(body: &str) -> (Collector, Option<String>) {
 
 /// The inputs come from InfluxDB's own parser tests.
 #[test]
-#[ignore = "needs the conformance data: scripts/conformance"]
+#[ignore = "needs the conformance data: scripts/checks/conformance"]
 fn recorded_inputs_match_influxdb() {
     let dir = std::env::var("TIDEMARK_CONFORMANCE")
         .expect("TIDEMARK_CONFORMANCE must be set to the data directory");

@@ -135,7 +135,7 @@ fn is_unsupported(kind: &str, entry: &Json) -> bool {
 }
 
 #[test]
-#[ignore = "needs the conformance data: scripts/conformance"]
+#[ignore = "needs the conformance data: scripts/checks/conformance"]
 fn server_suite_selects_match_influxdb() {
     let dir = std::env::var("TIDEMARK_CONFORMANCE")
         .expect("TIDEMARK_CONFORMANCE must be set to the data directory");

@@ -1,4 +1,4 @@
-//! Feeds mutated inputs to every parser: `scripts/fuzz [--seconds N] [--seed N] [TARGET…]`.
+//! Feeds mutated inputs to every parser: `scripts/checks/fuzz [--seconds N] [--seed N] [TARGET…]`.
 //!
 //! Each target is a plain function that must return for any input. On a panic, a hook saves the input to a
 //! file and aborts, and `--replay FILE TARGET` runs it again. The mutator is deliberately small so that it
@@ -93,7 +93,7 @@ fn save_failing_input() {
     CURRENT_INPUT.with_borrow(|(name, input)| {
         let file = std::env::temp_dir().join(format!("tidemark-fuzz-{name}-{}", std::process::id()));
         match std::fs::write(&file, input) {
-            Ok(()) => println!("replay with scripts/fuzz --replay {} {name}", file.display()),
+            Ok(()) => println!("replay with scripts/checks/fuzz --replay {} {name}", file.display()),
             Err(error) => println!("failed to save the failing input of {name}: {error}"),
         }
     });

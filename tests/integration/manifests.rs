@@ -1,7 +1,8 @@
 //! Runs the commands and environments of the deployment manifests as local processes.
 //!
 //! Only what a container runtime provides is substituted: host names and ports become loopback addresses,
-//! and the image's paths become a temporary directory. `scripts/test-container` covers the entry point.
+//! and the image's paths become a temporary directory. `scripts/checks/test-container` covers the entry
+//! point.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,6 +1,6 @@
 // A Spin model of the replication protocol for one shard on three nodes. The protocol is described in
 // docs/internals/replication.md, and the model's results and limits in
-// docs/internals/decisions/014-replicas-prove-their-coverage.md. Run it with scripts/test-model.
+// docs/internals/decisions/014-replicas-prove-their-coverage.md. Run it with scripts/checks/test-model.
 //
 //   state.pml     bounds and variables
 //   replica.pml   the rules that a replica follows

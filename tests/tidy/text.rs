@@ -28,8 +28,8 @@ const RETIRED_WORDS: [(&str, &str); 15] = [
 /// Returns whether the file is written by hand, as opposed to generated or recorded.
 fn is_source(path: &str) -> bool {
     let extensions = [".rs", ".md", ".toml", ".ts", ".tsx", ".mjs", ".css", ".html", ".py", ".c", ".case"];
-    let is_text =
-        path.starts_with("scripts/") || extensions.iter().any(|extension| path.ends_with(extension));
+    let is_script = path.starts_with("scripts/") || (path.starts_with("bench/") && !path.contains('.'));
+    let is_text = is_script || extensions.iter().any(|extension| path.ends_with(extension));
     is_text && !path.contains("/dist/") && !path.starts_with("tests/released/")
 }
 

@@ -1,4 +1,4 @@
-//! Tests the features that InfluxDB lacks. `scripts/differential-sql` checks their combinations.
+//! Tests the features that InfluxDB lacks. `scripts/checks/differential-sql` checks their combinations.
 
 use tidemark_engine::model::TimeRange;
 

@@ -25,7 +25,7 @@ unpack_machine() {
 build_initrd() {
     local kernel=$1 tree=$2 module file number=10
     install -D "$(find "$arm64_tools/busybox" -path '*/bin/busybox')" "$tree/bin/busybox"
-    install scripts/arm64/init "$tree/init"
+    install scripts/checks/arm64/init "$tree/init"
     for module in "${kernel_modules[@]}"; do
         file=$(find "$kernel" -name "$module.ko*") number=$((number + 1))
         [ -z "$file" ] || xz --decompress --stdout --force "$file" >"$tree/$number-$module.ko"

@@ -56,7 +56,7 @@ class Tester:
             self.non_empty.update(features)
         if problem := difference(query, rows, result):
             self.differences.update(features)
-            rerun = f"NODES={len(self.servers)} QUERY={number} scripts/differential-sql {seed}"
+            rerun = f"NODES={len(self.servers)} QUERY={number} scripts/checks/differential-sql {seed}"
             print(f"DIFF {heading}\n  {problem}\n  rerun: {rerun}", flush=True)
 
     def report(self) -> None:

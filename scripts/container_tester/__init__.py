@@ -1,1 +1,0 @@
-"""Tests of the container image that need no container engine. Run them with scripts/test-container."""

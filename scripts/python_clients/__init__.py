@@ -1,1 +1,0 @@
-"""Tests with the Python clients of InfluxData. Run them with scripts/test-python-clients."""

@@ -1,0 +1,1 @@
+"""Tests of the container image that need no container engine. Run them with scripts/checks/test-container."""

@@ -1,0 +1,1 @@
+"""Tests with the Python clients of InfluxData. Run them with scripts/checks/test-python-clients."""
