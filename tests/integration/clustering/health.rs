@@ -1,0 +1,117 @@
+//! Health checks, cluster metrics, the event log and the drain period.
+
+use std::time::{Duration, Instant};
+
+use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
+use crate::support::{Node, wait_until};
+
+/// Returns the statuses of `/ready`, `/ready?for=read` and `/health`.
+fn checks(node: &Node) -> [u16; 3] {
+    ["/ready", "/ready?for=read", "/health"].map(|path| node.client().request("GET", path, &[], b"").status)
+}
+
+/// Returns the value of a series, given without the prefix `tidemark_`, or NaN if it is absent.
+fn metric(node: &Node, series: &str) -> f64 {
+    let (text, prefix) =
+        (node.client().request("GET", "/metrics", &[], b"").body, format!("tidemark_{series} "));
+    text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+fn wait_for_metric(node: &Node, series: &str, condition: impl Fn(f64) -> bool) {
+    wait_until(&format!("{series} has the expected value"), || condition(metric(node, series)));
+}
+
+fn wait_for_log(node: &Node, message: &str) {
+    wait_until(&format!("the log has {message:?}"), || node.log().contains(message));
+}
+
+/// Writes enough series to reach every shard.
+fn write(node: &Node, database: &str) {
+    let lines: String = (0..20).map(|host| format!("m,h=h{host} v=1 1\n")).collect();
+    let reply = node.client().write(&format!("db={database}"), &lines);
+    assert_eq!(reply.status, 204, "{}", reply.body);
+}
+
+#[test]
+fn checks_fail_only_while_the_majority_is_lost() {
+    let [mut first, mut second, third] = three_nodes();
+    wait_for_three_voters([&first, &second, &third]);
+    third.client().query("", "CREATE DATABASE one WITH REPLICATION 1; CREATE DATABASE three");
+    write(&third, "one");
+    write(&third, "three");
+    wait_for_log(&first, "a node has joined the cluster");
+    wait_for_metric(&third, "under_replicated_shards", |shards| shards == 0.0);
+    assert_eq!((metric(&third, "peers"), metric(&third, "peer_up{peer=\"1\"}")), (2.0, 1.0));
+
+    first.kill();
+    write(&third, "three");
+    wait_for_log(&third, "a node is unreachable");
+    wait_for_metric(&third, "meta_leader_id", |leader| leader > 1.0);
+    for name in ["peer_hints", "peer_hint_bytes", "peer_lag_seconds"] {
+        wait_for_metric(&third, &format!("{name}{{peer=\"1\"}}"), |value| value > 0.0);
+    }
+    let unavailable = metric(&third, "unavailable_shards");
+    assert!(unavailable > 0.0 && metric(&third, "under_replicated_shards") > unavailable);
+    assert_eq!([checks(&second), checks(&third)], [[200; 3]; 2]);
+
+    second.kill();
+    wait_for_log(&third, "lost contact with a majority of the voters");
+    wait_until("the checks fail", || checks(&third) == [503; 3]);
+    assert_eq!(
+        ["healthy", "meta_leader_id", "peer_up{peer=\"1\"}"].map(|name| metric(&third, name)),
+        [0.0; 3]
+    );
+
+    second.restart();
+    for message in ["a node is reachable again", "regained contact with a majority", "a leader was elected"] {
+        wait_for_log(&third, message);
+    }
+    wait_until("the checks pass", || checks(&third) == [200; 3]);
+}
+
+#[test]
+fn second_of_two_nodes_stays_ready_without_the_voter() {
+    let mut voter = Node::start_member("");
+    voter.client().query("", "CREATE DATABASE d");
+    write(&voter, "d");
+    let second = Node::start_member(&voter.bind_address);
+    voter.client().query("", "ALTER RETENTION POLICY autogen ON d REPLICATION 2");
+    wait_for_log(&second, "a replica is now served by this node");
+    write(&second, "d");
+
+    voter.kill();
+    wait_for_log(&second, "lost contact with a majority of the voters");
+    assert_eq!((checks(&second), metric(&second, "meta_leader_id")), ([200; 3], 0.0));
+    write(&second, "d");
+}
+
+#[test]
+fn draining_node_serves_requests_until_a_second_signal() {
+    let mut node = Node::start("shutdown-drain-period = \"2m\"");
+    node.signal(libc::SIGTERM);
+    wait_until("the node is not ready", || checks(&node) == [503, 503, 200]);
+    node.client().query("", "CREATE DATABASE d");
+    write(&node, "d");
+    assert!(node.client().query("d", "SELECT count(v) FROM m").contains(",20]"));
+    assert!(node.stop() < Duration::from_secs(60));
+}
+
+#[test]
+fn shutdown_follows_the_drain_period() {
+    let mut node = Node::start("shutdown-drain-period = \"300ms\"");
+    assert!(node.stop() >= Duration::from_millis(300));
+}
+
+#[test]
+fn standalone_server_reports_latency_and_disk_space() {
+    let (node, started) = (Node::start(""), Instant::now());
+    node.client().query("", "CREATE DATABASE d");
+    write(&node, "d");
+    node.client().query("d", "SELECT v FROM m");
+    assert_eq!(metric(&node, "write_latency_seconds_count"), 1.0);
+    assert!(metric(&node, "write_latency_seconds_sum") < started.elapsed().as_secs_f64());
+    assert_eq!((metric(&node, "meta_is_leader"), metric(&node, "under_replicated_shards")), (1.0, 0.0));
+    wait_for_metric(&node, "query_latency_seconds_count", |count| count > 0.0);
+    wait_for_metric(&node, "disk_free_bytes", |bytes| bytes > 0.0);
+    assert_eq!(node.client().request("GET", "/metrics?deprecated=maybe", &[], b"").status, 400);
+}

@@ -1,0 +1,10 @@
+//! Clusters: replication, membership and their commands.
+
+pub mod cluster;
+pub mod cluster_commands;
+mod cluster_recover;
+mod decommission;
+mod health;
+mod nodes;
+mod partitions;
+mod rebalancing;

@@ -1,0 +1,5 @@
+//! The manual's examples, runbooks and deployment manifests.
+
+mod manifests;
+mod manual;
+mod runbooks;

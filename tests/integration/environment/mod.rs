@@ -1,0 +1,6 @@
+//! The server and its host: startup, signals, clocks and I/O backends.
+
+mod clock_steps;
+mod io_backend;
+mod machine;
+mod start;

@@ -1,0 +1,121 @@
+//! `tidemark -export` keeps field types, ends with totals, and succeeds only if it exported everything.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
+
+use crate::support::Node;
+use crate::tools::shell::{import, shell};
+
+fn points(export: &str) -> Vec<&str> {
+    export.lines().skip_while(|line| *line != "# DML").filter(|line| !line.starts_with('#')).collect()
+}
+
+#[test]
+fn fields_keep_their_type_in_every_policy() {
+    let node = Node::start("max-row-limit = 1");
+    let client = node.client();
+    client.query("", "CREATE DATABASE d; CREATE RETENTION POLICY year ON d DURATION INF REPLICATION 1");
+    let default = ["disk,free=a free=1i 1", "net bytes=5i 1"];
+    let year = [
+        "meter total=9007199254740993i 1",
+        "mixed v=1i 1",
+        "mixed other=1i 1000000000000000",
+        "mixed v=2 2000000000000000",
+        "net bytes=4 1",
+    ];
+    assert_eq!(client.write("db=d", &default.join("\n")).status, 204);
+    assert_eq!(client.write("db=d&rp=year", &year.join("\n")).status, 204);
+    let run = shell(&node, &["-export", "-database", "d"]);
+    assert_eq!(points(&run.out), [&default[..], &year].concat(), "{}", run.err);
+    assert_eq!(run.err, "Exported 7 points in 4 measurements, 2 retention policies and 1 databases\n");
+    assert_eq!(run.status, 0);
+
+    let run = shell(&node, &["-format", "line", "-execute", "SELECT * FROM d.year.meter"]);
+    assert_eq!(run.out, format!("{}\n", year[0]));
+}
+
+#[test]
+fn measurement_that_cannot_be_queried_fails_the_export() {
+    let node = Node::start("");
+    node.client().query("", "CREATE DATABASE d");
+    assert_eq!(node.client().request("POST", "/write?db=d", &[], b"caf\xe9 v=1 1").status, 204);
+    let run = shell(&node, &["-export", "-database", "d"]);
+    assert!(run.status == 1 && run.err.contains("MISSING: d: "), "{}{}", run.out, run.err);
+}
+
+#[test]
+fn import_of_an_empty_file_prints_totals() {
+    let node = Node::start("");
+    let run = import(&node, "/dev/null".as_ref(), &[]);
+    assert!(run.status == 0 && run.out.contains("Processed 0 inserts"), "{}{}", run.out, run.err);
+}
+
+/// Starts a server with one point. Its result for statements that contain `keyword` also has the JSON members
+/// `extra`. Returns its port.
+fn mock_server(keyword: &'static str, extra: &'static str) -> u16 {
+    const SERIES: [(&str, &str); 4] = [
+        ("POLICIES", r#"{"values":[["autogen","0s","168h0m0s",1,true]]}"#),
+        ("MEASUREMENTS", r#"{"values":[["m"]]}"#),
+        ("KEYS", r#"{"values":[["v","integer"]]}"#),
+        ("SELECT", r#"{"name":"m","columns":["time","v"],"values":[[1,2]]}"#),
+    ];
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a socket");
+    let port = listener.local_addr().expect("failed to get the local address").port();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let head: Vec<_> =
+                (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let mut query = String::new();
+            let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut query);
+            let series =
+                SERIES.iter().find(|(word, _)| query.contains(word)).map_or("", |(_, series)| series);
+            let extra = if query.contains(keyword) { extra } else { "" };
+            let body = format!(r#"{{"results":[{{{extra}"series":[{series}]}}]}}"#);
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
+        }
+    });
+    port
+}
+
+#[test]
+fn incomplete_export_fails_and_keeps_the_previous_one() {
+    const WARNING: &str = r#""messages":[{"level":"warning","text":"rows may be missing"}],"#;
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("export");
+    let export = |port: u16, path: &std::path::Path| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+        command.args([
+            "-host",
+            "127.0.0.1",
+            "-port",
+            &port.to_string(),
+            "-export",
+            "-database",
+            "d",
+            "-path",
+        ]);
+        let output = command.arg(path).output().expect("failed to run the shell");
+        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    };
+    let (code, text) = export(mock_server("", ""), &path);
+    assert!(code == Some(0) && text.starts_with("Exported 1 points"), "{text}");
+    let modified = || fs::metadata(&path).and_then(|file| file.modified()).expect("the export is missing");
+    let first_modified = modified();
+    for (keyword, extra, expected) in [
+        ("SELECT", WARNING, "MISSING: rows may be missing"),
+        ("MEASUREMENTS", WARNING, "MISSING: rows may be missing"),
+        ("SELECT", r#""partial":true,"#, "only part of the result"),
+        ("MEASUREMENTS", r#""partial":true,"#, "only part of the result"),
+        ("KEYS", r#""error":"timeout","#, "timeout"),
+    ] {
+        let (code, text) = export(mock_server(keyword, extra), &path);
+        assert!(code == Some(1) && text.contains(expected), "{keyword} {extra}: {text}");
+        assert_eq!(modified(), first_modified, "{keyword} {extra}");
+    }
+    let (code, text) = export(mock_server("", ""), "/dev/full".as_ref());
+    assert!(code == Some(1) && text.contains("No space left"), "{text}");
+}

@@ -1,0 +1,8 @@
+//! Moving data from and to InfluxDB.
+
+mod export;
+mod import;
+pub mod import_metadata;
+pub mod import_schema_changes;
+pub mod import_sources;
+pub mod move_in;

@@ -1,0 +1,13 @@
+//! The HTTP API and the other inputs.
+
+mod clients;
+mod console;
+mod hangup;
+mod inputs;
+mod large_requests;
+mod malformed;
+mod newer_apis;
+mod prometheus;
+mod refused;
+mod rejects;
+mod write_and_query;

@@ -1,0 +1,6 @@
+//! Query results, limits and cancellation.
+
+mod cancellation;
+mod hostile;
+mod limits;
+mod query;

@@ -1,0 +1,132 @@
+//! Tests that a cluster written by an earlier release opens, and applies its pending hints and deletes.
+//!
+//! `tests/released/cluster/make` describes the data. The tests check every node's own files, because a query
+//! may read another replica.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::backups::backup::stdout_of_success;
+use crate::clustering::cluster::all_nodes_up;
+use crate::support::repository::unpack_released;
+use crate::support::{Node, free_port, wait_until};
+
+/// The points of each host, as (time, value), once all hints and the delete are applied.
+const REPLICATED: &[(u64, u64)] = &[(10, 2), (20, 1), (50, 4), (70, 3)];
+const SINGLE: &[(u64, u64)] = &[(10, 1), (20, 5)];
+const HOSTS: u64 = 12;
+
+/// The archived hints are far older than the default `max-age`, so it is raised to 200 years.
+const CONFIGURATION: &str = "[engine]\ncores = 2\n[hinted-handoff]\nmax-age = \"1752000h\"";
+
+/// Points a `tidemarkd` command at the directories of one unpacked node.
+pub fn use_directories<'a>(command: &'a mut Command, node_dir: &Path) -> &'a mut Command {
+    command
+        .env("TIDEMARK_META_DIR", node_dir.join("meta"))
+        .env("TIDEMARK_DATA_DIR", node_dir.join("data"))
+        .env_remove("TIDEMARK_DATA_WAL_DIR")
+}
+
+/// Unpacks an archive and returns the directory of each node.
+fn unpack(version: &str, into: &Path) -> [PathBuf; 3] {
+    unpack_released(&format!("cluster/{version}"), into);
+    ["1", "2", "3"].map(|name| into.join(name))
+}
+
+/// Starts the nodes concurrently, on new addresses.
+fn start(node_dirs: &[PathBuf; 3]) -> [Node; 3] {
+    let ports = [(); 3].map(|()| free_port());
+    let join = &ports.map(|port| format!("127.0.0.1:{port}")).join(",");
+    std::thread::scope(|scope| {
+        let threads = [0, 1, 2].map(|index| {
+            let node_dir = node_dirs[index].clone();
+            let prepare = move |command: &mut Command| _ = use_directories(command, &node_dir);
+            scope
+                .spawn(move || Node::start_member_at("127.0.0.1", ports[index], join, CONFIGURATION, prepare))
+        });
+        threads.map(|thread| thread.join().expect("the node failed to start"))
+    })
+}
+
+/// Returns the sum of a metric over all nodes and cores.
+fn metric(nodes: &[Node], name: &str) -> f64 {
+    let metrics: String =
+        nodes.iter().map(|node| node.client().request("GET", "/metrics", &[], b"").body).collect();
+    let samples = metrics.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+    let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("metric {name} not found"))
+}
+
+fn wait_until_recovered(nodes: &[Node; 3]) {
+    let rows: Vec<String> =
+        REPLICATED.iter().map(|(time, value)| format!("[{time},{HOSTS},{}]", value * HOSTS)).collect();
+    let expected = format!("\"values\":[{}]}}]}}]}}", rows.join(","));
+    let statement =
+        "SELECT count(v), sum(v) FROM m WHERE time >= 0 AND time < 100 GROUP BY time(10ns) fill(none)";
+    wait_until("no hints are queued", || metric(nodes, "tidemark_hint_bytes") == 0.0);
+    wait_until("every node returns all points without a warning", || {
+        let is_complete = |node: &Node| node.client().query("replicated", statement).contains(&expected);
+        all_nodes_up(nodes) && nodes.iter().all(is_complete)
+    });
+}
+
+/// Returns the sorted lines of a database in the files of these stopped nodes.
+fn stored_lines(node_dirs: &[PathBuf], database: &str) -> Vec<String> {
+    let export = |node_dir: &PathBuf| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+        use_directories(&mut command, node_dir).args(["inspect", "export", "-db", database]);
+        stdout_of_success(&command.current_dir(node_dir).output().expect("failed to run the command"))
+    };
+    let exports: String = node_dirs.iter().map(export).collect();
+    let mut lines: Vec<String> =
+        exports.lines().filter(|line| line.starts_with("m,")).map(str::to_owned).collect();
+    lines.sort();
+    lines
+}
+
+fn expected_lines(points: &[(u64, u64)]) -> Vec<String> {
+    let of_host = |host| points.iter().map(move |(time, value)| format!("m,host=h{host} v={value}i {time}"));
+    let mut lines: Vec<String> = (0..HOSTS).flat_map(of_host).collect();
+    lines.sort();
+    lines
+}
+
+/// Runs the cluster until it has recovered and `check_node` has passed on each node, and stops it. Checks the
+/// databases that all archives have.
+fn recover(node_dirs: &[PathBuf; 3], check_node: impl Fn(&Node)) {
+    let mut nodes = start(node_dirs);
+    wait_until_recovered(&nodes);
+    nodes.iter().for_each(check_node);
+    assert!(metric(&nodes, "tidemark_hint_points_sent_total") > 0.0);
+    assert_eq!(metric(&nodes, "tidemark_hints_dropped_total"), 0.0);
+    nodes.iter_mut().for_each(|node| _ = node.stop());
+    for (index, node) in node_dirs.chunks(1).enumerate() {
+        assert_eq!(stored_lines(node, "replicated"), expected_lines(REPLICATED), "node {}", index + 1);
+    }
+    assert_eq!(stored_lines(node_dirs, "single"), expected_lines(SINGLE));
+}
+
+#[test]
+fn released_cluster_applies_its_pending_hints_and_delete() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    recover(&unpack("7031218", dir.path()), |_| {});
+}
+
+#[test]
+fn released_cluster_applies_its_pending_renames_and_field_drop() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let node_dirs = unpack("b23b4cde", dir.path());
+    recover(&node_dirs, |node| {
+        let check = |statement, expected| node.client().query_until("third", statement, expected);
+        check("SHOW DATABASES", r#"[["replicated"],["single"],["third"],["second"]]"#);
+        check("SHOW FIELD KEYS", r#"[["late","boolean"],["v","integer"]]"#);
+        check("SELECT count(*) FROM raw.m", "[[0,12,36]]");
+    });
+    let mut renamed = expected_lines(&[(10, 1), (20, 2), (30, 3)]);
+    renamed.extend((0..HOSTS).map(|host| format!("m,host=h{host} late=true 40")));
+    renamed.sort();
+    for node in node_dirs.chunks(1) {
+        assert_eq!(stored_lines(node, "third"), renamed, "{node:?}");
+        assert_eq!(stored_lines(node, "second"), expected_lines(&[(50, 5)]), "{node:?}");
+    }
+}

@@ -1,0 +1,45 @@
+//! Backup, restore and export of a field that has two types in one shard.
+
+use crate::backups::backup::{stdout_of_success, tidemarkd};
+use crate::support::Node;
+
+#[test]
+fn both_types_of_a_field_survive_backup_restore_and_export() {
+    let mut node = Node::start("[engine]\ncores = 1");
+    let client = node.client();
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = |name: &str| directory.path().join(name).to_str().expect("invalid UTF-8").to_owned();
+    let run = |command: &str, arguments: &[&str]| {
+        tidemarkd(&node, &[&[command, "-host", &client.address], arguments].concat())
+    };
+    client.query("", "CREATE DATABASE old; CREATE DATABASE d");
+    assert_eq!(client.write("db=d", "m v=1i 1\nm v=2i 2").status, 204);
+    assert_eq!(client.write("db=old", "m v=\"two\" 2\nm v=\"three\" 3").status, 204);
+
+    // Queries prefer integers, so the restored strings hide nothing.
+    stdout_of_success(&run("backup", &["-db", "old", &path("strings")]));
+    stdout_of_success(&run("restore", &["-db", "old", "-newdb", "d", "-replace", &path("strings")]));
+    stdout_of_success(&run("backup", &["-db", "d", &path("both")]));
+    for _ in 0..2 {
+        stdout_of_success(&run("restore", &["-db", "d", "-newdb", "copy", &path("both")]));
+    }
+    for database in ["d", "copy"] {
+        for (statement, expected) in [
+            ("SHOW FIELD KEYS", r#"[["v","integer"],["v","string"]]"#),
+            ("SELECT v FROM m", "[[1,1]]"),
+            ("SELECT v::string FROM m", r#"[[2,"two"],[3,"three"]]"#),
+        ] {
+            let result = client.query(database, statement);
+            assert!(result.contains(expected), "{database}: {statement}: {result}");
+        }
+    }
+
+    let portable = run("backup", &["-portable", "-db", "d", &path("portable")]);
+    let error = String::from_utf8_lossy(&portable.stderr);
+    assert!(!portable.status.success() && error.contains("InfluxDB allows one type"), "{error}");
+
+    node.stop();
+    let export = stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-db", "copy"]));
+    let lines: Vec<&str> = export.lines().filter(|line| line.starts_with("m ")).collect();
+    assert_eq!(lines, ["m v=1i 1", "m v=\"two\" 2", "m v=\"three\" 3"]);
+}

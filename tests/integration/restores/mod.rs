@@ -1,0 +1,9 @@
+//! Restoring from a backup.
+
+mod catch_up;
+mod field_types;
+mod restore_influxdb;
+mod restore_merge;
+mod restore_query_chains;
+mod restore_schema_changes;
+mod restore_selection;

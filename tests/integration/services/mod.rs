@@ -1,0 +1,6 @@
+//! Continuous queries, subscriptions and statistics.
+
+mod continuous_query;
+mod redelivery;
+mod statistics;
+mod subscription;

@@ -1,0 +1,10 @@
+//! The shell, `inspect`, and behavior that all commands share.
+
+mod command_line;
+mod failover;
+pub mod foreign_files;
+mod inspect;
+pub mod reruns;
+pub mod shell;
+mod tool_clock;
+mod tool_connections;
