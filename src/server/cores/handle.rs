@@ -331,10 +331,14 @@ impl Cores {
         let current = |origin: TimeBounds| origin.after(runtime.monotonic_ns());
         let possible =
             origin.map_or_else(|| TimeBounds::exactly(runtime.steady_ns()), current).including(wall_ns);
-        let disagrees = |origin: TimeBounds| current(origin).correct(wall_ns) != wall_ns;
-        let is_disputed = possible.width_ns() > ERROR_MAX_NS
-            && (disagrees(self.0.initial_origin) || origin.is_some_and(disagrees));
-        Now { possible, observed: if is_disputed { possible } else { TimeBounds::exactly(wall_ns) } }
+        if possible.width_ns() <= ERROR_MAX_NS {
+            return Now { possible, observed: TimeBounds::exactly(wall_ns) };
+        }
+        let distance = |origin: TimeBounds| current(origin).correct(wall_ns).abs_diff(wall_ns);
+        let step_ns = distance(self.0.initial_origin).max(origin.map_or(0, distance));
+        let earliest = possible.earliest.max(wall_ns.saturating_sub_unsigned(step_ns));
+        let latest = possible.latest.min(wall_ns.saturating_add_unsigned(step_ns));
+        Now { possible, observed: TimeBounds { earliest, latest } }
     }
 
     /// Returns the time of the system clock, or that of a majority of the nodes if they disagree with it.

@@ -47,8 +47,8 @@ impl TimeBounds {
 pub struct Now {
     /// Allows for a step of the clock while the node was down. Retention needs that.
     pub possible: TimeBounds,
-    /// Only the system clock's time, unless the node has seen it step or a majority disagrees with it. This
-    /// is for limits that must stay exact after ordinary downtime.
+    /// Allows only for a step that this process has seen, or for the distance to a majority's time. This is
+    /// for limits that must stay exact after ordinary downtime.
     pub observed: TimeBounds,
 }
 

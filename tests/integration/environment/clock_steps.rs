@@ -54,6 +54,8 @@ fn downtime_leaves_the_past_limit_and_deletes_exact() {
     node.stop();
     clock.set_ahead(0);
     node.restart();
+    // A small correction after booting must not turn the downtime into a step.
+    clock.set_ahead(30);
     assert_eq!(node.client().write("db=d&precision=h", &format!("m v=1 {}", hour - 5)).status, 400);
     write(&node, "d", &[&format!("m v=1 {hour}")]);
     execute(&node, "DELETE WHERE time <= now()");
