@@ -5,6 +5,8 @@
 //! cluster, the bounds of a majority replace the steady clock, so that a minority cannot expire data, no
 //! matter for how long its clocks are wrong.
 
+use tidemark_meta::RetentionPolicyInfo;
+
 /// Exceeds the delay with which the clocks of other nodes are read.
 pub(super) const ERROR_MAX_NS: u64 = 10_000_000_000;
 
@@ -55,5 +57,12 @@ pub struct Now {
 impl Now {
     pub fn exactly(time: i64) -> Self {
         Self { possible: TimeBounds::exactly(time), observed: TimeBounds::exactly(time) }
+    }
+
+    /// Returns the oldest timestamp that a policy accepts.
+    pub(crate) fn write_cutoff(self, policy: &RetentionPolicyInfo) -> i64 {
+        policy
+            .retention_cutoff(self.possible.earliest)
+            .max(policy.write_limits.earliest(self.observed.earliest))
     }
 }

@@ -23,10 +23,7 @@ impl WriteWindow {
     pub(super) fn new(policy: &RetentionPolicyInfo, now: Now) -> Self {
         let (limits, retention_cutoff) =
             (policy.write_limits, policy.retention_cutoff(now.possible.earliest));
-        let (earliest, latest) = (
-            limits.earliest(now.observed.earliest).max(retention_cutoff),
-            limits.latest(now.possible.latest),
-        );
+        let (earliest, latest) = (now.write_cutoff(policy), limits.latest(now.possible.latest));
         Self { earliest, latest, retention_cutoff, duration: policy.duration, limits }
     }
 

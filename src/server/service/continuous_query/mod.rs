@@ -491,7 +491,7 @@ impl Service {
             return None;
         }
         let progress = self.progress.get_mut(&job.key)?;
-        progress.remove_expired(&job.definition, &meta, self.cores.now().observed.earliest);
+        progress.remove_expired(&job.definition, &meta, self.cores.now());
         progress.remove_deleted(&job.definition, &meta);
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }

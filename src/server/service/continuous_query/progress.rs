@@ -13,7 +13,7 @@ use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal};
 use super::QueryKey;
 use super::pass::Pass;
 use super::schedule::{Definition, QualifiedMeasurement};
-use crate::cores::LatePointRanges;
+use crate::cores::{LatePointRanges, Now};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::versioned_ranges::VersionedRanges;
 
@@ -156,12 +156,12 @@ impl Progress {
 
     /// Cancels the recomputation of every window whose source data may be incomplete because of retention,
     /// and the computation of every window whose result is too old for the target.
-    pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: i64) {
+    pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: Now) {
         for source in definition.sources() {
             let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
                 continue;
             };
-            let cutoff = policy.retention_cutoff(now);
+            let cutoff = policy.retention_cutoff(now.possible.earliest);
             if cutoff > i64::MIN {
                 let end = definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end;
                 self.remove(TimeRange::new(i64::MIN, end));
@@ -178,7 +178,7 @@ impl Progress {
         let target = definition.target();
         let policy =
             target.and_then(|target| meta.retention_policy(&target.database, &target.retention_policy));
-        if let Some(cutoff) = policy.map(|policy| policy.write_cutoff(now)).filter(|at| *at > i64::MIN) {
+        if let Some(cutoff) = policy.map(|policy| now.write_cutoff(policy)).filter(|at| *at > i64::MIN) {
             // A result is stored at the start of its window.
             let expired = TimeRange::new(i64::MIN, definition.widen(TimeRange::new(cutoff - 1, cutoff)).end);
             if self.scheduled_ranges.as_slice().iter().any(|range| range.overlaps(&expired)) {
@@ -303,7 +303,7 @@ mod tests {
         let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
         let mut progress = Progress::default();
         progress.pending_ranges.add(TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR));
-        progress.remove_expired(&definition(&select), &meta, group.end);
+        progress.remove_expired(&definition(&select), &meta, Now::exactly(group.end));
         assert_eq!(
             progress.all_ranges().as_slice(),
             [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]
