@@ -275,7 +275,8 @@ impl Audit {
             let Err(problem) = state else { continue };
             let advice = format!(
                 "this run cannot replace it, so restore it from a copy or remove each of these with \
-                 `tidemarkd backup prune -snapshot ID`: {}",
+                 `tidemarkd backup prune -snapshot ID`: {}; if `backup list` marks one as before a loss, \
+                 first restore what you need from it",
                 snapshots.join(", ")
             );
             outln!("{}: {}", problem.label(), problem.with_advice(&advice));
