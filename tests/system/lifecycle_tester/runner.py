@@ -1,29 +1,17 @@
 """What the lifecycle and upgrade tests share: their common flags, the cleanup and the exit codes."""
 
 import argparse
-import os
 import shutil
 import signal
 import traceback
 from collections.abc import Callable
-from pathlib import Path
+
+from system_harness.arguments import executable, positive
 
 from .cluster import Cluster
 from .report import Report
 
 PASSED, FAILED, MISSED_GOAL = 0, 1, 3
-
-
-def executable(text: str) -> Path:
-    if not os.path.isfile(text) or not os.access(text, os.X_OK):
-        raise argparse.ArgumentTypeError(f"{text} is not an executable file")
-    return Path(text).resolve()
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return int(text)
 
 
 def parse_arguments(part: str, description: str, flags: list[tuple[str, int, str]]) -> argparse.Namespace:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from backup_tester.cluster import retry
+from system_harness.waiting import retry
 
 from . import goals
 from .cluster import Cluster

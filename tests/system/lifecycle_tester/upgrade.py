@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from backup_tester.cluster import NotYet, retry
+from system_harness.waiting import NotYet, retry
 
 from . import runner
 from .cluster import POLL_INTERVAL, STEP_TIMEOUT, Cluster
@@ -103,11 +103,7 @@ class Upgrade:
             retry(client.add_shard_group)
             client.tally = Tally()
         retry(self._check_scans_are_remote)
-        deadline = time.monotonic() + STEP_TIMEOUT
-        while missing := self._missing_operations():
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"fewer than {self._quota} of these operations succeeded: {missing}")
-            time.sleep(POLL_INTERVAL)
+        retry(self._check_quotas, STEP_TIMEOUT, POLL_INTERVAL)
         for client in self._clients:
             with client.lock:
                 effective, failed = client.tally.effective.total(), client.tally.failed.total()
@@ -121,14 +117,16 @@ class Upgrade:
         if nodes := set(shards[0]).intersection(*shards):
             raise NotYet(f"nodes {nodes} own every shard, so they never scan those of another release")
 
-    def _missing_operations(self) -> list[str]:
-        return [
+    def _check_quotas(self) -> None:
+        missing = [
             f"{name} on {client.database.name} through {node.name}"
             for client in self._clients
             for name in client.operations
             for node in self._cluster.members
             if client.tally.effective[name, node] < self._quota
         ]
+        if missing:
+            raise NotYet(f"fewer than {self._quota} of these operations succeeded: {missing}")
 
     def _upgrade_a_node(self) -> None:
         """Takes the leader only if it is the last old node."""

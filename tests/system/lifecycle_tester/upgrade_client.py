@@ -156,7 +156,7 @@ class Client:
         time.sleep(ORDERING_GAP)
         model.record(values, OPTIONAL)
         path = f"/write?db={self.database.name}&precision=ms&consistency={level}"
-        node.request("POST", path, body.encode())
+        node.request("POST", path, body)
         model.record(values, View(node.pid, time.monotonic() + (0 if level == "all" else REPLICATION_DELAY)))
 
     def _delete(self, node: Node, statement: str, measurements: Iterable[str], span: range) -> bool:

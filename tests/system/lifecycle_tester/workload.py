@@ -137,7 +137,7 @@ class Client:
         level, visibility = self._database.consistency, OPTIONAL
         path = f"/write?db={self._database.name}&precision=ms&consistency={level}"
         with self._request(f"{kind} ({level})", Outage.RESTART if level == "all" else Outage.CRASH) as node:
-            node.request("POST", path, body.encode())
+            node.request("POST", path, body)
             visibility = View(node.pid, time.monotonic() + (0 if level == "all" else REPLICATION_DELAY))
         self._model.record(values, visibility)
         self._last_changed = span
