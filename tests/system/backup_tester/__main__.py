@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from fault_tester.__main__ import seed_range
+from system_harness.arguments import executable, positive, seed_range
 
 from .model import Violation
 from .sequence import Sequence
@@ -36,25 +36,20 @@ class Outcome(NamedTuple):
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python3 -m backup_tester", description=__doc__)
     add = parser.add_argument
-    add("--binary", type=Path, required=True, help="the tidemarkd to test")
+    add("--binary", type=executable, required=True, help="the tidemarkd to test")
     add("--seeds", type=seed_range, default="1-20", help="a seed or a range (default: %(default)s)")
-    add("--jobs", type=int, default=4, help="concurrent sequences (default: %(default)s)")
+    add("--jobs", type=positive, default=4, help="concurrent sequences (default: %(default)s)")
     add("--port", type=int, default=26000, help="the lowest loopback port to use (default: %(default)s)")
-    arguments = parser.parse_args()
-    if arguments.jobs < 1:
-        parser.error("--jobs must be positive")
-    if not os.access(arguments.binary, os.X_OK):
-        parser.error(f"{arguments.binary} is not an executable file")
-    return arguments
+    return parser.parse_args()
 
 
 def run_seed(arguments: argparse.Namespace, seed: int) -> Outcome:
     directory = Path(tempfile.mkdtemp(prefix=f"tidemark-sequence-{seed}-"))
-    sequence = Sequence(seed, arguments.binary.resolve(), directory, arguments.port)
+    sequence = Sequence(seed, arguments.binary, directory, arguments.port)
     try:
         sequence.run()
-    except Violation as violation:
-        reason = str(violation)
+    except (Violation, TimeoutError) as error:
+        reason = str(error)
     except Exception:  # noqa: BLE001 (the other seeds continue)
         reason = traceback.format_exc()
     else:

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from random import Random
 from typing import TypeVar
 
+from system_harness.waiting import NotYet, retry
+
 from . import observe
-from .cluster import Cluster, Node, NotYet, retry
+from .cluster import Cluster, Node
 from .model import (
     CUT_OFFSET,
     DAY,
@@ -228,7 +230,7 @@ class Source:
         self._journal.actions.append("wait until the caches are empty")
 
         def check_caches() -> None:
-            if any(node.metrics("cache_rows").total() for node in self.cluster.nodes):
+            if any(node.metric("cache_rows") for node in self.cluster.nodes):
                 raise NotYet("a cache is not empty")
 
         retry(check_caches)

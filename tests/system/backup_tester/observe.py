@@ -3,7 +3,9 @@
 import re
 from datetime import datetime
 
-from .cluster import Node, Row, retry
+from system_harness.waiting import retry
+
+from .cluster import Node, Row
 from .model import HOUR, Entry, Group, Point, Policy, State, Value
 
 

@@ -4,10 +4,12 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
+from system_harness.waiting import retry
+
 from . import observe, predict
 from .backups import Backups
 from .changes import Journal, NotApplicable, Source
-from .cluster import NODES_MAX, Cluster, Layout, new_cluster, retry
+from .cluster import NODES_MAX, Cluster, Layout, new_cluster
 from .model import Scope, Snapshot, State
 from .tools import Tools
 
@@ -77,7 +79,7 @@ class Sequence:
 
     def _count_background_work(self, cluster: Cluster) -> None:
         for name in ("snapshots_total", "compactions_total"):
-            has_run = any(node.metrics(name).total() for node in cluster.nodes)
+            has_run = any(node.metric(name) for node in cluster.nodes)
             self.journal.counts[f"sources with {name} > 0 since their last start"] += has_run
 
     def _restore_each(self, snapshots: list[Snapshot], target: Cluster) -> None:

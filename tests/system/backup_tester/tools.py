@@ -8,8 +8,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from system_harness.waiting import TIMEOUT
+
 from .changes import Journal
-from .cluster import TIMEOUT, Row
+from .cluster import Row
 from .model import Scope, Violation
 
 # The latest run time of each command in seconds, which later sequences of this process inherit. It scales the
