@@ -14,20 +14,14 @@ import traceback
 from multiprocessing.connection import wait
 from pathlib import Path
 
+from system_harness.arguments import executable, positive, seed_range
+
 from . import report
 from .checkers import check
 from .plan import KINDS, make_plan
 from .run import Run
 
 PASSED, VIOLATED, INCOMPLETE = 0, 1, 2
-
-
-def seed_range(text: str) -> range:
-    first, _, last = text.partition("-")
-    seeds = range(int(first), int(last or first) + 1)
-    if not seeds:
-        raise argparse.ArgumentTypeError("the range is empty")
-    return seeds
 
 
 def fault_kinds(text: str) -> list[str]:
@@ -40,7 +34,7 @@ def fault_kinds(text: str) -> list[str]:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/test-long faults", description=__doc__)
     add = parser.add_argument
-    add("--binary", type=Path, required=True, help="the tidemarkd to test")
+    add("--binary", type=executable, required=True, help="the tidemarkd to test")
     add("--seeds", type=seed_range, default="1-20", help="a seed or a range (default: %(default)s)")
     add("--nodes", type=int, choices=(3, 5), help="default: chosen by the seed")
     add("--faults", type=fault_kinds, default=",".join(KINDS), help="default: %(default)s")
@@ -48,12 +42,10 @@ def parse_arguments() -> argparse.Namespace:
         "--overlap", action=argparse.BooleanOptionalAction, default=True, help="2 to 4 faults per round, or 1"
     )
     add("--rounds", type=int, default=2, help="rounds of faults per run (default: %(default)s)")
-    add("--jobs", type=int, default=1, help="concurrent runs (default: %(default)s)")
+    add("--jobs", type=positive, default=1, help="concurrent runs (default: %(default)s)")
     arguments = parser.parse_args()
-    if arguments.jobs < 1 or arguments.rounds < 0:
-        parser.error("--jobs must be positive, and --rounds must not be negative")
-    if not os.access(arguments.binary, os.X_OK):
-        parser.error(f"{arguments.binary} is not an executable file")
+    if arguments.rounds < 0:
+        parser.error("--rounds must not be negative")
     if os.geteuid() != 0:
         parser.error("root is needed to create network namespaces")
     return arguments
@@ -64,7 +56,7 @@ def run_seed(arguments: argparse.Namespace, seed: int) -> None:
     plan = make_plan(seed, arguments.nodes, arguments.faults, arguments.overlap, arguments.rounds)
     directory = Path(tempfile.mkdtemp(prefix=f"tidemark-faults-{seed}-"))
     try:
-        run = Run(plan, arguments.binary.resolve(), directory)
+        run = Run(plan, arguments.binary, directory)
         run.execute()
         summary = report.summary(plan, run.history)
         violations = check(run.history)

@@ -1,10 +1,9 @@
 """Requests to a node's HTTP API."""
 
-import http.client
-import json
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import urlencode
+
+from system_harness import client
 
 from .history import Level, Outcome
 from .network import HTTP_PORT, address
@@ -28,19 +27,12 @@ class Response:
 
 
 def request(node: int, method: str, path: str, body: str | None = None) -> Response:
-    connection = http.client.HTTPConnection(address(node), HTTP_PORT, timeout=TIMEOUT)
-    on_failure = Outcome.NOT_SENT
     try:
-        connection.connect()
-        on_failure = Outcome.UNKNOWN
-        connection.request(method, path, body)
-        response = connection.getresponse()
-        text = response.read().decode()
-    except (OSError, http.client.HTTPException) as error:
-        return Response(on_failure, str(error))
-    finally:
-        connection.close()
-    return Response(Outcome.ACKNOWLEDGED if response.status in (200, 204) else Outcome.UNKNOWN, text)
+        status, text = client.Client(f"{address(node)}:{HTTP_PORT}", TIMEOUT).request(method, path, body)
+    except client.NoResponse as error:
+        outcome = Outcome.NOT_SENT if isinstance(error, client.NotSent) else Outcome.UNKNOWN
+        return Response(outcome, str(error))
+    return Response(Outcome.ACKNOWLEDGED if status in (200, 204) else Outcome.UNKNOWN, text)
 
 
 def write(node: int, level: Level, lines: list[str]) -> Response:
@@ -49,14 +41,12 @@ def write(node: int, level: Level, lines: list[str]) -> Response:
 
 def query(node: int, statement: str) -> Response:
     """Runs one statement, and returns the rows of all its series by column name."""
-    response = request(node, "POST", "/query?" + urlencode({"db": DATABASE, "epoch": "ms", "q": statement}))
+    response = request(node, "POST", client.query_path(statement, db=DATABASE, epoch="ms"))
     if not response.ok:
         return response
-    body = json.loads(response.text)
-    result = body["results"][0] if "results" in body else body
+    result = client.first_result(response.text)
     if "error" in result:
         return Response(Outcome.UNKNOWN, result["error"])
-    for series in result.get("series", []):
-        response.rows += [dict(zip(series["columns"], row, strict=True)) for row in series.get("values", [])]
+    response.rows = client.named_rows(result)
     response.warning = "; ".join(message["text"] for message in result.get("messages", []))
     return response

@@ -52,7 +52,7 @@ class Operator:
                 self.sleep(POLL_INTERVAL)
             history.restarts.append(Request(node.number, restart, history.now()))
             if history.now() >= deadline:
-                raise RecoveryError(f"node {node.number} did not start: {last_line(node)}")
+                raise RecoveryError(f"node {node.number} did not start: {node.last_line()}")
             self.handle_exit(node)
             self.sleep(POLL_INTERVAL)
 
@@ -60,12 +60,12 @@ class Operator:
         """Prepares the next start of a node that exited by itself."""
         history = self._history
         output = node.output()
-        history.note(f"node {node.number} exited: {last_line(node)}")
+        history.note(f"node {node.number} exited: {node.last_line()}")
         if "panicked" in output:
             raise RecoveryError(f"node {node.number} panicked: {output[output.index('panicked') :][:300]}")
         if not node.is_damaged:
-            raise RecoveryError(f"node {node.number} exited with intact directories: {last_line(node)}")
-        if "create a directory named 0" in last_line(node):
+            raise RecoveryError(f"node {node.number} exited with intact directories: {node.last_line()}")
+        if "create a directory named 0" in node.last_line():
             history.note(f"create wal/0 on node {node.number}, as its message says")
             (node.root / "wal" / "0").mkdir(parents=True, exist_ok=True)
             return
@@ -182,7 +182,3 @@ class Operator:
 def ids_at(servers: list[dict[str, Any]], node: int) -> list[int]:
     """Returns the IDs that the rows of SHOW SERVERS list at a node's address, oldest first."""
     return sorted({row["id"] for row in servers if row["tcp_addr"] == f"{address(node)}:{RPC_PORT}"})
-
-
-def last_line(node: Node) -> str:
-    return node.output().strip().rpartition("\n")[2]

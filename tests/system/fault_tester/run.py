@@ -4,9 +4,11 @@ import signal
 import subprocess
 import threading
 from collections import defaultdict
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+
+from system_harness import waiting
 
 from . import api, schema
 from .evidence import GUARANTEED_DELAY
@@ -20,6 +22,10 @@ from .workload import Workload
 
 # The seconds of load without faults before each round.
 HEALTHY_TIME = 2.0
+# The seconds that a node gets to exit after SIGTERM.
+EXIT_TIMEOUT = 60
+
+wait_for = partial(waiting.wait_for, timeout=RECOVERY_TIMEOUT, interval=POLL_INTERVAL)
 
 
 class SetupError(Exception):
@@ -51,22 +57,15 @@ class Run:
             for node in self._nodes:
                 node.kill()
 
-    def _wait_for(self, what: str, condition: Callable[[], bool]) -> None:
-        deadline = self.history.now() + RECOVERY_TIMEOUT
-        while not condition():
-            if self.history.now() > deadline:
-                raise SetupError(f"timed out waiting for {what}")
-            self._operator.sleep(POLL_INTERVAL)
-
     def _form_cluster(self) -> None:
         numbers = [node.number for node in self._nodes]
         for node in self._nodes:
             self._start_new_node(node)
             node.configure([number for number in numbers if number != node.number])
         statement = f"CREATE DATABASE {api.DATABASE} WITH REPLICATION {self._plan.replicas}"
-        self._wait_for("the database", lambda: api.query(1, statement).ok)
-        self._wait_for("the first write", self._workload.write_every_series)
-        self._wait_for("the first TSM files", self._locate_series)
+        wait_for("the database", lambda: api.query(1, statement).ok)
+        wait_for("the first write", self._workload.write_every_series)
+        wait_for("the first TSM files", self._locate_series)
         try:
             self._operator.await_recovery()
         except RecoveryError as error:
@@ -76,7 +75,7 @@ class Run:
     def _start_new_node(self, node: Node) -> None:
         node.configure([] if node.number == 1 else [1])
         node.start()
-        self._wait_for(
+        wait_for(
             f"node {node.number}",
             lambda: not node.is_running() or api.request(node.number, "GET", "/ready").ok,
         )
@@ -164,7 +163,7 @@ class Run:
             node.send(signal.SIGTERM)
         for node in self._nodes:
             try:
-                node.wait()
+                node.wait(EXIT_TIMEOUT)
             except subprocess.TimeoutExpired:
                 history.note(f"kill node {node.number}, which ignored SIGTERM")
                 node.kill()
