@@ -4,18 +4,30 @@ import argparse
 import sys
 from collections import Counter
 from random import Random
+from typing import Any
+
+from system_harness.arguments import seed_range
+from system_harness.client import Client, first_result, query_path
 
 from . import data, influxql
 from .compare import difference
 from .generator import Generator
 from .oracle import ZONES, Oracle
-from .server import Server
 from .sql import translate
+
+
+def run_query(server: Client, database: str, statement: str) -> dict[str, Any]:
+    return first_result(server.request("POST", query_path(statement, db=database, epoch="ns"))[1])
+
+
+def execute(server: Client, statement: str) -> None:
+    if error := run_query(server, "", statement).get("error"):
+        raise RuntimeError(f"{statement} failed: {error}")
 
 
 class Tester:
     def __init__(self, ports: list[int], show_sql: bool) -> None:
-        self.servers = [Server(port) for port in ports]
+        self.servers = [Client(f"127.0.0.1:{port}", timeout=60, keep_alive=True) for port in ports]
         self.show_sql = show_sql
         self.oracle = Oracle()
         self.boundaries = {zone: self.oracle.boundaries(zone, data.START, data.END) for zone in ZONES}
@@ -29,11 +41,13 @@ class Tester:
         # With fewer replicas than nodes, queries have to read remote shards.
         replicas = min(len(self.servers), 1 + seed % 2)
         for server in self.servers:
-            server.execute(f"CREATE DATABASE seed{seed} WITH REPLICATION {replicas} SHARD DURATION 40w")
-        self.servers[0].write(f"seed{seed}", lines)
+            execute(server, f"CREATE DATABASE seed{seed} WITH REPLICATION {replicas} SHARD DURATION 40w")
+        status, body = self.servers[0].request("POST", f"/write?db=seed{seed}&consistency=all", lines)
+        if status != 204:
+            raise RuntimeError(f"failed to write to seed{seed}: {status} {body}")
         for number in numbers:
             self.check(seed, number)
-        self.servers[0].execute(f"DROP DATABASE seed{seed}")
+        execute(self.servers[0], f"DROP DATABASE seed{seed}")
 
     def check(self, seed: int, number: int) -> None:
         query = Generator(Random(f"{seed}/{number}"), self.boundaries).query(f"target{number}")
@@ -45,9 +59,9 @@ class Tester:
             if self.show_sql:
                 print(sql)
             rows = self.oracle.run(sql)
-            result = server.query(f"seed{seed}", statement)
+            result = run_query(server, f"seed{seed}", statement)
             if query.into and "error" not in result:
-                result = server.query(f"seed{seed}", influxql.read_target(query))
+                result = run_query(server, f"seed{seed}", influxql.read_target(query))
         except Exception as error:
             raise RuntimeError(f"failed to run {heading}") from error
         features = ["all", *influxql.features(statement)]
@@ -67,18 +81,16 @@ class Tester:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seeds", help="a seed, or a range FIRST-LAST")
+    parser.add_argument("seeds", type=seed_range, help="a seed, or a range FIRST-LAST")
     parser.add_argument("--ports", type=int, nargs="+", required=True, help="the HTTP ports of local nodes")
     parser.add_argument("--queries", type=int, required=True, help="the number of queries for each seed")
     parser.add_argument("--query", type=int, help="run only this query, and print its SQL")
     options = parser.parse_args()
-    first, _, last = options.seeds.partition("-")
-    seeds = range(int(first), int(last or first) + 1)
     numbers = range(options.queries) if options.query is None else range(options.query, options.query + 1)
-    if not seeds or not numbers:
-        parser.error("there must be at least one seed and one query")
+    if not numbers:
+        parser.error("there must be at least one query")
     tester = Tester(options.ports, show_sql=options.query is not None)
-    for seed in seeds:
+    for seed in options.seeds:
         tester.run_seed(seed, numbers)
     tester.report()
     return 1 if tester.differences else 0
