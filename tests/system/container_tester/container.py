@@ -5,56 +5,47 @@ from a copy of the scripts whose paths lead into a temporary directory.
 """
 
 import contextlib
-import http.client
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from collections.abc import Callable
 from pathlib import Path
-from urllib.parse import urlencode
+
+from system_harness.client import Client, query_path
+from system_harness.ports import reserve_ports
+from system_harness.waiting import NotYet, retry, wait_for
 
 from . import image, sandbox
 
 ROOT = os.environ.get("CONTAINER_ROOT")
 DATA, INFLUXDB, CONFIG, INIT = sandbox.VOLUMES
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS, POLL_SECONDS = 60, 0.02
+FIRST_PORT = 22000
 ADMIN = {
     "INFLUXDB_HTTP_AUTH_ENABLED": "true",
     "INFLUXDB_ADMIN_USER": "admin",
     "INFLUXDB_ADMIN_PASSWORD": "secret",
 }
-# Below the ephemeral range, so that no client takes a port while its server restarts.
-PORTS = iter(range(random.randrange(20000, 31000), 32000))
-
-
-def free_port() -> int:
-    for port in PORTS:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise AssertionError("no port is free")
 
 
 class Container:
     process: subprocess.Popen[bytes]
 
     def __init__(self, test: unittest.TestCase, **variables: str) -> None:
+        reservation, (self.port, rpc_port) = reserve_ports(FIRST_PORT, 2)
+        test.addCleanup(reservation.close)
         self.dir = tempfile.mkdtemp()
         test.addCleanup(shutil.rmtree, self.dir)
         test.addCleanup(self.kill)
         self.user = image.argument("USER")
-        self.port = free_port()
         self.variables = {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
             "INFLUXDB_HTTP_BIND_ADDRESS": f"127.0.0.1:{self.port}",
-            "INFLUXDB_BIND_ADDRESS": f"127.0.0.1:{free_port()}",
+            "INFLUXDB_BIND_ADDRESS": f"127.0.0.1:{rpc_port}",
             "TIDEMARK_ENGINE_CORES": "1",
             "TIDEMARK_ENGINE_MEMORY": "256m",
             **{name: value for name, value in os.environ.items() if name.startswith("CONTAINER_")},
@@ -128,10 +119,12 @@ class Container:
         self.expect_exit(status, message)
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition():
-            assert self.process.poll() is None and time.monotonic() < deadline, self.log()
-            time.sleep(0.02)
+        def attempt() -> None:
+            if not condition():
+                assert self.process.poll() is None, self.log()
+                raise NotYet(self.log())
+
+        retry(attempt, TIMEOUT_SECONDS, POLL_SECONDS)
 
     def wait_for_log(self, text: str) -> None:
         self.wait_until(lambda: text in self.log())
@@ -172,10 +165,7 @@ class Container:
     def stop(self, status: int = 0) -> None:
         os.kill(self.pid(), signal.SIGTERM)
         self.expect_exit(status)
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while self.processes():
-            assert time.monotonic() < deadline, "a process has outlived the entry point"
-            time.sleep(0.02)
+        wait_for("all processes to exit", lambda: not self.processes(), TIMEOUT_SECONDS, POLL_SECONDS)
 
     def kill(self) -> None:
         if hasattr(self, "process"):
@@ -186,7 +176,5 @@ class Container:
             self.process.wait()
 
     def query(self, statement: str, user: str = "admin", password: str = "secret") -> str:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)
-        with contextlib.closing(connection):
-            connection.request("POST", "/query?" + urlencode({"q": statement, "u": user, "p": password}))
-            return connection.getresponse().read().decode()
+        client = Client(f"127.0.0.1:{self.port}", TIMEOUT_SECONDS)
+        return client.request("POST", query_path(statement, u=user, p=password))[1]
