@@ -158,8 +158,9 @@ class Upgrade:
                 self._cluster.start(node, self._old_binary)
             except Exited as error:
                 log(str(error))
-                if "feature level" not in str(error):
-                    self._report.fail("the old release did not name the feature level", str(error))
+                # The old release decodes its log before it checks the level.
+                if not any(reason in str(error) for reason in ("feature level", "unknown kind of delete")):
+                    self._report.fail("the old release exited for another reason", str(error))
             else:
                 raise RuntimeError("the old release started in the upgraded cluster")
             self._cluster.start(node)
