@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, Any, One, Quorum};
+use tidemark_engine::model::{NodeId, TimeRange};
+use tidemark_meta::{Command, DeleteTarget};
 
 use crate::cluster::World;
+use crate::node::Node;
 use crate::outages::{assert_replicas_have_rows, node, start_stable_cluster};
 use crate::repair::{ROWS, simulate_cluster, wait_for_rows};
 
@@ -64,14 +67,38 @@ fn pattern_delete_covers_a_measurement_that_its_coordinator_lacks() {
     }
 }
 
+/// Logs a delete for all nodes to apply. Unlike a statement, it frees no field types.
+async fn delete_but_keep_types(node: &Node, time: TimeRange) {
+    let cores = node.cores();
+    let target = DeleteTarget {
+        database: cores.view().current().database("db").expect("database not found").id,
+        retention_policy: None,
+        measurements: None,
+        series: None,
+        time,
+        drops_measurements: false,
+        pattern: None,
+        fields: None,
+    };
+    let start =
+        Command::StartDelete { version: cores.next_version(), coordinator: NodeId(cores.node()), target };
+    let id = cores.propose(start).await.expect("failed to start the delete").id;
+    let acknowledge = Command::AcknowledgeDelete { id, applied_by: Vec::new() };
+    cores.propose(acknowledge).await.expect("failed to acknowledge the delete");
+}
+
 #[test]
 fn pattern_delete_covers_rows_that_only_an_unreachable_node_has() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         let (first, third) = (node(&world, 0), node(&world, 2));
+        // A node that is cut off can write only fields whose type it knows.
+        third.write_with_consistency(All, 0, "job v=1i 1").await.expect("write failed");
+        delete_but_keep_types(&third, TimeRange::new(1, 2)).await;
+        assert_replicas_have_rows(&world, "v", ROWS).await;
         let write_and_delete = async {
+            third.write_with_consistency(Any, 0, "job v=1i 2").await.expect("write failed");
             world.simulation.runtime().sleep(Duration::from_secs(10)).await;
-            third.write_with_consistency(Any, 0, "job v=1i 1").await.expect("write failed");
             first.query(0, "DELETE FROM /^job/").await.expect("delete failed");
         };
         world.partition(&world.links_of(2), write_and_delete).await;
@@ -79,8 +106,9 @@ fn pattern_delete_covers_rows_that_only_an_unreachable_node_has() {
         for node in [&first, &third] {
             assert!(node.query(0, "SELECT v FROM job").await.expect("query failed").series.is_empty());
         }
-        // The continuous queries of other measurements must not be affected.
-        assert!(first.cores().view().current().removals.iter().all(|removal| removal.measurement.is_some()));
+        // The coordinator knew no match, so no continuous query is affected.
+        let meta = first.cores().view().current();
+        assert_eq!(meta.removals.last().and_then(|removal| removal.measurement.clone()), Some(Vec::new()));
     });
 }
 
