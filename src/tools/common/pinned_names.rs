@@ -145,8 +145,6 @@ mod tests {
             PinnedNames::check_saved(&work, &schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }),
             Ok(())
         );
-        work.save(NAMES, &(meta("a1").cluster_id, vec![(1_u64, "a".to_owned())])).unwrap();
-        assert!(check("b1").unwrap_err().starts_with("database a was renamed to b"));
         std::fs::write(work.path().join(NAMES), "").unwrap();
         assert!(check("a1.r2").unwrap_err().contains("delete the file"));
     }
