@@ -295,7 +295,8 @@ mod tests {
                 Ok(Action::ReadmitWithoutData) => !state.has_only_replica && wal != Wal::Foreign,
                 Ok(Action::ResumeStandalone) => data != Data::Foreign && wal != Wal::Foreign,
                 Err(refusal) => {
-                    let message = refusal.message(NodeId(2));
+                    // Removing a member from the cluster deletes none of its files.
+                    let message = refusal.message(NodeId(2)).replace("cluster remove", "");
                     !["delete", "remove", "empty dir"].iter().any(|advice| message.contains(advice))
                 }
             };
