@@ -114,7 +114,8 @@ fn cached_series_need_few_allocations() -> Result<()> {
     for (name, output, fields, tags, start, max) in [
         ("mean", partials(&[Sum, Count]), 1, "", 0, 3),
         ("mean of part of a block", partials(&[Sum, Count]), 1, "", 9, 10),
-        ("mean by host", partials(&[Sum, Count]), 1, "h", 0, 13),
+        // One of these narrows the 128-bit sums to the result column.
+        ("mean by host", partials(&[Sum, Count]), 1, "h", 0, 14),
         ("max by host", partials(&[Max]), 1, "h", 0, 20),
         ("last by a shared tag", partials(&[Last]), 1, "b", 0, 3),
         ("last point", ScanOutput::Rows { limit: 1, lookahead: false }, 10, "abch", 0, 27),
