@@ -125,6 +125,45 @@ fn delete_is_refused_for_a_field_that_its_coordinator_lacks() {
 }
 
 #[test]
+fn delete_is_refused_for_a_field_that_only_an_unreachable_node_may_have() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let first = node(&world, 0);
+        first.write_with_consistency(All, 0, "job,host=a v=1i 1").await.expect("write failed");
+        let deletes = async {
+            world.simulation.runtime().sleep(Duration::from_secs(10)).await;
+            for condition in ["state != 'ok'", "(state = '' OR host = 'x')", "state !~ /ok/", "state =~ /.*/"]
+            {
+                let outcome = first.query(0, &format!("DELETE FROM m WHERE {condition}")).await;
+                assert!(outcome.is_err_and(|error| error.contains("may be a field")), "{condition}");
+            }
+            for sources in ["job, unseen", "/job/"] {
+                let outcome = first.query(0, &format!("DELETE FROM {sources} WHERE host != 'b'")).await;
+                assert!(outcome.is_err_and(|error| error.contains("node 3 is down")), "{sources}");
+            }
+            for statement in ["DELETE WHERE state = 'ok'", "DELETE FROM job WHERE host != 'b'"] {
+                first.query(0, statement).await.expect("delete failed");
+            }
+        };
+        world.partition(&world.links_of(2), deletes).await;
+        assert_replicas_have_rows(&world, "v", ROWS).await;
+    });
+}
+
+#[test]
+fn running_delete_does_not_count_as_a_lagging_node() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let first = node(&world, 0);
+        let delete = async |delay_ms| {
+            world.simulation.runtime().sleep(Duration::from_millis(delay_ms)).await;
+            first.query(0, "DELETE FROM absent WHERE host != 'a'").await.expect("delete failed");
+        };
+        with_stalled_disk(&world, async { _ = zip(delete(0), delete(100)).await }).await;
+    });
+}
+
+#[test]
 fn continuous_query_is_dropped_through_a_node_that_lacks_its_database() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;

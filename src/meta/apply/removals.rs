@@ -68,9 +68,8 @@ pub(super) fn record(meta: &mut ClusterMeta, new_removals: Vec<Removal>) {
     }
     let mut removals = meta.removals.to_vec();
     new_removals.into_iter().for_each(|removal| insert(&mut removals, removal));
-    let queries: Vec<_> = meta.databases.iter().flat_map(|owner| &owner.continuous_queries).collect();
     removals.retain(|Removal { database, .. }| {
-        meta.database(database).is_some() || queries.iter().any(|info| may_refer_to(&info.query, database))
+        meta.database(database).is_some() || meta.has_query_using(database)
     });
     meta.removals = Arc::new(removals);
 }
@@ -91,11 +90,14 @@ pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
     });
 }
 
-/// Returns whether a stored query, whose names are qualified, may use `database`. Searches the text, so that
-/// the state machine does not depend on the parser's version.
-fn may_refer_to(query: &str, database: &str) -> bool {
-    let is_escaped = database.contains(['"', '\\', '\n']);
-    is_escaped || query.contains(database)
+impl ClusterMeta {
+    /// Returns whether a continuous query may use `database`. Searches their text, whose names are qualified,
+    /// so that the state machine does not depend on the parser's version.
+    pub fn has_query_using(&self, database: &str) -> bool {
+        let is_escaped = database.contains(['"', '\\', '\n']);
+        let mut queries = self.databases.iter().flat_map(|owner| &owner.continuous_queries);
+        queries.any(|info| is_escaped || info.query.contains(database))
+    }
 }
 
 /// Inserts `removal` into a list that is sorted by version.

@@ -21,7 +21,6 @@
 //! This module must not know how queries are planned or their results encoded, and does not use the write
 //! path.
 
-mod all_replicas;
 pub(crate) mod core_pruning;
 mod freshness;
 mod held_leases;
@@ -123,8 +122,6 @@ pub(crate) struct FanOut {
     assumptions: Rc<SchemaAssumptions>,
     own_writes: Rc<OwnWrites>,
     needs_current_replicas: bool,
-    /// See [`all_replicas`].
-    asks_all_replicas: bool,
     /// The metadata when the current statement began.
     initial_meta: Option<Arc<ClusterMeta>>,
 }
@@ -144,7 +141,6 @@ impl FanOut {
             assumptions,
             own_writes: Rc::default(),
             needs_current_replicas: false,
-            asks_all_replicas: false,
             initial_meta: None,
         }
     }
@@ -517,13 +513,7 @@ impl DataSource for FanOut {
                 true => self.query_local_schema(shards.local, request).await,
                 false => Box::pin(self.query_cluster_schema(shards, request, selector)).await,
             };
-        let of_peers = match self.asks_all_replicas {
-            true => Box::pin(self.query_all_peers(policy, request)).await,
-            false => Vec::new(),
-        };
-        let mut replies = self.read_from_replicas(policy, request.time, read).await?;
-        replies.extend(of_peers);
-        Ok(replies)
+        Ok(self.read_from_replicas(policy, request.time, read).await?)
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ScanStream>> {

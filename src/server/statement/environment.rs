@@ -31,6 +31,9 @@ pub(crate) trait Environment {
     /// Runs [`crate::auth::password::verify`] on a thread that may block.
     async fn verify_password(&self, password: String, hash: String) -> Result<bool>;
 
+    /// Waits briefly for earlier writes to reach all replicas. Returns a node that is down or still behind.
+    async fn wait_for_writes(&self) -> Option<NodeId>;
+
     /// Runs a delete on all nodes that hold data of the database. The delete continues if the future is
     /// dropped.
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()>;

@@ -316,10 +316,7 @@ impl Executor {
             sink.message("warning", &warning).await?;
         }
         let cores = inner.cores.for_statement();
-        let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
-        if matches!(statement, Statement::Delete(_) | Statement::DropSeries(_)) {
-            source = source.with_all_replicas();
-        }
+        let source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
         let mut lacks_lease = false;
         let execution = async {
             // A draining node may have been removed already, and nobody waits for the lease of such a node.

@@ -78,6 +78,10 @@ impl Environment for NodeEnvironment {
             .ok_or_else(hasher_busy_error)
     }
 
+    async fn wait_for_writes(&self) -> Option<NodeId> {
+        self.deletes.wait_for_writes().await
+    }
+
     async fn delete(&self, target: DeleteTarget, name: ContainerName) -> Result<()> {
         self.deletes.run(target, name).await
     }

@@ -23,6 +23,7 @@ struct Server {
     removed_shards: RefCell<Vec<(ShardGroupId, ShardId)>>,
     /// Whether to simulate a node of a cluster.
     is_clustered: bool,
+    lagging: Option<NodeId>,
 }
 
 impl Server {
@@ -32,6 +33,7 @@ impl Server {
             deletes: RefCell::default(),
             removed_shards: RefCell::default(),
             is_clustered: false,
+            lagging: None,
         };
         let node = NodeInfo {
             id: tidemark_engine::model::NodeId(1),
@@ -88,6 +90,10 @@ impl Environment for Server {
 
     async fn verify_password(&self, password: String, hash: String) -> Result<bool> {
         Ok(hash == format!("hash of {password}"))
+    }
+
+    async fn wait_for_writes(&self) -> Option<NodeId> {
+        self.lagging
     }
 
     async fn delete(&self, target: DeleteTarget, _: ContainerName) -> Result<()> {
@@ -453,4 +459,18 @@ fn mistaken_field_drops_and_policy_deletes_delete_nothing() {
         ("DELETE FROM m, x.n", "error: mixed retention policies not supported, wanted \"\" got \"x\""),
     ]);
     assert!(server.deletes.borrow().is_empty());
+}
+
+#[test]
+fn pattern_delete_during_an_upgrade_spares_unrelated_continuous_queries() {
+    let mut server = Server::new();
+    let create = "CREATE CONTINUOUS QUERY q ON db0 BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END";
+    server.check(&[(create, ""), ("DELETE FROM /nothing/", ""), ("DELETE FROM /^cp/", "")]);
+    let sent = Vec::from_iter(server.deletes.take().into_iter().map(|it| (it.measurements, it.pattern)));
+    assert_eq!(sent, [(Some(vec![b"cpu".to_vec()]), None)]);
+    server.lagging = Some(NodeId(2));
+    assert!(server.execute_as("DELETE FROM /^cp/", "db0", None).contains("node 2 is down or behind"));
+    server.source.meta.borrow_mut().feature_level = DeleteTarget::PATTERN_LEVEL;
+    server.check(&[("DELETE FROM /^cp/", "")]);
+    assert_eq!(server.deletes.take().len(), 1);
 }

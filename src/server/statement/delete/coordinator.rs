@@ -38,7 +38,7 @@ use tidemark_meta::{
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
-use super::emptied;
+use super::{barrier, emptied};
 use crate::cluster::replication::status::{StatusRequest, local_status};
 use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
@@ -68,6 +68,10 @@ pub(crate) struct Deletes {
 impl Deletes {
     pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers, is_catching_up: Rc::default() }
+    }
+
+    pub(crate) async fn wait_for_writes(&self) -> Option<NodeId> {
+        barrier::wait_for_writes(&self.cores, &self.peers).await
     }
 
     /// Runs a delete on all nodes. The delete continues if the future is dropped.

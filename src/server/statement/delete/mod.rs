@@ -3,6 +3,7 @@
 //! This module resolves the target of a statement, and [`coordinator`] applies it. Each replica evaluates a
 //! regex itself, because the replicas that this node reads may lack recent writes.
 
+mod barrier;
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
 pub(crate) mod fields;
@@ -21,7 +22,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::ShowContext;
 use tidemark_query::show::schema::{self, Condition, MeasurementFilter};
 use tidemark_query::source::PolicyName;
-use tidemark_query::tag_filter::{names, regex_filter, tag_filter};
+use tidemark_query::tag_filter::{names as compared_names, regex_filter, tag_filter};
 
 use super::Environment;
 use crate::cores::TimeBounds;
@@ -95,18 +96,27 @@ async fn delete_matching(
     data_source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
+    let condition = Condition::for_delete(condition, request);
+    let (mut names, mut pattern) = names_and_pattern(sources)?;
+    let reads_schema = pattern.is_some() || condition.as_ref().is_ok_and(|it| it.expr.is_some());
+    let lagging = if reads_schema { environment.wait_for_writes().await } else { None };
     let meta = environment.meta();
     let Some(database) = meta.database(request.database) else {
         return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
-    let condition = Condition::for_delete(condition, request)?;
+    let condition = condition?;
     let policy = named_policy(sources, database)?;
     let mut locations = data_source.policies(&database.name)?;
     locations.retain(|location| policy.is_none_or(|policy| policy.name == location.retention_policy));
-    let (mut names, pattern) = names_and_pattern(sources)?;
     if condition.time().is_empty() {
         return Ok(());
     }
+    let require_all_writes = |problem: &str| match lagging {
+        Some(node) => {
+            Err(QueryError::statement(format!("node {node} is down or behind, so {problem}, or retry later")))
+        }
+        None => Ok(()),
+    };
     if pattern.is_some() {
         let selected = MeasurementFilter::new(sources)?;
         for location in &locations {
@@ -117,11 +127,35 @@ async fn delete_matching(
         None => None,
         Some(expr) => {
             let selected = MeasurementFilter::new(sources)?;
-            reject_field_conditions(expr, &selected, database, &locations, data_source, request).await?;
+            let tags = compared_tags(expr, &selected, database, &locations, data_source, request).await?;
             reject_non_string_comparisons(expr)?;
+            // If the name is a field in a write that was not seen, `name != 'a'` would match all rows.
+            let is_tag = |name: &str| {
+                pattern.is_none()
+                    && !names.is_empty()
+                    && names.iter().all(|it| tags.contains(&(it.clone(), name)))
+                    || name.as_bytes() == TagFilter::MEASUREMENT
+            };
+            if let Some(name) =
+                compared_names(expr).iter().find(|name| !is_tag(name) && matches_without_tag(expr, name))
+            {
+                require_all_writes(&format!(
+                    "{name:?} may be a field; name only measurements with this tag"
+                ))?;
+            }
             Some(tag_filter(expr, &|_| false)?)
         }
     };
+    // Older nodes count a pattern as a delete from all measurements, and cancel their recomputations.
+    if meta.feature_level < DeleteTarget::PATTERN_LEVEL
+        && meta.has_query_using(&database.name)
+        && pattern.take().is_some()
+    {
+        require_all_writes("a regex cannot be resolved during the upgrade; name the measurements")?;
+        if names.is_empty() {
+            return Ok(());
+        }
+    }
     let target = DeleteTarget {
         database: database.id,
         retention_policy: policy.map(|policy| policy.id),
@@ -177,24 +211,22 @@ fn names_and_pattern(sources: &[Source]) -> Result<(BTreeSet<Vec<u8>>, Option<Ta
     Ok((names, pattern))
 }
 
-/// Rejects conditions on fields, which would require reading every row. The error names a shard, as
-/// InfluxDB's does.
-async fn reject_field_conditions(
-    expr: &Expr,
+/// Returns the names in `expr` that are tags, each after its measurement. Fails if a name is a field, which
+/// would require reading every row. The error names a shard, as InfluxDB's does.
+async fn compared_tags<'a>(
+    expr: &'a Expr,
     measurements: &MeasurementFilter,
     database: &DatabaseInfo,
     locations: &[PolicyName],
     source: &impl DataSource,
     request: &ShowContext<'_>,
-) -> Result<()> {
-    let compared = names(expr);
+) -> Result<BTreeSet<(Vec<u8>, &'a str)>> {
+    let (compared, mut tags) = (compared_names(expr), BTreeSet::new());
     for location in locations {
         for schema in schema::schema(source, location, measurements, TimeRange::ALL, request).await? {
-            let is_field = |name: &&str| {
-                schema.fields.iter().any(|(field, _)| field == name.as_bytes())
-                    && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
-            };
-            if compared.iter().any(is_field) {
+            let (present, absent): (Vec<&str>, _) =
+                compared.iter().partition(|name| schema.tag_keys.iter().any(|tag| tag == name.as_bytes()));
+            if absent.iter().any(|name| schema.fields.iter().any(|(field, _)| field == name.as_bytes())) {
                 let policies = database.retention_policies.iter();
                 let groups = policies.flat_map(|policy| policy.live_groups());
                 let shard = groups.flat_map(|group| &group.shards).map(|shard| shard.id.0).min().unwrap_or(0);
@@ -202,9 +234,24 @@ async fn reject_field_conditions(
                     "shard {shard}: fields not supported in WHERE clause during deletion"
                 )));
             }
+            tags.extend(present.into_iter().map(|name| (schema.measurement.clone(), name)));
         }
     }
-    Ok(())
+    Ok(tags)
+}
+
+/// Returns whether some comparison with `name` is true for a series that has no such tag.
+fn matches_without_tag(expr: &Expr, name: &str) -> bool {
+    let Expr::Binary(binary) = expr.unparenthesized() else { return false };
+    let sides = [binary.left.unparenthesized(), binary.right.unparenthesized()];
+    let is_negated = matches!(binary.op, BinaryOp::NotEqual | BinaryOp::NotMatches);
+    sides.into_iter().any(|side| match side {
+        Expr::String(text) => compared_names(expr) == [name] && text.is_empty() != is_negated,
+        Expr::Regex(regex) => {
+            compared_names(expr) == [name] && regex.compile().is_ok_and(|it| it.is_match(b"")) != is_negated
+        }
+        _ => matches_without_tag(side, name),
+    })
 }
 
 /// Rejects comparisons in which neither side is a string or regex, such as `host != 1`. Tag values are

@@ -35,7 +35,7 @@ pub(crate) use replica::{RebuildCause, Repair};
 use replica::{Step, TrackedReplica, Verdict};
 
 /// A response without a warning contains the writes that a reachable owner had this long before.
-const VISIBLE_AFTER_NS: u64 = 5_000_000_000;
+pub(crate) const VISIBLE_AFTER_NS: u64 = 5_000_000_000;
 
 /// A node's replicas are not current while another node has had a write queued for it for this long. At
 /// consistency level `any`, no replica may have that write.
