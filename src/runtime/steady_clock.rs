@@ -4,16 +4,17 @@
 //! uptime in which the system clock differed, the offset moves by the smallest difference of that day.
 //!
 //! The time is saved twice an hour, and the next process continues from there. Downtime looks like a step, so
-//! after more than [`DOWNTIME_MAX_NS`] the steady clock lags for a day.
+//! after more than [`DOWNTIME_MAX_NS`] the steady clock lags for a day. [`likely_ns`] does not lag.
 //!
 //! ```text
-//! clock   time, duration of the step, [size of the step]: decimal nanoseconds, separated by spaces
+//! clock   the fields of `State` as decimal numbers, separated by spaces; version 1 has only the first two
 //! ```
 
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::clock::{monotonic_ns, wall_ns};
@@ -24,15 +25,18 @@ const HOUR_NS: i64 = 3_600 * SECOND_NS;
 const JITTER_MAX_NS: i64 = SECOND_NS;
 /// The largest forward difference at startup that is followed at once.
 const DOWNTIME_MAX_NS: i64 = HOUR_NS;
+/// A longer gap at startup is more likely a wrong clock than downtime.
+const LIKELY_DOWNTIME_MAX_NS: i64 = 7 * 24 * HOUR_NS;
 /// How long any other difference must last.
 const PROBATION_NS: i64 = 24 * HOUR_NS;
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// More frequent saves would write more than the data of a quiet node. The saved time lags by up to this
 /// interval, which must not make a restart look like a step.
 const SAVE_INTERVAL_NS: i64 = DOWNTIME_MAX_NS / 2;
 
 /// The steady time minus the monotonic time. Only [`start`] and its thread write this.
 static OFFSET_NS: AtomicI64 = AtomicI64::new(NOT_STARTED);
+static DOWNTIME_NS: AtomicI64 = AtomicI64::new(0);
 const NOT_STARTED: i64 = i64::MIN;
 
 /// Returns nanoseconds since the Unix epoch, or `None` before [`start`].
@@ -42,8 +46,25 @@ pub(crate) fn now_ns() -> Option<i64> {
     (offset_ns != NOT_STARTED).then(|| offset_ns.saturating_add_unsigned(monotonic_ns()))
 }
 
+/// Returns the steady time plus recent downtime: what the system clock would show if it had not stepped.
+pub fn likely_ns() -> Option<i64> {
+    Some(now_ns()?.saturating_add(DOWNTIME_NS.load(Ordering::Relaxed)))
+}
+
+/// The thread that checks the clock. Dropping it waits for a last check, so that a restart hides no step.
+pub struct ClockThread(Option<(flume::Sender<()>, JoinHandle<()>)>);
+
+impl Drop for ClockThread {
+    fn drop(&mut self) {
+        if let Some((running, thread)) = self.0.take() {
+            drop(running);
+            let _ = thread.join();
+        }
+    }
+}
+
 /// Resumes the clock from its file in `dir`, and starts a thread that compares it with the system clock.
-pub fn start(dir: &Path) -> Result<(), String> {
+pub fn start(dir: &Path) -> Result<ClockThread, String> {
     let path = dir.join("clock");
     let text = fs::read_to_string(&path).unwrap_or_default();
     let (mut state, mut checked_ns) = (State::resume(&text, wall_ns()), monotonic_ns() as i64);
@@ -52,7 +73,8 @@ pub fn start(dir: &Path) -> Result<(), String> {
         let (now_ns, wall_ns) = (monotonic_ns() as i64, wall_ns());
         state.advance(now_ns - std::mem::replace(&mut checked_ns, now_ns), wall_ns);
         OFFSET_NS.store(state.time_ns - now_ns, Ordering::Relaxed);
-        let ahead_ns = wall_ns - state.time_ns;
+        DOWNTIME_NS.store(state.downtime_ns, Ordering::Relaxed);
+        let ahead_ns = state.ahead_ns;
         if ahead_ns.abs_diff(std::mem::replace(&mut logged_ns, ahead_ns)) > JITTER_MAX_NS as u64
             && ahead_ns != 0
         {
@@ -71,14 +93,16 @@ pub fn start(dir: &Path) -> Result<(), String> {
         }
     };
     check();
+    let (running, stopped) = flume::bounded(0);
     let check_loop = move || {
-        loop {
-            std::thread::sleep(CHECK_INTERVAL);
+        while stopped.recv_timeout(CHECK_INTERVAL) == Err(flume::RecvTimeoutError::Timeout) {
             check();
         }
+        check();
     };
     let thread = std::thread::Builder::new().name("clock".to_owned()).spawn(check_loop);
-    thread.map(drop).map_err(|error| format!("failed to start the clock thread: {error}"))
+    let thread = thread.map_err(|error| format!("failed to start the clock thread: {error}"))?;
+    Ok(ClockThread(Some((running, thread))))
 }
 
 /// The steady clock as of its last check.
@@ -90,24 +114,33 @@ struct State {
     lasted_ns: i64,
     /// Positive if the system clock is ahead, and 0 if the clocks agree.
     step_ns: i64,
+    /// The system clock minus `time_ns`.
+    ahead_ns: i64,
+    /// The part of `ahead_ns` that is taken for downtime. The rest is a step. Never negative.
+    downtime_ns: i64,
 }
 
 impl State {
     /// Continues from the text of the file, or from the system clock if that is missing or unreadable.
     fn resume(text: &str, wall_ns: i64) -> Self {
         let mut numbers = text.split_whitespace().map_while(|word| word.parse::<i64>().ok());
-        match (numbers.next(), numbers.next(), numbers.next()) {
-            (Some(time_ns @ 0..), Some(lasted_ns), step_ns)
-                if !(0..=DOWNTIME_MAX_NS).contains(&(wall_ns - time_ns)) =>
-            {
-                Self { time_ns, lasted_ns, step_ns: step_ns.unwrap_or(0) }
-            }
-            _ => Self { time_ns: wall_ns, ..Self::default() },
-        }
+        let (Some(time_ns @ 0..), Some(lasted_ns)) = (numbers.next(), numbers.next()) else {
+            return Self { time_ns: wall_ns, ..Self::default() };
+        };
+        let [step_ns, ahead_ns, downtime_ns] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
+        // A saved step either persists or has been corrected. The shorter downtime decides.
+        let gaps = [ahead_ns, downtime_ns].map(|known_ns| (wall_ns - time_ns).saturating_sub(known_ns));
+        let gap_ns = gaps.into_iter().filter(|gap_ns| (0..=LIKELY_DOWNTIME_MAX_NS).contains(gap_ns)).min();
+        let (time_ns, downtime_ns) = match downtime_ns.max(0).saturating_add(gap_ns.unwrap_or(0)) {
+            short_ns @ ..=DOWNTIME_MAX_NS => (time_ns.saturating_add(short_ns), 0),
+            long_ns => (time_ns, long_ns),
+        };
+        Self { time_ns, lasted_ns, step_ns, ahead_ns: wall_ns - time_ns, downtime_ns }
     }
 
     fn to_text(self) -> String {
-        format!("{} {} {}\n", self.time_ns, self.lasted_ns, self.step_ns)
+        let Self { time_ns, lasted_ns, step_ns, ahead_ns, downtime_ns } = self;
+        format!("{time_ns} {lasted_ns} {step_ns} {ahead_ns} {downtime_ns}\n")
     }
 
     /// Advances the clock by `elapsed_ns` of uptime, after which the system clock shows `wall_ns`.
@@ -118,18 +151,21 @@ impl State {
         *self = if ahead_ns.abs() <= JITTER_MAX_NS {
             Self { time_ns: wall_ns, ..Self::default() }
         } else if ahead_ns.signum() != self.step_ns.signum() {
-            Self { time_ns, lasted_ns: 0, step_ns: ahead_ns }
+            Self { time_ns, lasted_ns: 0, step_ns: ahead_ns, ahead_ns, ..*self }
         } else if lasted_ns < PROBATION_NS {
-            Self { time_ns, lasted_ns, step_ns }
+            Self { time_ns, lasted_ns, step_ns, ahead_ns, ..*self }
         } else {
-            Self { time_ns: time_ns + step_ns, ..Self::default() }
+            let downtime_ns = (self.downtime_ns - step_ns.max(0)).max(0);
+            Self { time_ns: time_ns + step_ns, ahead_ns: ahead_ns - step_ns, downtime_ns, ..Self::default() }
         };
+        // A clock that is set back was probably fast at startup.
+        self.downtime_ns = self.downtime_ns.min(self.ahead_ns.max(0));
     }
 
-    /// Returns whether the saved state is too old, or a step has begun or ended since.
+    /// Returns whether the saved state is too old, or the system clock has stepped since.
     fn should_save(&self, saved: &Self) -> bool {
         self.time_ns.abs_diff(saved.time_ns) >= SAVE_INTERVAL_NS as u64
-            || self.step_ns.signum() != saved.step_ns.signum()
+            || self.ahead_ns.abs_diff(saved.ahead_ns) > JITTER_MAX_NS as u64
     }
 }
 
@@ -185,6 +221,32 @@ mod tests {
         assert_eq!(resumed(&format!("{} 0 0\n", START + MINUTE)), MINUTE);
         for text in [&format!("{} 0 0\n", START - HOUR_NS), "", "7", "x 0", "-9223372036854775808 0"] {
             assert_eq!(resumed(text), 0, "{text}");
+        }
+    }
+
+    #[test]
+    fn restart_tells_a_step_from_downtime() {
+        // The error of the system clock when the process stops and starts, and the time in between.
+        for (before, after, downtime) in [
+            (0, 0, 2 * DAY),
+            (0, YEAR, 0),
+            (0, -DAY, 0),
+            (DAY, DAY, 2 * DAY),
+            (30 * MINUTE, 30 * MINUTE, MINUTE),
+            (YEAR, 0, 2 * DAY),
+            (-DAY, 0, 2 * DAY),
+        ] {
+            let mut state = State::resume("", START);
+            state.advance(0, START + before);
+            for _ in 0..2 {
+                state = State::resume(&state.to_text(), START + downtime + after);
+                state.advance(0, START + downtime + after);
+                assert_eq!(
+                    state.time_ns + state.downtime_ns,
+                    START + downtime,
+                    "{before} {after} {downtime}"
+                );
+            }
         }
     }
 

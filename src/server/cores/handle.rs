@@ -79,8 +79,6 @@ struct Inner {
     /// The random initial value of this core's schema change counter.
     schema_change_base: u64,
     clock: Clock,
-    /// The time of day at which monotonic time began, according to the system clock at startup.
-    initial_origin: TimeBounds,
     promise_wanted: Cell<u64>,
     recovered_until: Cell<u64>,
     in_flight: InFlightWrites,
@@ -119,7 +117,6 @@ impl Cores {
             gauges: endpoint.gauges.clone(),
             schema_change_base,
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
-            initial_origin: TimeBounds::exactly(wall_ns.saturating_sub_unsigned(monotonic_ns)),
             promise_wanted: Cell::default(),
             recovered_until: Cell::default(),
             in_flight: InFlightWrites::default(),
@@ -334,8 +331,9 @@ impl Cores {
         if possible.width_ns() <= ERROR_MAX_NS {
             return Now { possible, observed: TimeBounds::exactly(wall_ns) };
         }
-        let distance = |origin: TimeBounds| current(origin).correct(wall_ns).abs_diff(wall_ns);
-        let step_ns = distance(self.0.initial_origin).max(origin.map_or(0, distance));
+        let distance = |time: TimeBounds| time.correct(wall_ns).abs_diff(wall_ns);
+        let own = TimeBounds::exactly(tidemark_runtime::steady_clock::likely_ns().unwrap_or(wall_ns));
+        let step_ns = distance(own).max(origin.map(current).map_or(0, distance));
         let earliest = possible.earliest.max(wall_ns.saturating_sub_unsigned(step_ns));
         let latest = possible.latest.min(wall_ns.saturating_add_unsigned(step_ns));
         Now { possible, observed: TimeBounds { earliest, latest } }

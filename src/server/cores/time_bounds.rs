@@ -49,8 +49,8 @@ impl TimeBounds {
 pub struct Now {
     /// Allows for a step of the clock while the node was down. Retention needs that.
     pub possible: TimeBounds,
-    /// Allows only for a step that this process has seen, or for the distance to a majority's time. This is
-    /// for limits that must stay exact after ordinary downtime.
+    /// Allows only for a step that downtime does not explain, or for the distance to a majority's time. This
+    /// is for limits that must stay exact after ordinary downtime.
     pub observed: TimeBounds,
 }
 

@@ -115,7 +115,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let resources = Resources::divide(&config, &host, io)?;
     headroom::prepare_threads(resources.cores)?;
     let dirs = Dirs::open(&config)?;
-    steady_clock::start(&dirs.data)?;
+    let _clock = steady_clock::start(&dirs.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         commit = crate::BUILD_COMMIT,

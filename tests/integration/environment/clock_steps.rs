@@ -62,6 +62,26 @@ fn downtime_leaves_the_past_limit_and_deletes_exact() {
     assert_points(&node, "d", &[]);
 }
 
+#[test]
+fn restart_does_not_hide_a_step() {
+    for (seconds, is_killed) in [(2 * 86_400, false), (YEAR_SECONDS, true)] {
+        let clock = Clock::new();
+        let (mut node, hour) = start(&clock);
+        execute(&node, "CREATE DATABASE d WITH PAST LIMIT 2h");
+        clock.set_ahead(seconds);
+        if is_killed {
+            node.kill()
+        } else {
+            _ = node.stop()
+        }
+        node.restart();
+        let current = format!("m v=1 {hour}");
+        write(&node, "d", &[&current]);
+        assert!(node.client().query("d", "DELETE WHERE time < now() - 1d").contains("clock has jumped"));
+        assert_points(&node, "d", &[&current]);
+    }
+}
+
 /// Waits until the scheduler has seen the current clock. A new query that looks back runs at once.
 fn wait_for_scheduled_round(node: &Node, name: &str) {
     let select = "SELECT sum(v) INTO unused FROM absent GROUP BY time(1h)";

@@ -36,7 +36,7 @@ pub(crate) fn check_clock(statement: &DeleteStatement, now: TimeBounds) -> Resul
     if uses_now && now.width_ns() > CLOCK_SKEW_MAX_NS {
         return Err(QueryError::statement(format!(
             "now() may be {} or {}, because this node's clock has jumped or differs from the others; \
-             delete by an absolute time, or restart the node once its clock is right",
+             delete by an absolute time until the clock is corrected or the jump is a day old",
             rfc3339(now.earliest),
             rfc3339(now.latest)
         )));
