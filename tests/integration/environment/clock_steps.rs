@@ -97,8 +97,11 @@ fn backward_step_does_not_recompute_old_windows() {
     // This result has outlived most of its source points.
     let lines = [format!("m v=1 {}", hour - 5), format!("n sum=100 {}", hour - 5)];
     write(&node, "d", &[&lines[0], &lines[1]]);
-    execute(&node, "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1h) END");
-    for (seconds, name) in [(0, "before"), (-86_400, "during"), (0, "after")] {
+    for (name, field) in [("q", "sum(v)"), ("r", "cumulative_sum(sum(v)) AS sum")] {
+        let select = format!("SELECT {field} INTO n FROM m GROUP BY time(1h)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d RESAMPLE FOR 2h BEGIN {select} END"));
+    }
+    for (seconds, name) in [(0, "before"), (-86_400, "during"), (-4 * 3_600, "ended"), (0, "after")] {
         clock.set_ahead(seconds);
         wait_for_scheduled_round(&node, name);
     }
@@ -129,4 +132,7 @@ fn windows_are_computed_after_a_fast_clock_is_corrected() {
     write(&node, "d", &["m v=42"]);
     clock.set_ahead(3_600);
     node.client().query_until("d", "SELECT * FROM n", ",42]");
+    write(&node, "d", &["m v=7"]);
+    clock.set_ahead(7_200);
+    node.client().query_until("d", "SELECT * FROM n", ",7]");
 }

@@ -301,7 +301,15 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
+                let was_ahead = progress.is_ahead_of_clock();
                 let is_repeated = progress.repeat_run(&definition, now);
+                if progress.is_ahead_of_clock() && !was_ahead {
+                    tracing::warn!(
+                        name = %info.name,
+                        "the clock is behind the last run of a continuous query; until it catches up, only \
+                         windows that receive points are computed"
+                    );
+                }
                 // The schedule does not go back with the clock. If the clock then returned, catching up would
                 // overwrite old results with what is left of their source data.
                 let now =
@@ -343,7 +351,7 @@ impl Service {
 
     /// Installs new watches and collects late points, on this node and on `members` (step 2).
     async fn exchange_watches(&mut self, members: &[NodeId], jobs: &[Job]) {
-        let queries = jobs.iter().map(|job| (&job.key, &job.definition, self.progress[&job.key].last_run));
+        let queries = jobs.iter().map(|job| (&job.key, &job.definition, &self.progress[&job.key]));
         let watches = watches::of_queries(&self.round_meta, queries);
         self.is_watching = !watches.is_empty();
         let mut late_ranges = self.late_reports.collect_local(&self.cores, &watches).await;
@@ -360,6 +368,7 @@ impl Service {
             for late in late_ranges.iter().filter(|late| late.watch_id == id) {
                 progress.add_late(late, &job.definition);
             }
+            progress.add_repeated(late_ranges.iter().filter(|late| late.watch_id == !id));
             if !is_redefined {
                 progress.remove_deleted(&job.definition, &meta);
             }

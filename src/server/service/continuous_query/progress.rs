@@ -27,6 +27,10 @@ pub(super) struct Progress {
     pub last_run: Option<i64>,
     /// The last scheduled time by the clock of the previous round. Not persisted.
     clock_run: Option<i64>,
+    /// The windows of the run that is due again in this round. Not persisted.
+    repeated_range: Option<TimeRange>,
+    /// Where points have arrived since the clock was set back, if late points are ignored. Not persisted.
+    written_ranges: TimeRangeSet,
     /// The windows that are due, received a late write or failed earlier.
     pub pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
@@ -92,16 +96,30 @@ impl Progress {
         self.scheduled_ranges.add(range);
     }
 
-    /// Recomputes the windows of a run that is due again because the clock was set back. Returns whether
-    /// there is one. It must be called in every round, before `last_run` advances.
+    /// Returns whether a run is due again because the clock was set back. It must be called in every round,
+    /// before `last_run` advances.
     pub(super) fn repeat_run(&mut self, definition: &Definition, now: i64) -> bool {
         let run = definition.last_run(now);
         let is_due = self.clock_run.replace(run).is_some_and(|previous| previous < run);
-        let is_repeated = is_due && self.last_run >= Some(run);
-        if is_repeated {
-            self.pending_ranges.add(definition.range(run, now));
+        self.repeated_range = (is_due && self.last_run >= Some(run)).then(|| definition.range(run, now));
+        self.repeated_range.is_some()
+    }
+
+    /// Returns whether the clock has been set back before the last run.
+    pub(super) fn is_ahead_of_clock(&self) -> bool {
+        self.repeated_range.is_some() || self.clock_run.is_some_and(|run| self.last_run > Some(run))
+    }
+
+    /// Adds the windows of a repeated run if they have received points. Otherwise the clock may be wrong, and
+    /// the run would overwrite old results with what is left of their source data.
+    pub(super) fn add_repeated<'a>(&mut self, reports: impl Iterator<Item = &'a LatePointRanges>) {
+        reports.flat_map(|late| &late.ranges).for_each(|range| self.written_ranges.add(*range));
+        if let Some(range) = self.repeated_range.take() {
+            if self.written_ranges.as_slice().iter().any(|written| written.overlaps(&range)) {
+                self.pending_ranges.add(range);
+            }
+            self.written_ranges.remove(TimeRange::new(i64::MIN, range.start));
         }
-        is_repeated
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.

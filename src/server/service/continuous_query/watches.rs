@@ -7,20 +7,23 @@ use super::schedule::Definition;
 use super::{QueryKey, cycles};
 use crate::cores::LatePointsWatch;
 
-/// Returns the watches of `queries`, each of which comes with the time of its last run. `meta` must be the
-/// metadata that their definitions came from.
+/// Returns the watches of `queries`. `meta` must be the metadata that their definitions came from. A query
+/// that ignores late points is watched only while the clock is set back, under the complement of its id.
 pub(super) fn of_queries<'a>(
     meta: &ClusterMeta,
-    queries: impl Iterator<Item = (&'a QueryKey, &'a Definition, Option<i64>)>,
+    queries: impl Iterator<Item = (&'a QueryKey, &'a Definition, &'a Progress)>,
 ) -> Vec<LatePointsWatch> {
-    let queries: Vec<_> = queries.filter(|(_, definition, _)| definition.recomputes_late_points()).collect();
-    let in_cycle =
-        cycles::in_cycle(&queries.iter().map(|(_, definition, _)| *definition).collect::<Vec<_>>());
+    let queries: Vec<_> = queries.collect();
+    let recomputing = queries.iter().map(|query| query.1).filter(|it| it.recomputes_late_points());
+    let mut in_cycle = cycles::in_cycle(&recomputing.collect::<Vec<_>>()).into_iter();
     let mut watches = Vec::new();
-    for ((key, definition, last_run), in_cycle) in queries.into_iter().zip(in_cycle) {
-        let Some(last_run) = last_run.filter(|_| !in_cycle) else { continue };
+    for (key, definition, progress) in queries {
+        let recomputes = definition.recomputes_late_points() && in_cycle.next() == Some(false);
+        let Some(last_run) = progress.last_run.filter(|_| recomputes || progress.is_ahead_of_clock()) else {
+            continue;
+        };
         watches.extend(definition.sources().into_iter().map(|source| LatePointsWatch {
-            id: watch_id(key),
+            id: if recomputes { watch_id(key) } else { !watch_id(key) },
             policy: meta.retention_policy(&source.database, &source.retention_policy).map(|policy| policy.id),
             database: source.database,
             retention_policy: source.retention_policy,
@@ -39,10 +42,10 @@ pub(crate) fn initial_watches(meta: &ClusterMeta, now: i64) -> Vec<LatePointsWat
         let database = meta.database_by_id(run.database)?;
         let info = database.continuous_queries.iter().find(|info| info.name == run.name)?;
         let definition = Definition::parse(info, now).ok()?;
-        Some(((run.database, run.name.clone()), definition, Progress::restore(run).last_run))
+        Some(((run.database, run.name.clone()), definition, Progress::restore(run)))
     });
     let queries: Vec<_> = queries.collect();
-    of_queries(meta, queries.iter().map(|(key, definition, last_run)| (key, definition, *last_run)))
+    of_queries(meta, queries.iter().map(|(key, definition, progress)| (key, definition, progress)))
 }
 
 /// Returns the id of a query's watches. It is the same in every round and on every leader, so that delayed
