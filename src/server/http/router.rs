@@ -55,7 +55,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 46] = [
+const ROUTES: [(&str, &[Method], Route); 47] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -80,6 +80,7 @@ const ROUTES: [(&str, &[Method], Route); 46] = [
     ("/move/files", &[Method::GET], Route::Transfer),
     ("/move/moment", &[Method::GET], Route::Transfer),
     ("/move/restore", &[Method::POST], Route::Transfer),
+    ("/move/expiry", &[Method::GET], Route::Transfer),
     ("/move/room", &[Method::GET], Route::Transfer),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),

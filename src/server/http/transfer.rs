@@ -4,6 +4,7 @@
 //! ```text
 //! GET  `catalogue`?format=                              returns the cluster metadata
 //! POST `catalogue`                                      applies a metadata command, returns any new ID
+//! GET  expiry                                           returns the time by which data expires
 //! GET  room                                             returns the free disk space in bytes
 //! GET  moment                                           waits for replication, returns a timestamp
 //! GET  files?group=&shard=&clock=&suspect=              flushes a shard, returns a node and its files
@@ -70,6 +71,7 @@ impl Http {
                 }
             }
             "catalogue" => self.apply_meta_command(&self.read_body(head, body).await?).await?,
+            "expiry" => binary::encode(&self.cores.now().possible.earliest),
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {

@@ -70,6 +70,20 @@ impl AdminClient {
         self.clock.now_ns()
     }
 
+    /// Returns the time by which points may be left out as expired. Both the server's retention and the local
+    /// clock have reached it, so that one wrong clock cannot lose points, even on the server's machine.
+    pub(crate) fn expiry_ns(&self) -> Result<i64> {
+        let time =
+            match self.connection.with_timeout(REQUEST_TIMEOUT).exchange("GET", "move/expiry", &[], None) {
+                // Earlier releases lack the route.
+                Err(RequestError::Rejected { status: 404, .. }) => self.now_ns(),
+                response => decode_response(
+                    &response.or_else(|_| request(&self.connection, "GET", "expiry", &[], None))?,
+                )?,
+            };
+        Ok(time.min(ServerClock::local().now_ns()))
+    }
+
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))

@@ -22,15 +22,23 @@ fn host(args: &RestoreArgs) -> Option<&str> {
     Some(args.host.as_str()).filter(|host| !host.is_empty()).or(is_online.then_some(DEFAULT_HOST))
 }
 
-/// Returns the target's metadata and time without changing anything, for a dry run.
+/// Returns the time by which a restore skips or refuses expired data.
+pub(crate) fn retention_time(target: &AdminClient, args: &RestoreArgs) -> Result<i64> {
+    if args.skip_expired { target.expiry_ns() } else { Ok(target.now_ns()) }
+}
+
+/// Returns the target's metadata and [`retention_time`] without changing anything, for a dry run.
 pub(crate) fn peek_target(args: &RestoreArgs) -> Result<(ClusterMeta, i64)> {
     if let Some(host) = host(args) {
         let target = AdminClient::new(connect(host, &args.login)?)?;
-        return Ok((target.metadata()?, target.now_ns()));
+        return Ok((target.metadata()?, retention_time(&target, args)?));
     }
     let config = load_config(config_file(args.config.as_ref()).as_deref())?;
     let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
-    Ok((ClusterMeta::clone(&stored.meta), ServerClock::local().now_ns()))
+    // The server will resume from the time that it saved last.
+    let clock = std::fs::read_to_string(config.data.dir.join("clock")).ok().filter(|_| args.skip_expired);
+    let saved_ns = clock.and_then(|text| text.split(' ').next()?.parse().ok()).unwrap_or(i64::MAX);
+    Ok((ClusterMeta::clone(&stored.meta), ServerClock::local().now_ns().min(saved_ns)))
 }
 
 /// Creates a temporary directory in `-work`, or else in `default_parent` or the usual place.

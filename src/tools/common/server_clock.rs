@@ -36,12 +36,6 @@ impl ServerClock {
     }
 }
 
-/// Returns the time that both the server's clock and the local one have reached. Points are left out as
-/// expired only by this time, so that one wrong clock cannot cause that.
-pub(crate) fn agreed_time(server_now: i64) -> i64 {
-    server_now.min(ServerClock::local().now_ns())
-}
-
 /// Returns the time of a new snapshot, and a message if the clocks disagree. Either may be the wrong one, so
 /// the earlier is used unless it is before the `previous` snapshot.
 pub(crate) fn snapshot_time(server: i64, local: i64, previous: Option<i64>) -> (i64, Option<String>) {

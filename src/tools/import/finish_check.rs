@@ -21,7 +21,6 @@ use crate::common::admin_client::AdminClient;
 use crate::common::metadata::NeededPoints;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::pinned_names::PinnedNames;
-use crate::common::server_clock::agreed_time;
 use crate::common::work_dir::WorkDir;
 
 /// The series that are looked up per measurement and shard group.
@@ -125,7 +124,8 @@ fn find_absent(
     work: &WorkDir,
 ) -> Result<Option<Sample>> {
     let policy = meta.retention_policy(&group.database, &group.policy);
-    let cutoff = policy.map_or(i64::MIN, |policy| policy.retention_cutoff(agreed_time(target.now_ns())));
+    let now = target.expiry_ns()?;
+    let cutoff = policy.map_or(i64::MIN, |policy| policy.retention_cutoff(now));
     let retained = TimeRange::new(group.start.max(cutoff), group.end);
     if retained.is_empty() {
         return Ok(None);

@@ -17,10 +17,9 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::Backlog;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
-use crate::common::restore_target::{peek_target, with_target};
-use crate::common::server_clock::agreed_time;
+use crate::common::restore_target::{peek_target, retention_time, with_target};
 use crate::common::temp_dir::TempDir;
-use crate::common::units::parse_time;
+use crate::common::units::{format_time, parse_time};
 use crate::common::work_dir::WorkDir;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
@@ -62,7 +61,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     with_target(args, |target, temp| {
         let before = target.metadata()?;
         renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &before)?;
-        check_retention(&mut source, &before, target.now_ns(), args)?;
+        check_retention(&mut source, &before, retention_time(target, args)?, args)?;
         source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
     })
@@ -214,7 +213,6 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
 
 /// Fails if retention would delete restored values at once, unless they may be left out.
 fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<()> {
-    let now = if args.skip_expired { agreed_time(now) } else { now };
     let expired = expired_groups(source, target, now);
     let may_skip =
         |database| args.skip_expired || database == MONITOR_DATABASE && args.selection.database().is_empty();
@@ -223,7 +221,10 @@ fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &R
         return Err(expiry_error(&source.schema, &refused, target));
     }
     let notes = expired.iter().map(|((database, policy), count)| {
-        format!("skipped {count} shard groups of {database}.{policy}, which have expired")
+        format!(
+            "skipped {count} shard groups of {database}.{policy}, which have expired as of {}",
+            format_time(now)
+        )
     });
     let notes: Vec<String> = notes.collect();
     source.notes.extend(notes);

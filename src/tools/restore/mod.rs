@@ -40,11 +40,10 @@ use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::metadata::{Backlog, Schema};
 use crate::common::pinned_names::PinnedNames;
-use crate::common::restore_target::{early_temp_dir, peek_target, with_target};
-use crate::common::server_clock::agreed_time;
+use crate::common::restore_target::{early_temp_dir, peek_target, retention_time, with_target};
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::temp_dir::TempDir;
-use crate::common::units::{format_duration, format_size, parse_time};
+use crate::common::units::{format_duration, format_size, format_time, parse_time};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
@@ -161,7 +160,6 @@ impl<'a> Restore<'a> {
         notes.iter().for_each(|note| outln!("note: {note}"));
         let parts = select::parts(self.snapshots, &self.request.scope);
         let tasks = plan::tasks(&parts, self.names, target).into_iter();
-        let now = if self.args.skip_expired { agreed_time(now) } else { now };
         let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
         let may_skip = |database| {
             self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
@@ -172,7 +170,9 @@ impl<'a> Restore<'a> {
         if !refused.is_empty() {
             return Err(expiry_error(&schema, &refused, target));
         }
-        expired.iter().for_each(|task| outln!("note: skipped {}, which has expired", task.describe()));
+        expired.iter().for_each(|task| {
+            outln!("note: skipped {}, which has expired as of {}", task.describe(), format_time(now))
+        });
         Ok((schema, tasks))
     }
 
@@ -216,7 +216,7 @@ impl<'a> Restore<'a> {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
         let (started, before) = (Instant::now(), target.metadata()?);
-        let (mut schema, tasks) = self.plan(&before, target.now_ns())?;
+        let (mut schema, tasks) = self.plan(&before, retention_time(target, self.args)?)?;
         let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
         let check = TypeCheck { repository, measurement, temp_parent: temp.path() };
         let (conflicts, total) = (check.run(&tasks, target, &before)?, tasks.len());

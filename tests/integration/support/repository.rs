@@ -72,13 +72,14 @@ impl Repository {
     }
 
     pub fn restore_stopped(&self, node: &Node, flags: &str) -> Run {
+        Run::of(&mut self.restore_stopped_command(node, flags))
+    }
+
+    pub fn restore_stopped_command(&self, node: &Node, flags: &str) -> Command {
         let (root, mut command) = (node.data_root(), self.command(&format!("restore {flags}")));
         command.arg("-config").arg(root.join("config")).env("TIDEMARK_META_DIR", root.join("meta"));
-        Run::of(
-            command
-                .env("TIDEMARK_DATA_DIR", root.join("data"))
-                .env("TIDEMARK_DATA_WAL_DIR", root.join("wal")),
-        )
+        command.env("TIDEMARK_DATA_DIR", root.join("data")).env("TIDEMARK_DATA_WAL_DIR", root.join("wal"));
+        command
     }
 
     /// Returns the snapshots, oldest first.

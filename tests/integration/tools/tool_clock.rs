@@ -4,6 +4,7 @@ use std::process::Command;
 use std::sync::Once;
 use std::time::UNIX_EPOCH;
 
+use crate::support::clock::Clock;
 use crate::support::points::{QUIET, execute, points, write};
 use crate::support::repository::{Repository, Run};
 use crate::support::{Node, proxy};
@@ -35,6 +36,21 @@ fn restore_skips_only_what_has_expired_on_the_server() {
         let restore = format!("restore -host {host} -skip-expired -db d -newdb {copy}");
         run_ahead(365, &repository, &restore).succeeds();
         assert_eq!(points(&node, copy), points(&node, "d"), "{format}");
+    }
+}
+
+#[test]
+fn restore_skips_nothing_by_the_wrong_clock_of_a_stopped_server() {
+    for format in ["", "-portable"] {
+        let ((mut node, _), repository, clock) = (node_with_recent_point(), Repository::new(), Clock::new());
+        repository.backup(&node, format).succeeds();
+        node.stop();
+        clock.set_ahead(365 * 86_400);
+        let mut restore = repository.restore_stopped_command(&node, "-skip-expired -db d -newdb e");
+        clock.preload()(&mut restore);
+        Run::of(&mut restore).succeeds();
+        node.restart();
+        assert_eq!(points(&node, "e"), points(&node, "d"), "{format}");
     }
 }
 

@@ -53,13 +53,14 @@ pub(super) fn catch_up(
     }
 
     // A window with partly expired sources would get a wrong result, and an expired result cannot be stored.
+    let expiry = target.expiry_ns()?;
     let cutoffs = measurements(&mut select).into_iter().enumerate().filter_map(|(at, measurement)| {
         let (database, policy) = location(measurement);
         let (policy, is_target) = (meta.retention_policy(database, policy)?, at == 0);
         Some(if is_target {
-            policy.write_cutoff(target.now_ns())
+            policy.retention_cutoff(expiry).max(policy.write_limits.earliest(target.now_ns()))
         } else {
-            policy.retention_cutoff(target.now_ns())
+            policy.retention_cutoff(expiry)
         })
     });
     let retained = windows.bounds(cutoffs.fold(MIN_TIME + 1, i64::max) - 1).1;
