@@ -211,19 +211,35 @@ macro_rules! binary_struct {
     };
 }
 
-/// Implements `BinaryCodec` for a fieldless enum, using the given one-byte tags.
+/// Implements `BinaryCodec` for an enum. A variant is its one-byte tag, then the listed fields in order. The
+/// message for an unknown tag may follow the type's name.
 #[macro_export]
 macro_rules! binary_enum {
-    ($type:ident { $($number:literal => $variant:ident),* $(,)? }) => {
+    ($type:ident { $($variants:tt)* }) => {
+        $crate::binary_enum!($type, concat!("unknown ", stringify!($type)), { $($variants)* });
+    };
+    ($type:ident, $unknown:expr, {
+        $($number:literal => $variant:ident $(($value:ident))? $({ $($field:ident),* })?),* $(,)?
+    }) => {
         impl $crate::model::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
-                out.push(match self { $($type::$variant => $number),* });
+                match self {
+                    $(Self::$variant $(($value))? $({ $($field),* })? => {
+                        out.push($number);
+                        $($crate::model::binary::BinaryCodec::put($value, out);)?
+                        $($($crate::model::binary::BinaryCodec::put($field, out);)*)?
+                    })*
+                }
             }
 
             fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
                 match $crate::model::binary::take_byte(bytes)? {
-                    $($number => Ok($type::$variant),)*
-                    _ => Err($crate::model::binary::Malformed(concat!("unknown ", stringify!($type)))),
+                    $($number => {
+                        $(let $value = $crate::model::binary::BinaryCodec::take(bytes)?;)?
+                        $($(let $field = $crate::model::binary::BinaryCodec::take(bytes)?;)*)?
+                        Ok(Self::$variant $(($value))? $({ $($field),* })?)
+                    })*
+                    _ => Err($crate::model::binary::Malformed($unknown)),
                 }
             }
         }

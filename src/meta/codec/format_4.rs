@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
@@ -107,36 +107,11 @@ binary_enum!(LossCause {
     7 => LostShard,
 });
 
-impl BinaryCodec for DropTarget {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Database { name } => {
-                out.push(0);
-                name.put(out);
-            }
-            Self::RetentionPolicy { database, name } => {
-                out.push(1);
-                database.put(out);
-                name.put(out);
-            }
-            Self::Shard { id, now } => {
-                out.push(2);
-                (*id, *now).put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Database { name: BinaryCodec::take(bytes)? },
-            1 => {
-                Self::RetentionPolicy { database: BinaryCodec::take(bytes)?, name: BinaryCodec::take(bytes)? }
-            }
-            2 => Self::Shard { id: BinaryCodec::take(bytes)?, now: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("unknown DropTarget")),
-        })
-    }
-}
+binary_enum!(DropTarget {
+    0 => Database { name },
+    1 => RetentionPolicy { database, name },
+    2 => Shard { id, now },
+});
 
 impl BinaryCodec for RunProgress {
     fn put(&self, out: &mut Vec<u8>) {

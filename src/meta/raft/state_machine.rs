@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
-use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
+use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::apply::apply;
 use crate::codec::{decode_meta, encode_meta};
@@ -134,20 +134,7 @@ pub(crate) struct MemberChange {
     pub role: MemberRole,
 }
 
-impl BinaryCodec for MemberRole {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.push(*self as u8);
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        match take_byte(bytes)? {
-            0 => Ok(Self::Voter),
-            1 => Ok(Self::Learner),
-            2 => Ok(Self::Removed),
-            _ => Err(Malformed("invalid member role")),
-        }
-    }
-}
+binary_enum!(MemberRole, "invalid member role", { 0 => Voter, 1 => Learner, 2 => Removed });
 
 binary_struct!(MemberChange { member, node, role });
 

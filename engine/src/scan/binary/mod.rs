@@ -100,34 +100,10 @@ impl BinaryCodec for ScanRequest {
     }
 }
 
-impl BinaryCodec for ScanColumn {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Field { name, as_type, cast } => {
-                out.push(0);
-                name.put(out);
-                as_type.put(out);
-                cast.put(out);
-            }
-            Self::Tag { name } => {
-                out.push(1);
-                name.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Field {
-                name: BinaryCodec::take(bytes)?,
-                as_type: BinaryCodec::take(bytes)?,
-                cast: BinaryCodec::take(bytes)?,
-            },
-            1 => Self::Tag { name: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("unknown scan column kind")),
-        })
-    }
-}
+binary_enum!(ScanColumn, "unknown scan column kind", {
+    0 => Field { name, as_type, cast },
+    1 => Tag { name },
+});
 
 impl BinaryCodec for PartialCall {
     fn put(&self, out: &mut Vec<u8>) {
@@ -142,125 +118,30 @@ impl BinaryCodec for PartialCall {
     }
 }
 
-impl BinaryCodec for ScanOutput {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Rows { limit, lookahead } => {
-                out.push(0);
-                limit.put(out);
-                lookahead.put(out);
-            }
-            Self::Partials { window, calls } => {
-                out.push(1);
-                window.put(out);
-                calls.put(out);
-            }
-            Self::Candidates(selection) => {
-                out.push(2);
-                selection.put(out);
-            }
-        }
-    }
+binary_enum!(ScanOutput, "unknown scan output kind", {
+    0 => Rows { limit, lookahead },
+    1 => Partials { window, calls },
+    2 => Candidates(selection),
+});
 
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Rows { limit: BinaryCodec::take(bytes)?, lookahead: BinaryCodec::take(bytes)? },
-            1 => Self::Partials { window: BinaryCodec::take(bytes)?, calls: BinaryCodec::take(bytes)? },
-            2 => Self::Candidates(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown scan output kind")),
-        })
-    }
-}
+binary_enum!(SchemaQueryKind, "unknown schema query kind", {
+    0 => Measurements,
+    1 => Schema,
+    2 => Series,
+    3 => TagValues { keys },
+    4 => Cost,
+    5 => TopSeries { order, rows },
+});
 
-impl BinaryCodec for SchemaQueryKind {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Measurements => out.push(0),
-            Self::Schema => out.push(1),
-            Self::Series => out.push(2),
-            Self::TagValues { keys } => {
-                out.push(3);
-                keys.put(out);
-            }
-            Self::Cost => out.push(4),
-            Self::TopSeries { order, rows } => {
-                out.push(5);
-                order.put(out);
-                rows.put(out);
-            }
-        }
-    }
+binary_enum!(SeriesOrder, "unknown series order", { 0 => Tags, 1 => TagSets(names) });
 
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Measurements,
-            1 => Self::Schema,
-            2 => Self::Series,
-            3 => Self::TagValues { keys: BinaryCodec::take(bytes)? },
-            4 => Self::Cost,
-            5 => Self::TopSeries { order: BinaryCodec::take(bytes)?, rows: BinaryCodec::take(bytes)? },
-            _ => return Err(Malformed("unknown schema query kind")),
-        })
-    }
-}
-
-impl BinaryCodec for SeriesOrder {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Tags => out.push(0),
-            Self::TagSets(names) => {
-                out.push(1);
-                names.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Tags,
-            1 => Self::TagSets(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown series order")),
-        })
-    }
-}
-
-impl BinaryCodec for SchemaQueryReply {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Measurements(names) => {
-                out.push(0);
-                names.put(out);
-            }
-            Self::Schema(schemas) => {
-                out.push(1);
-                schemas.put(out);
-            }
-            Self::Series(keys) => {
-                out.push(2);
-                keys.put(out);
-            }
-            Self::TagValues(values) => {
-                out.push(3);
-                values.put(out);
-            }
-            Self::Cost(cost) => {
-                out.push(4);
-                cost.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Measurements(BinaryCodec::take(bytes)?),
-            1 => Self::Schema(BinaryCodec::take(bytes)?),
-            2 => Self::Series(BinaryCodec::take(bytes)?),
-            3 => Self::TagValues(BinaryCodec::take(bytes)?),
-            4 => Self::Cost(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown schema query reply")),
-        })
-    }
-}
+binary_enum!(SchemaQueryReply, "unknown schema query reply", {
+    0 => Measurements(names),
+    1 => Schema(schemas),
+    2 => Series(keys),
+    3 => TagValues(values),
+    4 => Cost(cost),
+});
 
 impl BinaryCodec for Expr {
     fn put(&self, out: &mut Vec<u8>) {
