@@ -6,7 +6,7 @@
 //! ```
 
 use super::DecodeError;
-use super::varint::{put_varint, take_byte, take_varint};
+use super::varint::{expect_end, put_varint, take_byte, take_varint};
 
 const BITMAP: u8 = 0;
 const RUNS: u8 = 1;
@@ -41,11 +41,7 @@ fn put_bitmap(values: &[bool], out: &mut Vec<u8>) {
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<bool>) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError("empty boolean column has trailing bytes"))
-        };
+        return expect_end(bytes, "empty boolean column has trailing bytes");
     }
     let start = out.len();
     let bytes = &mut bytes;

@@ -8,7 +8,7 @@
 //! ```
 
 use super::alp::{self, DecimalPlaces, RdParams};
-use super::varint::{take_byte, take_u64};
+use super::varint::{expect_end, take_byte, take_u64};
 use super::{DecodeError, SmallBuf};
 
 const RAW: u8 = 0;
@@ -120,11 +120,7 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError("empty float column has trailing bytes"))
-        };
+        return expect_end(bytes, "empty float column has trailing bytes");
     }
     let bytes = &mut bytes;
     match take_byte(bytes)? {
@@ -136,9 +132,7 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
         }
         CONSTANT => {
             let value = f64::from_bits(take_u64(bytes)?);
-            if !bytes.is_empty() {
-                return Err(DecodeError("float column has trailing bytes"));
-            }
+            expect_end(bytes, "float column has trailing bytes")?;
             out.resize(out.len() + count, value);
         }
         ALP => alp::decode(bytes, count, out)?,

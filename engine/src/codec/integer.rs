@@ -15,7 +15,7 @@
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
-use super::varint::{put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
+use super::varint::{expect_end, put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
 use super::{DecodeError, SmallBuf, patched};
 use crate::dispatch;
 
@@ -124,11 +124,7 @@ pub(crate) fn decode_with<S: Simd>(
     mut map: impl Transform<S::Lanes>,
 ) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError("empty integer column has trailing bytes"))
-        };
+        return expect_end(bytes, "empty integer column has trailing bytes");
     }
     let start = out.len();
     let bytes = &mut bytes;
@@ -164,7 +160,7 @@ pub(crate) fn decode_with<S: Simd>(
         }
         _ => return Err(DecodeError("unknown integer encoding")),
     }
-    if bytes.is_empty() { Ok(()) } else { Err(DecodeError("integer column has trailing bytes")) }
+    expect_end(bytes, "integer column has trailing bytes")
 }
 
 #[inline(always)]

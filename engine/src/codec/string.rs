@@ -5,7 +5,7 @@
 //! 1 dictionary  distinct strings as a list, packed ids
 //! ```
 
-use super::varint::{put_varint, take_byte, take_bytes, take_count, take_length};
+use super::varint::{expect_end, put_varint, take_byte, take_bytes, take_count, take_length};
 use super::{DecodeError, dictionary};
 use crate::model::StringColumn;
 
@@ -97,19 +97,13 @@ pub(super) fn take_list(
 /// exceed [`STRING_BYTES_MAX`].
 pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut StringColumn) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError("empty string column has trailing bytes"))
-        };
+        return expect_end(bytes, "empty string column has trailing bytes");
     }
     let bytes = &mut bytes;
     match take_byte(bytes)? {
         LIST => {
             let list = take_list(bytes, count, STRING_BYTES_MAX)?;
-            if !bytes.is_empty() {
-                return Err(DecodeError("string column has trailing bytes"));
-            }
+            expect_end(bytes, "string column has trailing bytes")?;
             if out.is_empty() {
                 *out = list;
             } else {

@@ -16,7 +16,9 @@
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{PrefixSum, min_max};
 use super::lanes::{Simd, map_in_place};
-use super::varint::{put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag};
+use super::varint::{
+    expect_end, put_scaled, put_varint, put_zigzag, take_byte, take_scaled, take_varint, take_zigzag,
+};
 use super::{DecodeError, SmallBuf, integer};
 use crate::dispatch;
 
@@ -173,11 +175,7 @@ fn decode_unvalidated(
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     if count == 0 {
-        return if bytes.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError("empty timestamp column has trailing bytes"))
-        };
+        return expect_end(bytes, "empty timestamp column has trailing bytes");
     }
     let start = out.len();
     let bytes = &mut bytes;
@@ -194,9 +192,7 @@ fn decode_unvalidated(
                 }
                 out.resize(out.len() + length as usize, delta);
             }
-            if !bytes.is_empty() {
-                return Err(DecodeError("timestamp column has trailing bytes"));
-            }
+            expect_end(bytes, "timestamp column has trailing bytes")?;
         }
         DIFFERENCES => {
             integer::decode(bytes, count - 1, out)?;

@@ -69,6 +69,12 @@ pub(crate) fn take_u64(bytes: &mut &[u8]) -> Result<u64> {
     Ok(u64::from_le_bytes(*head))
 }
 
+/// Fails with `message` if any bytes remain.
+#[inline]
+pub(crate) fn expect_end(bytes: &[u8], message: &'static str) -> Result<()> {
+    if bytes.is_empty() { Ok(()) } else { Err(DecodeError(message)) }
+}
+
 pub(crate) fn put_scaled(out: &mut Vec<u8>, value: u64) {
     let mut mantissa = value;
     let mut scale = 0;
