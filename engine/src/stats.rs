@@ -128,7 +128,6 @@ pub struct Stats {
 
     // files
     pub shards_now: u64,
-    pub shards_open_now: u64,
     pub tsm_files_now: u64,
     pub tsm_bytes_now: u64,
     pub tombstones_now: u64,

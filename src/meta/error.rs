@@ -22,7 +22,6 @@ pub enum MetaError {
     UserNotFound,
     UsernameRequired,
     ContinuousQueryExists,
-    ContinuousQueryNotFound,
     /// A rename cannot update this query.
     InvalidContinuousQuery {
         database: String,
@@ -87,7 +86,6 @@ impl fmt::Display for MetaError {
             Self::UserNotFound => f.write_str("user not found"),
             Self::UsernameRequired => f.write_str("username required"),
             Self::ContinuousQueryExists => f.write_str("continuous query already exists"),
-            Self::ContinuousQueryNotFound => f.write_str("continuous query not found"),
             Self::InvalidContinuousQuery { database, name } => {
                 write!(f, "continuous query {name} on {database} cannot be parsed; drop it first")
             }

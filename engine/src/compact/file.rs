@@ -107,10 +107,6 @@ impl<D: Disk> ShardFile<D> {
         &self.lazy_reader.path
     }
 
-    pub(crate) fn is_open(&self) -> bool {
-        self.lazy_reader.reader.borrow().is_some()
-    }
-
     /// Returns whether anything but this handle refers to the file.
     pub(crate) fn is_shared(self: &Rc<Self>) -> bool {
         Rc::strong_count(self) > 1 || Rc::strong_count(&self.lazy_reader) > 1

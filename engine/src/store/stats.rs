@@ -18,7 +18,6 @@ impl<D: Disk> Store<D> {
             stats.index_bytes_now += size.index_bytes;
             stats.series_active_now += cache.index().borrow().len() as u64;
             if let Some(file_set) = shard.loaded_files() {
-                stats.shards_open_now += u64::from(file_set.files.iter().any(|file| file.is_open()));
                 stats.tsm_files_now += file_set.files.len() as u64;
                 stats.tsm_bytes_now += file_set.files.iter().map(|file| file.entry.bytes).sum::<u64>();
                 stats.tombstones_now += file_set.tombstones.len() as u64;
