@@ -39,6 +39,7 @@ pub struct SimMachine {
 /// The machine ID of tasks that belong to no machine.
 const NO_MACHINE: u64 = 0;
 
+#[derive(Default)]
 struct Inner {
     rng_state: Cell<u64>,
     now_ns: Cell<u64>,
@@ -68,15 +69,7 @@ impl Wake for TaskWaker {
 
 impl Simulation {
     pub fn new(seed: u64) -> Self {
-        Self(Rc::new(Inner {
-            rng_state: Cell::new(seed),
-            now_ns: Cell::new(0),
-            next_id: Cell::new(0),
-            tasks: RefCell::default(),
-            killed_machines: RefCell::default(),
-            ready: Arc::default(),
-            timers: RefCell::default(),
-        }))
+        Self(Rc::new(Inner { rng_state: Cell::new(seed), ..Inner::default() }))
     }
 
     /// Returns a handle for one simulated core.

@@ -23,7 +23,7 @@ const IDLE_PING_AFTER_MS: u64 = 60_000;
 const PING_TIMEOUT_MS: u64 = 10_000;
 
 /// Frame buffers and keepalive state of one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FramedConnection {
     input: Vec<u8>,
     /// Range of `input` that has been received but not parsed.
@@ -47,19 +47,7 @@ pub struct FramedConnection {
 
 impl FramedConnection {
     pub(crate) fn new(now_ms: u64) -> Self {
-        Self {
-            input: Vec::new(),
-            unread: 0..0,
-            payload: 0..0,
-            output: Vec::new(),
-            sent: 0,
-            last_received_ms: now_ms,
-            pinged_ms: None,
-            is_ping_due: false,
-            pending_pong: None,
-            pending_goaway: None,
-            is_going_away: false,
-        }
+        Self { last_received_ms: now_ms, ..Self::default() }
     }
 
     /// Returns a non-empty buffer to read into. Invalidates the last payload.

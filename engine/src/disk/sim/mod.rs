@@ -76,22 +76,7 @@ impl SimDisk {
             random: Random(options.seed),
             durable_entries: entries.clone(),
             entries,
-            pending_dir_changes: Vec::new(),
-            changes: 0,
-            writes: 0,
-            written_bytes: 0,
-            removed_while_open: Vec::new(),
-            fails_removals: false,
-            syncs: 0,
-            reads: 0,
-            stop_at_change: None,
-            stopped: None,
-            fail_write_at: None,
-            fail_sync_at: None,
-            fail_reads_at: 0..0,
-            has_failed: false,
-            is_paused: false,
-            wakers: Vec::new(),
+            ..State::default()
         };
         Self { state: Rc::new(RefCell::new(state)) }
     }

@@ -37,6 +37,7 @@ pub(super) enum Entry {
 /// An atomic namespace change. Each path is set to the entry, or removed if the entry is `None`.
 pub(super) type DirChange = Vec<(String, Option<Entry>)>;
 
+#[derive(Default)]
 pub(super) struct State {
     pub(super) options: SimOptions,
     pub(super) random: Random,
@@ -292,6 +293,7 @@ pub(super) fn parent_of(path: &str) -> &str {
 }
 
 /// A SplitMix64 generator, used to choose faults.
+#[derive(Default)]
 pub(super) struct Random(pub(super) u64);
 
 impl Random {
