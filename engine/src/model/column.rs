@@ -285,27 +285,12 @@ impl Column {
     /// Appends one row. A value of the wrong type is stored as absent.
     pub fn push(&mut self, value: Option<&Value>) {
         let rows = self.len();
-        let is_present = match (&mut self.data, value) {
-            (ColumnData::Float(values), Some(Value::Float(value))) => {
-                values.push(*value);
-                true
-            }
-            (ColumnData::Integer(values), Some(Value::Integer(value))) => {
-                values.push(*value);
-                true
-            }
-            (ColumnData::Unsigned(values), Some(Value::Unsigned(value))) => {
-                values.push(*value);
-                true
-            }
-            (ColumnData::Boolean(values), Some(Value::Boolean(value))) => {
-                values.push(*value);
-                true
-            }
-            (ColumnData::String(values), Some(Value::String(value))) => {
-                values.push(value);
-                true
-            }
+        match (&mut self.data, value) {
+            (ColumnData::Float(values), Some(Value::Float(value))) => values.push(*value),
+            (ColumnData::Integer(values), Some(Value::Integer(value))) => values.push(*value),
+            (ColumnData::Unsigned(values), Some(Value::Unsigned(value))) => values.push(*value),
+            (ColumnData::Boolean(values), Some(Value::Boolean(value))) => values.push(*value),
+            (ColumnData::String(values), Some(Value::String(value))) => values.push(value),
             (data, _) => {
                 match data {
                     ColumnData::Float(values) => values.push(0.0),
@@ -314,14 +299,12 @@ impl Column {
                     ColumnData::Boolean(values) => values.push(false),
                     ColumnData::String(values) => values.push(b""),
                 }
-                false
+                self.present.get_or_insert_with(|| Bitmap::filled(rows, true)).push(false);
+                return;
             }
-        };
-        if !is_present && self.present.is_none() {
-            self.present = Some(Bitmap::filled(rows, true));
         }
         if let Some(present) = &mut self.present {
-            present.push(is_present);
+            present.push(true);
         }
     }
 }
