@@ -33,6 +33,11 @@ binary_struct!(ReplicaState {
 });
 
 impl ReplicaState {
+    /// Returns the coverage and bounds in another replica's manifest, without its imports.
+    pub(crate) fn from_saved(watermark: u64, saved: &SavedCoverage) -> Self {
+        Self { coverage: saved.coverage.clone(), watermark, base: saved.base, ..Self::default() }
+    }
+
     /// Returns a timestamp above all writes and deletes of this replica. A crash does not lower it.
     pub(crate) fn stored_until(&self) -> u64 {
         self.coverage.end().max(self.saved_watermark)

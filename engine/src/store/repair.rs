@@ -156,12 +156,7 @@ impl<D: Disk> Store<D> {
         replayed: &[(u64, u64)],
     ) -> Result<()> {
         let inner = &*self.0;
-        let source_state = ReplicaState {
-            coverage: source_saved.coverage.clone(),
-            watermark: source.watermark.0,
-            base: source_saved.base,
-            ..ReplicaState::default()
-        };
+        let source_state = ReplicaState::from_saved(source.watermark.0, source_saved);
         // The source has all batches below its watermark, and may have dropped the tombstones that apply to
         // them. None may be in the cache or the WAL after the rebuild.
         shard.update_replica(|replica| replica.raise_rebuild_fence(source.watermark.0));

@@ -263,12 +263,7 @@ pub(super) fn differences(
 ) -> Result<(Coverage, Coverage)> {
     let saved = local.coverage.as_ref().zip(source.coverage.as_ref());
     let (local_saved, source_saved) = saved.ok_or_else(|| refusal("it has no coverage"))?;
-    let source_state = ReplicaState {
-        coverage: source_saved.coverage.clone(),
-        watermark: source.watermark.0,
-        base: source_saved.base,
-        ..ReplicaState::default()
-    };
+    let source_state = ReplicaState::from_saved(source.watermark.0, source_saved);
     if state.is_stale(source_state.watermark, source_saved)
         || source_state.is_stale(state.watermark, local_saved)
         || state.conflicts_with(&source_saved.coverage)
