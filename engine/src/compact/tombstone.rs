@@ -153,9 +153,7 @@ impl Predicate {
 }
 
 pub(crate) fn take_byte(bytes: &mut &[u8]) -> Option<u8> {
-    let (&first, rest) = bytes.split_first()?;
-    *bytes = rest;
-    Some(first)
+    bytes.split_off_first().copied()
 }
 
 fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
@@ -166,9 +164,7 @@ fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
 
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
-    let (head, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(head)
+    bytes.split_off(..length)
 }
 
 impl Tombstone {

@@ -95,9 +95,7 @@ impl BinaryCodec for Vec<u8> {
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let length = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("length is too large"))?;
-        let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
-        *bytes = rest;
-        Ok(head.to_vec())
+        Ok(take_bytes(bytes, length)?.to_vec())
     }
 }
 
@@ -175,9 +173,11 @@ impl<T: BinaryCodec> BinaryCodec for Arc<T> {
 }
 
 pub fn take_byte(bytes: &mut &[u8]) -> Result<u8, Malformed> {
-    let (byte, rest) = bytes.split_first().ok_or(Malformed("unexpected end of data"))?;
-    *bytes = rest;
-    Ok(*byte)
+    bytes.split_off_first().copied().ok_or(Malformed("unexpected end of data"))
+}
+
+pub(super) fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
+    bytes.split_off(..length).ok_or(Malformed("unexpected end of data"))
 }
 
 macro_rules! binary_id {

@@ -11,7 +11,7 @@
 //! Decoding validates that the data has one element per row, that string offsets are in bounds, and that no
 //! bit is set past the last row.
 
-use super::binary::{BinaryCodec, Malformed, take_byte};
+use super::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
 use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
 /// A number with a fixed-width encoding.
@@ -52,12 +52,6 @@ pub(crate) fn take_numbers<const BYTES: usize, T: Number<BYTES>>(
     let length = count.checked_mul(BYTES).ok_or(Malformed("value count is too large"))?;
     let encoded = take_bytes(bytes, length)?;
     Ok(encoded.as_chunks().0.iter().map(|number| T::from_bytes(*number)).collect())
-}
-
-fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
-    let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
-    *bytes = rest;
-    Ok(head)
 }
 
 impl BinaryCodec for FieldType {
