@@ -15,6 +15,7 @@ mod calls;
 mod cancellation;
 mod client;
 mod clock;
+pub(crate) mod codec;
 mod copies;
 pub(crate) mod counters;
 mod file_request;

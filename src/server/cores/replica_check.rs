@@ -1,7 +1,8 @@
 //! The requests with which `tidemarkd cluster repair` examines one replica. Each takes a bounded time.
 
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
 use tidemark_engine::store::VerifyCursor;
+
+use super::codec::binary_message;
 
 /// Encoded as a `u8` tag, which counts from 0 in this order, and the argument.
 #[derive(Debug, Clone)]
@@ -17,32 +18,10 @@ pub enum ReplicaCheck {
     Merging(Option<bool>),
 }
 
-impl BinaryCodec for ReplicaCheck {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::State => out.push(0),
-            Self::Verify(cursor) => {
-                out.push(1);
-                cursor.put(out);
-            }
-            Self::Digest(first_key) => {
-                out.push(2);
-                first_key.put(out);
-            }
-            Self::Merging(update) => {
-                out.push(3);
-                update.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::State,
-            1 => Self::Verify(BinaryCodec::take(bytes)?),
-            2 => Self::Digest(BinaryCodec::take(bytes)?),
-            3 => Self::Merging(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown replica check")),
-        })
-    }
-}
+binary_message!(ReplicaCheck {
+    0 => State,
+    1 => Verify(cursor),
+    2 => Digest(first_key),
+    3 => Merging(update),
+    _ => "unknown replica check",
+});

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode, take_byte};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::{Error, binary_struct};
@@ -12,6 +12,7 @@ use tidemark_runtime::Runtime;
 
 use crate::cluster::{Responder, RpcError};
 use crate::cores::ClusterProgress;
+use crate::cores::codec::binary_message;
 
 /// The interval between keepalives while a node computes a response.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -136,59 +137,16 @@ pub(crate) enum ReadMessage {
     ServingStale(ShardStaleness),
 }
 
-impl BinaryCodec for ReadMessage {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Keepalive => out.push(0),
-            Self::Chunks { chunks, is_last, peak_bytes } => {
-                out.push(1);
-                is_last.put(out);
-                peak_bytes.put(out);
-                chunks.put(out);
-            }
-            Self::SplitByCore(shard_lists) => {
-                out.push(2);
-                shard_lists.put(out);
-            }
-            Self::Part { bytes, is_last } => {
-                out.push(3);
-                is_last.put(out);
-                bytes.put(out);
-            }
-            Self::Failed(error) => {
-                out.push(4);
-                error.put(out);
-            }
-            Self::TooStale(stale) => {
-                out.push(5);
-                stale.put(out);
-            }
-            Self::ServingStale(stale) => {
-                out.push(6);
-                stale.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Keepalive,
-            1 => {
-                let (is_last, peak_bytes) = (BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?);
-                Self::Chunks { chunks: BinaryCodec::take(bytes)?, is_last, peak_bytes }
-            }
-            2 => Self::SplitByCore(BinaryCodec::take(bytes)?),
-            3 => {
-                let is_last = BinaryCodec::take(bytes)?;
-                Self::Part { bytes: BinaryCodec::take(bytes)?, is_last }
-            }
-            4 => Self::Failed(BinaryCodec::take(bytes)?),
-            5 => Self::TooStale(BinaryCodec::take(bytes)?),
-            6 => Self::ServingStale(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown read response message")),
-        })
-    }
-}
+binary_message!(ReadMessage {
+    0 => Keepalive,
+    1 => Chunks { is_last, peak_bytes, chunks },
+    2 => SplitByCore(shard_lists),
+    3 => Part { is_last, bytes },
+    4 => Failed(error),
+    5 => TooStale(stale),
+    6 => ServingStale(stale),
+    _ => "unknown read response message",
+});
 
 /// Sends one message. Fails if the caller has disconnected.
 pub(crate) async fn send(responder: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, binary_enum};
 use tidemark_meta::{ClusterMeta, NodeInfo};
@@ -18,6 +18,7 @@ use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
 use crate::cluster::RpcMethod;
+use crate::cores::codec::binary_message;
 use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
 use crate::read::remote::Peers;
 use crate::write::late_points;
@@ -43,42 +44,15 @@ pub(crate) enum NodeRequest {
     IsFenced,
 }
 
-impl BinaryCodec for NodeRequest {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::List => out.push(1),
-            Self::IsFenced => out.push(6),
-            Self::Kill(id) => {
-                out.push(2);
-                id.put(out);
-            }
-            Self::Report(topic) => {
-                out.push(3);
-                topic.put(out);
-            }
-            Self::Rejects(database) => {
-                out.push(4);
-                database.put(out);
-            }
-            Self::ExchangeLate(request) => {
-                out.push(5);
-                request.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            1 => Self::List,
-            2 => Self::Kill(BinaryCodec::take(bytes)?),
-            3 => Self::Report(BinaryCodec::take(bytes)?),
-            4 => Self::Rejects(BinaryCodec::take(bytes)?),
-            5 => Self::ExchangeLate(BinaryCodec::take(bytes)?),
-            6 => Self::IsFenced,
-            _ => return Err(Malformed("unknown node request")),
-        })
-    }
-}
+binary_message!(NodeRequest {
+    1 => List,
+    2 => Kill(id),
+    3 => Report(topic),
+    4 => Rejects(database),
+    5 => ExchangeLate(request),
+    6 => IsFenced,
+    _ => "unknown node request",
+});
 
 impl BinaryCodec for QueryInfo {
     /// Omits the memory usage, because nodes on older releases cannot decode it.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, NodeInfo};
 
@@ -15,6 +14,7 @@ use super::statistics::merged;
 use crate::cluster::health::majority;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::Cores;
+use crate::cores::codec::binary_message;
 use crate::read::remote::Peers;
 use crate::stats::{self, history};
 
@@ -37,29 +37,13 @@ pub(crate) enum ReportKind {
     Queries,
 }
 
-impl BinaryCodec for ReportKind {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Health { since_ms } => {
-                out.push(1);
-                since_ms.put(out);
-            }
-            Self::Warnings => out.push(2),
-            Self::Statements => out.push(3),
-            Self::Queries => out.push(4),
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            1 => Self::Health { since_ms: BinaryCodec::take(bytes)? },
-            2 => Self::Warnings,
-            3 => Self::Statements,
-            4 => Self::Queries,
-            _ => return Err(Malformed("unknown report topic")),
-        })
-    }
-}
+binary_message!(ReportKind {
+    1 => Health { since_ms },
+    2 => Warnings,
+    3 => Statements,
+    4 => Queries,
+    _ => "unknown report topic",
+});
 
 /// Returns this node's report as JSON.
 pub(crate) async fn local_report(cores: &Cores, topic: ReportKind) -> String {

@@ -5,9 +5,10 @@
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command, MemberInfo, MetaError, NodeInfo, Registration};
+
+use crate::cores::codec::binary_message;
 
 /// A node ID and an incarnation.
 pub(crate) type Process = (NodeId, u64);
@@ -51,39 +52,15 @@ pub(crate) struct JoinResult {
 binary_struct!(JoinRequest { cluster, registration, local_meta });
 binary_struct!(JoinResult { cluster, node, nodes });
 
-impl BinaryCodec for JoinResponse {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Joined(joined) => {
-                out.push(0);
-                joined.put(out);
-            }
-            Self::Removed => out.push(1),
-            Self::RetryLater(reason) => {
-                out.push(2);
-                reason.put(out);
-            }
-            Self::Refused(reason) => {
-                out.push(3);
-                reason.put(out);
-            }
-            Self::RolledBack => out.push(4),
-            Self::OnlyReplica => out.push(5),
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Joined(BinaryCodec::take(bytes)?),
-            1 => Self::Removed,
-            2 => Self::RetryLater(BinaryCodec::take(bytes)?),
-            3 => Self::Refused(BinaryCodec::take(bytes)?),
-            4 => Self::RolledBack,
-            5 => Self::OnlyReplica,
-            _ => return Err(Malformed("unknown join response")),
-        })
-    }
-}
+binary_message!(JoinResponse {
+    0 => Joined(joined),
+    1 => Removed,
+    2 => RetryLater(reason),
+    3 => Refused(reason),
+    4 => RolledBack,
+    5 => OnlyReplica,
+    _ => "unknown join response",
+});
 
 /// Returns why a node with this metadata cannot answer for the cluster of the requesting node, if it cannot.
 pub(super) fn reason_to_defer(meta: &ClusterMeta, request: &JoinRequest) -> Option<&'static str> {

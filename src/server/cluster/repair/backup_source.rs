@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::task::join::join_all;
@@ -24,6 +24,7 @@ use tidemark_meta::BackupPoint;
 use super::shard_files::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
 use crate::cluster::replication::status::{StatusRequest, local_status, peer_status};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
+use crate::cores::codec::binary_message;
 use crate::cores::{Cores, FileRequest};
 
 pub(crate) use super::shard_files::ReplicaError;
@@ -61,54 +62,14 @@ pub(crate) enum ImportRequest {
     Complete(u64),
 }
 
-impl BinaryCodec for ImportRequest {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Fields(fields) => {
-                out.push(0);
-                fields.put(out);
-            }
-            Self::Chunk { name, offset, bytes } => {
-                out.push(1);
-                name.put(out);
-                offset.put(out);
-                bytes.put(out);
-            }
-            Self::Finish { name, import_id, position } => {
-                out.push(2);
-                (*name, *import_id).put(out);
-                position.put(out);
-            }
-            Self::Restore(request) => {
-                out.push(3);
-                request.put(out);
-            }
-            Self::Complete(import_id) => {
-                out.push(4);
-                import_id.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Fields(BinaryCodec::take(bytes)?),
-            1 => Self::Chunk {
-                name: BinaryCodec::take(bytes)?,
-                offset: BinaryCodec::take(bytes)?,
-                bytes: BinaryCodec::take(bytes)?,
-            },
-            2 => Self::Finish {
-                name: BinaryCodec::take(bytes)?,
-                import_id: BinaryCodec::take(bytes)?,
-                position: BinaryCodec::take(bytes)?,
-            },
-            3 => Self::Restore(BinaryCodec::take(bytes)?),
-            4 => Self::Complete(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown import request")),
-        })
-    }
-}
+binary_message!(ImportRequest {
+    0 => Fields(fields),
+    1 => Chunk { name, offset, bytes },
+    2 => Finish { name, import_id, position },
+    3 => Restore(request),
+    4 => Complete(import_id),
+    _ => "unknown import request",
+});
 
 /// Waits until all writes acknowledged before this call are on all their reachable replicas, and returns the
 /// point in time that the backup covers. Its timestamp is 0 if a node is unreachable, the wait timed out, or

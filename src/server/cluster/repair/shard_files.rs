@@ -18,14 +18,13 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{
-    BinaryCodec, Malformed, decode_exact, decode_prefix, encode, take_byte,
-};
+use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 
 use super::confirmation;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
+use crate::cores::codec::binary_message;
 use crate::cores::{Cores, FileRequest, RepairRequest};
 
 /// Long, because the source may have to flush a large cache first.
@@ -51,49 +50,16 @@ pub(crate) enum ShardFilesOp {
     ConfirmHealthy,
 }
 
-impl BinaryCodec for ShardFilesOp {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::ListFiles => out.push(0),
-            Self::ReadChunk(file, offset, length) => {
-                out.push(1);
-                (*file, *offset, *length).put(out);
-            }
-            Self::Export(receiver, token) => {
-                out.push(2);
-                receiver.put(out);
-                token.put(out);
-            }
-            Self::Digest(first_key) => {
-                out.push(3);
-                first_key.put(out);
-            }
-            Self::ConfirmHealthy => out.push(4),
-            Self::RequestRepair(request) => {
-                out.push(5);
-                request.put(out);
-            }
-            Self::Verify => out.push(6),
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::ListFiles,
-            1 => Self::ReadChunk(
-                BinaryCodec::take(bytes)?,
-                BinaryCodec::take(bytes)?,
-                BinaryCodec::take(bytes)?,
-            ),
-            2 => Self::Export(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
-            3 => Self::Digest(BinaryCodec::take(bytes)?),
-            4 => Self::ConfirmHealthy,
-            5 => Self::RequestRepair(BinaryCodec::take(bytes)?),
-            6 => Self::Verify,
-            _ => return Err(Malformed("unknown shard file operation")),
-        })
-    }
-}
+binary_message!(ShardFilesOp {
+    0 => ListFiles,
+    1 => ReadChunk(file, offset, length),
+    2 => Export(receiver, token),
+    3 => Digest(first_key),
+    4 => ConfirmHealthy,
+    5 => RequestRepair(request),
+    6 => Verify,
+    _ => "unknown shard file operation",
+});
 
 pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;
 

@@ -37,6 +37,7 @@ use super::field_types;
 use super::split::Response;
 use crate::cluster::{Nodes, RpcError};
 use crate::cores::Cores;
+use crate::cores::codec::binary_message;
 
 /// How long a replica waits for its metadata to catch up with the coordinator's.
 const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -113,39 +114,15 @@ impl Response for ReplicaWriteResult {
     }
 }
 
-impl BinaryCodec for ReplicaWriteResult {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Stored => out.push(0),
-            Self::ShardDropped => out.push(1),
-            Self::OwnersChanged(epoch) => {
-                out.push(2);
-                epoch.put(out);
-            }
-            Self::Rejected(reason) => {
-                out.push(3);
-                reason.put(out);
-            }
-            Self::TooLarge(reason) => {
-                out.push(4);
-                reason.put(out);
-            }
-            Self::Refused => out.push(5),
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Stored,
-            1 => Self::ShardDropped,
-            2 => Self::OwnersChanged(BinaryCodec::take(bytes)?),
-            3 => Self::Rejected(BinaryCodec::take(bytes)?),
-            4 => Self::TooLarge(BinaryCodec::take(bytes)?),
-            5 => Self::Refused,
-            _ => return Err(Malformed("unknown write result")),
-        })
-    }
-}
+binary_message!(ReplicaWriteResult {
+    0 => Stored,
+    1 => ShardDropped,
+    2 => OwnersChanged(epoch),
+    3 => Rejected(reason),
+    4 => TooLarge(reason),
+    5 => Refused,
+    _ => "unknown write result",
+});
 
 /// Decodes the response to a write request that had `batches` batches.
 pub fn decode_write_results(
