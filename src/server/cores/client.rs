@@ -24,13 +24,20 @@ const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Extracts the payload of a reply, or returns an error from the function if it is another variant.
+macro_rules! payload {
+    ($reply:expr, $variant:ident) => {
+        match $reply {
+            CoreReply::$variant(payload) => payload,
+            _ => return Err(unexpected_reply()),
+        }
+    };
+}
+
 impl Cores {
     /// Writes batches to shards owned by `core`. The data is durable on success.
     pub async fn write(&self, core: usize, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
-        match self.call(core, CoreRequest::Write { writes }).await? {
-            CoreReply::Written(outcomes) => outcomes,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::Write { writes }).await?, Written)
     }
 
     /// Registers fields with the core that assigns field types for the shard group, and returns the
@@ -41,10 +48,7 @@ impl Cores {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
         let core = placement::type_authority_core(group, self.count());
-        match self.call(core, CoreRequest::RegisterFields { group, requested }).await? {
-            CoreReply::Fields(fields) => fields,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::RegisterFields { group, requested }).await?, Fields)
     }
 
     /// Returns those of the requested fields that are already registered on this node, with their types.
@@ -54,19 +58,13 @@ impl Cores {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
         let core = placement::type_authority_core(group, self.count());
-        match self.call(core, CoreRequest::KnownFields { group, requested }).await? {
-            CoreReply::Fields(fields) => fields,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::KnownFields { group, requested }).await?, Fields)
     }
 
     /// Returns all types that are registered on this node for a shard group.
     pub(crate) async fn journaled_types(&self, group: ShardGroupId) -> Result<FieldTypes> {
         let core = placement::type_authority_core(group, self.count());
-        match self.call(core, CoreRequest::JournaledTypes(group)).await? {
-            CoreReply::Types(types) => types,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::JournaledTypes(group)).await?, Types)
     }
 
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
@@ -88,10 +86,7 @@ impl Cores {
     }
 
     pub(crate) async fn query_schema(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        match self.call(core, CoreRequest::SchemaQuery(request)).await? {
-            CoreReply::Schema(reply) => reply,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::SchemaQuery(request)).await?, Schema)
     }
 
     /// Returns a core's part of the replication status, or `None` while the core is still starting.
@@ -100,10 +95,7 @@ impl Cores {
         core: usize,
         request: ReportRequest,
     ) -> Result<Option<CoreReport>> {
-        match self.call(core, CoreRequest::ReplicationReport(request)).await? {
-            CoreReply::ReplicationReport(report) => Ok(report),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::ReplicationReport(request)).await?, ReplicationReport))
     }
 
     /// Returns the replicas that lack a write that any core has acknowledged, possibly with duplicates.
@@ -121,18 +113,12 @@ impl Cores {
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
     pub(crate) async fn run_file_request(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
-        match self.call(core, CoreRequest::File(request)).await? {
-            CoreReply::File(response) => response,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::File(request)).await?, File)
     }
 
     /// Sends a request whose reply carries only success or failure.
     pub async fn execute(&self, core: usize, request: CoreRequest) -> Result<()> {
-        match self.call(core, request).await? {
-            CoreReply::Done(result) => result,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, request).await?, Done)
     }
 
     /// Sends a request to all other cores and waits for them. Errors are ignored, because the process exits
@@ -143,25 +129,16 @@ impl Cores {
     }
 
     pub(crate) async fn stats(&self, core: usize) -> Result<CoreStats> {
-        match self.call(core, CoreRequest::Stats).await? {
-            CoreReply::Stats(stats) => Ok(*stats),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(*payload!(self.call(core, CoreRequest::Stats).await?, Stats))
     }
 
     /// Returns the queries that are running on a core.
     pub(crate) async fn queries(&self, core: usize) -> Result<Vec<QueryInfo>> {
-        match self.call(core, CoreRequest::Queries).await? {
-            CoreReply::Queries(queries) => Ok(queries),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::Queries).await?, Queries))
     }
 
     pub(crate) async fn kill_query(&self, core: usize, id: u64) -> Result<KillOutcome> {
-        match self.call(core, CoreRequest::KillQuery { id }).await? {
-            CoreReply::Killed(outcome) => Ok(outcome),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::KillQuery { id }).await?, Killed))
     }
 
     /// Sets the time ranges in which a core watches for late points: writes to windows that a continuous
@@ -171,10 +148,7 @@ impl Cores {
         core: usize,
         request: LatePointsPoll,
     ) -> Result<Option<LatePointsReport>> {
-        match self.call(core, CoreRequest::ExchangeLateWatches(request)).await? {
-            CoreReply::Late(report) => Ok(report),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::ExchangeLateWatches(request)).await?, Late))
     }
 
     /// Runs continuous queries as if the current time were `time`. An empty name matches everything.
@@ -184,10 +158,10 @@ impl Cores {
         name: String,
         time: i64,
     ) -> Result<Result<(), String>> {
-        match self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await? {
-            CoreReply::ContinuousQueriesRun(result) => Ok(result),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(
+            self.call(0, CoreRequest::RunContinuousQueries { database, name, time }).await?,
+            ContinuousQueriesRun
+        ))
     }
 
     /// Starts (`is_start`) or stops counting requests per client on a core, and returns the counts so far.
@@ -196,43 +170,28 @@ impl Cores {
         core: usize,
         is_start: bool,
     ) -> Result<Vec<ClientRequestCount>> {
-        match self.call(core, CoreRequest::CountClientRequests(is_start)).await? {
-            CoreReply::Senders(counts) => Ok(counts),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::CountClientRequests(is_start)).await?, Senders))
     }
 
     /// Returns a core's statistics that are reported with their own tags instead of as node-wide totals.
     pub(crate) async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
-        match self.call(core, CoreRequest::TaggedStats).await? {
-            CoreReply::Tagged(stats) => Ok(stats),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::TaggedStats).await?, Tagged))
     }
 
     /// Returns the cost statistics of the statements that a core coordinated.
     pub(crate) async fn statement_stats(&self, core: usize) -> Result<Vec<StatementStats>> {
-        match self.call(core, CoreRequest::StatementStats).await? {
-            CoreReply::Statements(stats) => Ok(stats),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(payload!(self.call(core, CoreRequest::StatementStats).await?, Statements))
     }
 
     /// Returns the node's metric samples since `since_ms`. The node retains one hour.
     pub(crate) async fn history(&self, since_ms: i64) -> Result<NodeHistory> {
-        match self.call(0, CoreRequest::History { since_ms }).await? {
-            CoreReply::History(history) => Ok(*history),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(*payload!(self.call(0, CoreRequest::History { since_ms }).await?, History))
     }
 
     /// Returns recent line protocol lines that this node rejected, newest first. An empty name selects all
     /// databases.
     pub(crate) async fn rejected_lines(&self, database: String) -> Result<Vec<Reject>> {
-        match self.call(0, CoreRequest::Rejects { database }).await? {
-            CoreReply::Rejects(rejects) => rejects,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(0, CoreRequest::Rejects { database }).await?, Rejects)
     }
 
     /// Returns the problems that prevent this node from writing: at most one for the process and one per
@@ -253,10 +212,7 @@ impl Cores {
 
     /// Returns statistics for the given shards of a core.
     pub(crate) async fn shard_stats(&self, core: usize, shards: Vec<ShardRef>) -> Result<ShardsStats> {
-        match self.call(core, CoreRequest::ShardStats(shards)).await? {
-            CoreReply::Shards(stats) => stats,
-            _ => Err(unexpected_reply()),
-        }
+        payload!(self.call(core, CoreRequest::ShardStats(shards)).await?, Shards)
     }
 
     /// Proposes a metadata change. On success, every core of this node has the new metadata.
