@@ -64,10 +64,7 @@ pub(crate) fn error(error: &ApiError, realm: &str, format: Format) -> Response<R
             headers.insert(header::WWW_AUTHENTICATE, value);
         }
     } else {
-        let mut end = error.text.len().min(ERROR_HEADER_BYTES_MAX);
-        while !error.text.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = error.text.floor_char_boundary(ERROR_HEADER_BYTES_MAX);
         // Headers cannot contain line breaks.
         let text = error.text[..end].replace(['\n', '\r'], " ");
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {

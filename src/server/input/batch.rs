@@ -15,6 +15,7 @@ use tidemark_line_protocol::{Points, Precision};
 use tidemark_net::socket::Peer;
 use tidemark_runtime::{Priority, Runtime};
 
+use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Consistency, RejectCollector, Senders, WriteError, WriteRequest, Writer};
 
@@ -79,10 +80,6 @@ pub(crate) struct Batcher {
     unwritten: Rc<Cell<usize>>,
     rejects: RejectCollector,
     pub counters: Rc<BatchCounters>,
-}
-
-pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
-    counter.set(counter.get().wrapping_add(amount));
 }
 
 impl Batcher {

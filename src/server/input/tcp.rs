@@ -275,10 +275,7 @@ fn format_error_lines(error: &WriteError) -> String {
         error => error.to_string(),
     };
     if text.len() > ERROR_BYTES_MAX {
-        let mut end = ERROR_BYTES_MAX;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = text.floor_char_boundary(ERROR_BYTES_MAX);
         text.truncate(text[..end].rfind('\n').unwrap_or(end));
     }
     text

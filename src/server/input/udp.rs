@@ -20,6 +20,7 @@ use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::shutdown::{Shutdown, ShutdownGuard};
+use crate::cores::counters::add;
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its line count.
@@ -76,10 +77,6 @@ pub(crate) struct UdpCounters {
     /// Datagrams that the kernel dropped because the socket buffer was full.
     pub kernel_drops: Cell<u64>,
     pub receive_errors: Cell<u64>,
-}
-
-fn add(counter: &Cell<u64>, amount: u64) {
-    counter.set(counter.get().wrapping_add(amount));
 }
 
 /// A batch of lines collected from datagrams.

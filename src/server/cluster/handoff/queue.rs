@@ -12,6 +12,8 @@ use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};
 
+use crate::cores::counters::add;
+
 /// The parent directory of all queues.
 pub(crate) const DIR: &str = "hints";
 
@@ -111,10 +113,6 @@ pub(crate) struct QueueCounters {
     pub sent_points: Cell<u64>,
     pub bytes_read: Cell<u64>,
     pub bytes_written: Cell<u64>,
-}
-
-pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
-    counter.set(counter.get() + amount);
 }
 
 /// Returns an entry's point count and HLC timestamp.

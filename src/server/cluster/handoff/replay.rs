@@ -20,8 +20,9 @@ use tidemark_engine::wal::{Entry, decode_entries, encode_record};
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
 use super::super::{NodeState, RpcError, RpcMethod};
-use super::queue::{OVERSIZED_BASE, Queue, add};
+use super::queue::{OVERSIZED_BASE, Queue};
 use super::{HintQueues, Hints};
+use crate::cores::counters::add;
 
 /// Interval between checks of the target's reachability.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -28,9 +28,10 @@ use tidemark_runtime::Runtime;
 
 use self::auth_file::AuthFile;
 use self::protection::{SecurityLevel, SecurityPolicy};
-use super::batch::{Batcher, add};
+use super::batch::Batcher;
 use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
+use crate::cores::counters::add;
 
 pub(crate) mod auth_file;
 pub(crate) mod protection;

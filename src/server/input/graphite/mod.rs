@@ -17,9 +17,10 @@ use tidemark_net::socket::udp::Datagrams;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
-use super::batch::{Batcher, add};
+use super::batch::Batcher;
 use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
+use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
 use template::{ParsedPath, Templates};
 

@@ -22,8 +22,9 @@ use tidemark_net::socket::peeked::PeekedStream;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
-use super::batch::{Batcher, add};
+use super::batch::Batcher;
 use super::shutdown::{Shutdown, ShutdownGuard};
+use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 

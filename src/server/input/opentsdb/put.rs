@@ -11,7 +11,8 @@ use tidemark_net::http1::{Encoding, RequestBody, ResponseBody, is_length_missing
 use tidemark_net::socket::Peer;
 
 use super::json_items::{BodyError, ITEM_BYTES_MAX, for_each_item};
-use super::{DataPoint, OpenTsdbInput, add};
+use super::{DataPoint, OpenTsdbInput};
+use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Senders, WriteError};
 
