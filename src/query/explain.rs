@@ -10,7 +10,6 @@ use tidemark_influxql::ast::{
 
 use super::error::Result;
 use super::exec::{PlanStream, RowStream};
-use super::plan::columns::expr_text;
 use super::plan::inputs::Input;
 use super::plan::rewrite::time_range;
 use super::plan::types::Type;
@@ -109,7 +108,7 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
         expressions.push("<nil>".to_string());
     }
     let aux: Vec<String> =
-        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| expr_text(&typed_ref(input))).collect();
+        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| typed_ref(input).to_string()).collect();
     let mut lines = Vec::new();
     for (at, expression) in expressions.iter().enumerate() {
         if at > 0 {
@@ -139,7 +138,7 @@ fn format_typed_call(call: &Expr, plan: &Plan) -> String {
             *part = typed_ref(input);
         }
     });
-    expr_text(&call)
+    call.to_string()
 }
 
 fn typed_ref(input: &Input) -> Expr {

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{DataType, Expr, Field, VarRef};
 
-use super::columns::{column_names, expr_text, output_fields};
+use super::columns::{column_names, output_fields};
 use super::compile::CompiledSelect;
 use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
@@ -172,7 +172,7 @@ fn with_hidden_calls(mut condition: Expr, fields: &mut Vec<Field>) -> Expr {
         if !matches!(expr, Expr::Call(call) if call.name == DATE_PART || !is_scalar_function(&call.name)) {
             return None;
         }
-        let name = names.entry(expr_text(expr)).or_insert_with(|| {
+        let name = names.entry(expr.to_string()).or_insert_with(|| {
             let name = format!("\0{}", fields.len());
             fields.push(Field { expr: expr.clone(), alias: Some(name.clone()) });
             name

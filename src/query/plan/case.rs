@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use tidemark_influxql::ast::{BinaryOp, CASE, Call, DataType, Expr, Field, VarRef};
 
-use super::columns::expr_text;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
@@ -84,7 +83,7 @@ pub(super) fn with_subquery(select: &ResolvedSelect) -> Result<Option<ResolvedSe
                 _ => argument.clone(),
             };
             // The text includes any cast, and the prefix keeps it apart from the names of fields.
-            let name = format!("\0{}", expr_text(&column));
+            let name = format!("\0{column}");
             *argument = Expr::var(&name);
             columns.insert(name, column);
         });

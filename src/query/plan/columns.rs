@@ -4,11 +4,6 @@ use std::collections::HashMap;
 
 use tidemark_influxql::ast::{Expr, Field, SelectStatement};
 
-/// Formats an expression for error messages.
-pub(crate) fn expr_text(expr: &Expr) -> String {
-    expr.to_string()
-}
-
 /// Returns a field's column name: its alias, function name or variable name, or the names in its expression
 /// joined by `_`.
 pub(crate) fn field_name(field: &Field) -> String {

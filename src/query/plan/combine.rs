@@ -14,7 +14,7 @@ use tidemark_influxql::duration::SECOND;
 
 use super::calls::reduce_function;
 use super::case::raw_argument;
-use super::columns::{column_names, expr_text};
+use super::columns::column_names;
 use super::compile::CompiledSelect;
 use super::date_part::part_of;
 use super::eval::ColumnExpr;
@@ -113,7 +113,7 @@ impl Planner<'_> {
                 compiled.date_parts.iter().position(|other| *other == part).map(|at| types.len() + at)
             }
             (None, Expr::Call(call)) if !is_scalar_function(&call.name) => {
-                positions.get(&expr_text(expr)).copied()
+                positions.get(&expr.to_string()).copied()
             }
             _ => None,
         };
@@ -146,7 +146,7 @@ impl Planner<'_> {
         for expr in calls {
             self.consume_cpu_budget(1).await?;
             let index = positions.len();
-            if *positions.entry(expr_text(expr)).or_insert(index) != index {
+            if *positions.entry(expr.to_string()).or_insert(index) != index {
                 continue;
             }
             let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };

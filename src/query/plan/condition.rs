@@ -5,7 +5,6 @@
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{BinaryOp, Call, Expr};
 
-use super::columns::expr_text;
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, is_scalar_function, math_argument_count};
 use crate::error::{QueryError, Result};
@@ -102,7 +101,7 @@ fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Exp
             Ok((expr.map(|expr| Expr::Paren(Box::new(expr))), time))
         }
         Expr::Boolean(_) => Ok((Some(condition.clone()), Bounds::default())),
-        other => Err(QueryError::statement(format!("invalid condition expression: {}", expr_text(other)))),
+        other => Err(QueryError::statement(format!("invalid condition expression: {other}"))),
     }
 }
 
@@ -170,8 +169,7 @@ pub(crate) fn validate(condition: &Expr) -> Result<()> {
         Expr::Call(Call { name, args }) => {
             if !is_scalar_function(name) {
                 return Err(QueryError::statement(format!(
-                    "invalid function call in condition: {}",
-                    expr_text(condition)
+                    "invalid function call in condition: {condition}"
                 )));
             }
             let expected = math_argument_count(name);

@@ -71,8 +71,7 @@ pub(crate) fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -
     if let Some(translated) = leaf(expr) {
         return Ok(translated);
     }
-    let unsupported =
-        || QueryError::statement(format!("unsupported expression: {}", super::columns::expr_text(expr)));
+    let unsupported = || QueryError::statement(format!("unsupported expression: {expr}"));
     Ok(match expr {
         Expr::Paren(inner) => scan_expr(inner, leaf)?,
         Expr::Binary(binary) => {

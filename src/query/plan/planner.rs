@@ -14,7 +14,7 @@ use tidemark_influxql::ast::{CASE, DataType, Expr, Field, Fill, VarRef};
 
 use super::calls::widen_read_range;
 use super::case;
-use super::columns::{column_names, expr_text, field_name, output_fields};
+use super::columns::{column_names, field_name, output_fields};
 use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
@@ -141,7 +141,7 @@ impl Planner<'_> {
         let mut call_exprs: Vec<&Expr> = Vec::new();
         let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
         for expr in all_calls {
-            let same_text = calls_by_text.entry(expr_text(expr)).or_default();
+            let same_text = calls_by_text.entry(expr.to_string()).or_default();
             if !same_text.iter().any(|index| call_exprs[*index] == expr) {
                 same_text.push(call_exprs.len());
                 call_exprs.push(expr);
@@ -193,7 +193,7 @@ impl Planner<'_> {
         let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
         let column_index = |expr: &Expr| -> Option<Option<usize>> {
             if let Expr::Call(_) = expr
-                && let Some(same_text) = calls_by_text.get(&expr_text(expr))
+                && let Some(same_text) = calls_by_text.get(&expr.to_string())
                 && let Some(index) = same_text.iter().find(|index| call_exprs[**index] == expr)
             {
                 return Some(call_positions[*index]);

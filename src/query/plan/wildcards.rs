@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{Dimension, Expr, Field, VarRef, WildcardKind};
 
-use super::columns::{expr_text, field_name};
+use super::columns::field_name;
 use super::compile::CompiledSelect;
 use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource};
 use super::types::{Type, data_type};
@@ -181,13 +181,13 @@ async fn expand_field(
             if wildcards.iter().any(|expr| matches!(expr, Expr::Wildcard(_))) {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with wildcard: {}",
-                    expr_text(&field.expr)
+                    field.expr
                 )));
             }
             if !wildcards.is_empty() {
                 return Err(QueryError::statement(format!(
                     "unsupported expression with regex field: {}",
-                    expr_text(&field.expr)
+                    field.expr
                 )));
             }
             out.push(field);

@@ -4,7 +4,6 @@ use tidemark_influxql::ast::{CASE, Call, Expr};
 
 use super::{Compiler, fail};
 use crate::error::Result;
-use crate::plan::columns::expr_text;
 use crate::plan::condition::{self, go_type};
 
 impl Compiler {
@@ -240,24 +239,15 @@ impl Compiler {
             }
             Expr::Integer(_) => {}
             other => {
-                return fail(format!(
-                    "expected integer as last argument in {name}(), found {}",
-                    expr_text(other)
-                ));
+                return fail(format!("expected integer as last argument in {name}(), found {other}"));
             }
         }
         if !matches!(args[0], Expr::VarRef(_)) {
-            return fail(format!(
-                "expected first argument to be a field in {name}(), found {}",
-                expr_text(&args[0])
-            ));
+            return fail(format!("expected first argument to be a field in {name}(), found {}", args[0]));
         }
         for argument in &args[1..args.len() - 1] {
             if !matches!(argument, Expr::VarRef(_)) {
-                return fail(format!(
-                    "only fields or tags are allowed in {name}(), found {}",
-                    expr_text(argument)
-                ));
+                return fail(format!("only fields or tags are allowed in {name}(), found {argument}"));
             }
             if !self.has_target {
                 self.field_count += 1;
@@ -289,7 +279,7 @@ fn check_arg_count_range(name: &str, args: &[Expr], min: usize, max: usize) -> R
 fn check_positive_duration(unit: &Expr, type_error: &str) -> Result<()> {
     match unit {
         Expr::Duration(unit) if *unit <= 0 => {
-            fail(format!("duration argument must be positive, got {}", expr_text(&Expr::Duration(*unit))))
+            fail(format!("duration argument must be positive, got {}", Expr::Duration(*unit)))
         }
         Expr::Duration(_) => Ok(()),
         _ => fail(type_error),
