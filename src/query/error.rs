@@ -8,6 +8,14 @@ use tidemark_meta::MetaError;
 
 pub type Result<T, E = QueryError> = std::result::Result<T, E>;
 
+/// Returns from the function with a [`QueryError::statement`]. Takes the arguments of `format!`.
+macro_rules! bail {
+    ($($message:tt)+) => {
+        return Err($crate::error::QueryError::statement(format!($($message)+)))
+    };
+}
+pub(crate) use bail;
+
 /// An error that fails a statement. Its `Display` output becomes the `error` field of the result.
 #[derive(Debug, Clone, PartialEq)]
 pub enum QueryError {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
-use super::error::{QueryError, Result};
+use super::error::{Result, bail};
 use super::exec::{PlanStream, RowStream};
 use super::plan::rewrite::resolve_policy;
 use super::result::{Cell, ResultSink, Series};
@@ -49,7 +49,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     sink: &mut S,
 ) -> Result<()> {
     let Some(target) = &statement.target else {
-        return Err(QueryError::statement("invalid measurement"));
+        bail!("invalid measurement");
     };
     let destination = resolve_policy(source, &target.measurement)?;
     let (plan, _) = prepare(source, statement, context).await?;

@@ -3,7 +3,7 @@
 use tidemark_engine::model::TagFilter;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Regex};
 
-use super::error::{QueryError, Result};
+use super::error::{QueryError, Result, bail};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
 ///
@@ -29,12 +29,12 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     reject_calls(&binary.right)?;
     let (var, value) = match (binary.left.unparenthesized(), binary.right.unparenthesized()) {
         (Expr::VarRef(var), value) | (value, Expr::VarRef(var)) => (var, value),
-        _ => return Err(QueryError::statement("invalid tag comparison operator")),
+        _ => bail!("invalid tag comparison operator"),
     };
     let negated = match binary.op {
         BinaryOp::Equal | BinaryOp::Matches => false,
         BinaryOp::NotEqual | BinaryOp::NotMatches => true,
-        _ => return Err(QueryError::statement("invalid tag comparison operator")),
+        _ => bail!("invalid tag comparison operator"),
     };
     if is_field(&var.name) {
         return Ok(TagFilter::Constant(true));

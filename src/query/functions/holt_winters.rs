@@ -10,7 +10,7 @@
 
 use super::steps::steps;
 use crate::context::QueryContext;
-use crate::error::{QueryError, Result};
+use crate::error::{Result, bail};
 
 /// The arguments of a `holt_winters` call.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -56,9 +56,7 @@ pub(crate) async fn forecast(
         return Ok(Vec::new());
     }
     if season > SEASON_MAX {
-        return Err(QueryError::statement(format!(
-            "holt_winters() season length must be at most {SEASON_MAX}, got {season}"
-        )));
+        bail!("holt_winters() season length must be at most {SEASON_MAX}, got {season}");
     }
     if window_index(last, interval) - window_index(first, interval) >= WINDOWS_MAX as i64 {
         return Ok(Vec::new());

@@ -19,7 +19,7 @@ use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::tree::{Output, Plan};
 use super::types::{Type, check_cases, is_scalar_function};
 use super::walk::{collect_refs, replace_outermost};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 
 impl ResolvedSelect {
     pub(super) fn is_arranged(&self) -> bool {
@@ -87,7 +87,7 @@ impl Planner<'_> {
         having.iter().try_for_each(|having| check_cases(having, &|var| inner.type_of_column(&var.name)))?;
         let is_tag = |var: &VarRef| var.data_type == Some(DataType::Tag) && !names.contains(&var.name);
         if let Some(var) = refs.iter().find(|var| var.data_type.is_some() && !is_tag(var)) {
-            return Err(QueryError::statement(format!("{var} is not supported in HAVING; use an alias")));
+            bail!("{var} is not supported in HAVING; use an alias");
         }
         // Hidden columns alone make no result.
         if names.is_empty() {

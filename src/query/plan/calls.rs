@@ -8,7 +8,7 @@ use super::planner::Planner;
 use super::rewrite::ResolvedSource;
 use super::tree::{CallInput, CallNode, CallPlan};
 use super::types::{FLOAT_SUM, SEGMENT, Type, type_of};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::functions::hll::SketchAggregate;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
@@ -224,7 +224,7 @@ pub(super) fn reduce_function(call: &Call) -> Result<Reduce> {
         "sample" => Reduce::Sample(integer_argument(call, 1).clamp(1, 1 << 24) as usize),
         "top" => Reduce::Top(integer_argument(call, call.args.len() - 1).clamp(1, 1 << 24) as usize),
         "bottom" => Reduce::Bottom(integer_argument(call, call.args.len() - 1).clamp(1, 1 << 24) as usize),
-        name => return Err(QueryError::statement(format!("undefined function {name}()"))),
+        name => bail!("undefined function {name}()"),
     })
 }
 

@@ -11,7 +11,7 @@ use super::grouped_tags::GroupedTags;
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
 use super::walk::{collect_calls, replace_outermost};
-use crate::error::{QueryError, Result};
+use crate::error::{Result, bail};
 
 /// Decides whether a name is a tag. In a join, it also receives the measurement that the name is read from.
 type IsTag<'a> = dyn FnMut(Option<&str>, &str) -> bool + 'a;
@@ -109,10 +109,10 @@ fn check_level(select: &CompiledSelect, outer_tags: &GroupedTags<'_>) -> Result<
         });
     }
     if let Some(name) = missing {
-        return Err(QueryError::statement(format!(
+        bail!(
             "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
              subquery, for a value, select it there and name it with AS, and for a string, use single quotes"
-        )));
+        );
     }
     // Outside a CASE, a query sees its own GROUP BY tags only through a cast, as in InfluxDB.
     let is_null = |field: &&Field| match field.expr.unparenthesized() {

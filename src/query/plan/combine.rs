@@ -24,7 +24,7 @@ use super::rewrite::{ResolvedSelect, ResolvedSource};
 use super::tree::{Output, Plan};
 use super::types::{FLOAT_SUM, SEGMENT, Type, is_counter_function, is_scalar_function};
 use super::walk::{collect_calls, collect_refs, replace_outermost};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::functions::counter::CounterFunction;
 use crate::functions::reduce::Reduce;
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
@@ -151,9 +151,7 @@ impl Planner<'_> {
             }
             let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };
             if measurement.is_none() && !select.joined.is_empty() {
-                return Err(QueryError::statement(format!(
-                    "{expr} has a name without a measurement of FROM; in a join, write measurement.field"
-                )));
+                bail!("{expr} has a name without a measurement of FROM; in a join, write measurement.field");
             }
             let is_shared = select.compiled.fill != Fill::Carry && !is_counter_function(&call.name);
             match groups
@@ -184,7 +182,7 @@ pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) 
     collect_refs(expr, &mut refs);
     if let Some(var) = refs.first() {
         let error = select.unsupported(is_join, format!("selecting {} outside a function", var.name));
-        return Err(QueryError::statement(format!("{error}; aggregate a field, or group by a tag")));
+        bail!("{error}; aggregate a field, or group by a tag");
     }
     let date_parts = &select.date_parts;
     replace_outermost(&mut expr.clone(), &mut |expr| {
@@ -193,10 +191,10 @@ pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) 
         None
     });
     if let Some(name) = ungrouped.map(DatePart::name) {
-        return Err(QueryError::statement(format!(
+        bail!(
             "date_part: SELECT date_part('{name}', time) requires '{name}' to be a \
              GROUP BY date_part dimension"
-        )));
+        );
     }
     collect_calls(expr, &mut calls);
     for expr in calls {
@@ -392,10 +390,10 @@ fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunct
                 Some(MAX_TIME..) => select.compiled.now,
                 Some(end) => end + 1,
                 None => {
-                    return Err(QueryError::statement(
+                    bail!(
                         "time_weighted_mean() needs sources that end at the same time; set the end in the \
-                         outer WHERE",
-                    ));
+                         outer WHERE"
+                    );
                 }
             },
         },

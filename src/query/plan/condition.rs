@@ -7,7 +7,7 @@ use tidemark_influxql::ast::{BinaryOp, Call, Expr};
 
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, is_scalar_function, math_argument_count};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 
 /// The inclusive time bounds of a condition. `None` means unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -116,12 +116,7 @@ fn time_range(op: BinaryOp, value: &Expr, time_context: TimeContext) -> Result<B
     let time = match fold_constants(&value, Some(time_context))? {
         Expr::Time(time) | Expr::Duration(time) | Expr::Integer(time) => time,
         Expr::Number(number) => number as i64,
-        other => {
-            return Err(QueryError::statement(format!(
-                "invalid operation: time and {} are not compatible",
-                go_type(&other)
-            )));
-        }
+        other => bail!("invalid operation: time and {} are not compatible", go_type(&other)),
     };
     Ok(match op {
         BinaryOp::Greater => Bounds { min: Some(time.saturating_add(1)), max: None },
@@ -129,12 +124,7 @@ fn time_range(op: BinaryOp, value: &Expr, time_context: TimeContext) -> Result<B
         BinaryOp::Less => Bounds { min: None, max: Some(time.saturating_sub(1)) },
         BinaryOp::LessEqual => Bounds { min: None, max: Some(time) },
         BinaryOp::Equal => Bounds { min: Some(time), max: Some(time) },
-        other => {
-            return Err(QueryError::statement(format!(
-                "invalid time comparison operator: {}",
-                other.symbol()
-            )));
-        }
+        other => bail!("invalid time comparison operator: {}", other.symbol()),
     })
 }
 
@@ -168,16 +158,11 @@ pub(crate) fn validate(condition: &Expr) -> Result<()> {
         Expr::Paren(inner) => validate(inner),
         Expr::Call(Call { name, args }) => {
             if !is_scalar_function(name) {
-                return Err(QueryError::statement(format!(
-                    "invalid function call in condition: {condition}"
-                )));
+                bail!("invalid function call in condition: {condition}");
             }
             let expected = math_argument_count(name);
             if is_math_function(name) && args.len() != expected {
-                return Err(QueryError::statement(format!(
-                    "invalid number of arguments for {name}, expected {expected}, got {}",
-                    args.len()
-                )));
+                bail!("invalid number of arguments for {name}, expected {expected}, got {}", args.len());
             }
             args.iter().try_for_each(validate)
         }

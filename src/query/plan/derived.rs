@@ -9,7 +9,7 @@ use super::join::measurement_names;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, is_selector};
 use super::walk::collect_calls;
-use crate::error::{QueryError, Result};
+use crate::error::{Result, bail};
 
 impl ResolvedSelect {
     pub(super) fn clear_limits(&mut self) {
@@ -96,10 +96,10 @@ impl ResolvedSelect {
                 }
                 let of_source = BTreeSet::from_iter(measurement_names(source));
                 if let Some(name) = of_source.into_iter().find_map(|name| seen.replace(name)) {
-                    return Err(QueryError::statement(format!(
+                    bail!(
                         "increase, rate and time_weighted_mean cannot read {name} from several sources; use \
                          one subquery with the function for each source"
-                    )));
+                    );
                 }
             }
         }
@@ -150,9 +150,7 @@ impl ResolvedSelect {
                 let grouped = [grouped, &inner.dimensions].concat();
                 let stored = inner.tag_keys(&grouped)?;
                 if inner.has_limits() && !stored.is_subset(&grouped.into_iter().collect()) {
-                    return Err(QueryError::statement(
-                        "increase, rate and time_weighted_mean need GROUP BY * in a subquery with limits",
-                    ));
+                    bail!("increase, rate and time_weighted_mean need GROUP BY * in a subquery with limits");
                 }
                 keys.extend(stored);
             }

@@ -10,7 +10,7 @@ use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, ResolvedSource, is_named, type_in_sources};
 use super::types::{Type, data_type, is_counter_function};
 use super::walk::{collect_calls, collect_refs};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 
 impl CompiledSelect {
     /// Returns the measurements in FROM, or `None` if it has a regular expression or a subquery.
@@ -52,9 +52,7 @@ impl ResolvedSelect {
         having.iter().for_each(|having| collect_calls(having, &mut calls));
         for call in calls.into_iter().filter(|_| self.selects_plain_field()) {
             if self.unqualify(call)?.0.is_some() {
-                return Err(QueryError::statement(format!(
-                    "{call} in HAVING needs a join, in which every column names its measurement"
-                )));
+                bail!("{call} in HAVING needs a join, in which every column names its measurement");
             }
         }
         self.reject_incomplete_join()?;
@@ -204,9 +202,9 @@ impl ResolvedSelect {
         });
         measurements.dedup();
         if measurements.len() > 1 {
-            return Err(QueryError::statement(format!(
+            bail!(
                 "points of different measurements cannot be combined, only the results of functions: {expr}"
-            )));
+            );
         }
         Ok((measurements.pop(), local))
     }
@@ -238,13 +236,13 @@ impl ResolvedSelect {
         is_read: &dyn Fn(&str) -> bool,
     ) -> Result<()> {
         if let Some(tag) = dimensions.iter().find(|tag| self.split_qualified(&VarRef::new(*tag)).is_some()) {
-            return Err(QueryError::statement(format!("GROUP BY {tag}: a join needs unqualified tags")));
+            bail!("GROUP BY {tag}: a join needs unqualified tags");
         }
         let mut refs = Vec::new();
         self.compiled.condition.iter().for_each(|condition| collect_refs(condition, &mut refs));
         if let Some(var) = refs.iter().find(|var| self.split_qualified(var).is_some_and(|it| it.1.is_time()))
         {
-            return Err(QueryError::statement(format!("WHERE {var}: a join has one time range; use time")));
+            bail!("WHERE {var}: a join has one time range; use time");
         }
         match refs.iter().filter_map(|var| self.split_qualified(var)).find(|(name, _)| !is_read(name)) {
             None => Ok(()),

@@ -28,7 +28,7 @@ use super::types::{Type, check_cases, is_selector};
 use super::walk::{collect_calls, collect_refs};
 use super::where_clause::{split_condition, with_field_types};
 use crate::context::QueryContext;
-use crate::error::{QueryError, Result};
+use crate::error::{Result, bail};
 use crate::functions::fill::fill_value;
 
 /// Builds the plan for a top-level SELECT.
@@ -181,7 +181,7 @@ impl Planner<'_> {
             && refs.iter().all(|var| self.var_type(var) == Type::Tag)
             && fields.iter().any(|field| field.expr.contains_call(&|name| matches!(name, CASE | DATE_PART)))
         {
-            return Err(QueryError::statement("at least 1 non-time field must be queried"));
+            bail!("at least 1 non-time field must be queried");
         }
         let has_empty_result = if call_exprs.is_empty() {
             !refs.iter().any(|var| self.var_type(var) != Type::Unknown)

@@ -22,7 +22,7 @@ use super::grouped_tags::GroupedTags;
 use super::types::{Type, type_of};
 use super::wildcards::expand;
 use crate::context::Limits;
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
 use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::regex_filter;
@@ -258,10 +258,10 @@ async fn cast_absent_tags<D: DataSource>(
     }
     for ((_, name), kind) in &kinds {
         if let Stored { as_tag: Some(as_tag), as_field: Some(as_field) } = kind {
-            return Err(QueryError::statement(format!(
+            bail!(
                 "{name} in CASE is absent from the time range; across all retention policies, it is a tag in \
                  {as_tag} and a field in {as_field}, so add ::tag or ::field to it"
-            )));
+            );
         }
     }
     select.cast_unknown_names_in_cases(&mut |measurement, name| {
@@ -429,7 +429,7 @@ pub(crate) async fn schemas<D: DataSource>(
     limits: &Limits,
 ) -> Result<Vec<MeasurementSchema>> {
     if *name == MeasurementName::BackReference {
-        return Err(QueryError::statement("invalid measurement"));
+        bail!("invalid measurement");
     }
     let matcher = MeasurementMatcher::new(name)?;
     let request = SchemaQuery {

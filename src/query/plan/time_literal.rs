@@ -7,7 +7,7 @@
 use chrono::{NaiveDate, NaiveDateTime, TimeDelta};
 use tidemark_calendar::time_zone::Zone;
 
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Returns whether a string starts with a date in the form `YYYY-MM-DD`.
@@ -101,10 +101,10 @@ fn to_unix_nanos(utc: NaiveDateTime) -> Result<i64> {
     let text = || utc.format("%Y-%m-%dT%H:%M:%SZ");
     let value = utc.timestamp() as i128 * 1_000_000_000 + utc.timestamp_subsec_nanos() as i128;
     if value > MAX_TIME as i128 {
-        return Err(QueryError::statement(format!("time {} overflows time literal", text())));
+        bail!("time {} overflows time literal", text());
     }
     if value < MIN_TIME as i128 + 1 {
-        return Err(QueryError::statement(format!("time {} underflows time literal", text())));
+        bail!("time {} underflows time literal", text());
     }
     Ok(value as i64)
 }

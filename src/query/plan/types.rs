@@ -5,7 +5,7 @@ use tidemark_engine::scan::filter::case_type;
 use tidemark_influxql::ast::{Binary, BinaryOp, CASE, Call, DataType, Expr, VarRef};
 
 use super::date_part::DATE_PART;
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 
 /// The type of an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -321,7 +321,7 @@ fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type
         let is_condition =
             matches!(condition.unparenthesized(), Expr::Binary(binary) if binary.op.is_condition());
         if !is_condition && !matches!(type_of(condition, resolve)?, Type::Boolean | Type::Unknown) {
-            return Err(QueryError::statement(format!("invalid condition expression: {condition}")));
+            bail!("invalid condition expression: {condition}");
         }
     }
     let mut signed = None;
@@ -340,9 +340,7 @@ fn type_of_case(args: &[Expr], resolve: &dyn Fn(&VarRef) -> Type) -> Result<Type
     }
     let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
     if let Some(value) = signed.filter(|_| result == Type::Unsigned) {
-        return Err(QueryError::statement(format!(
-            "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
-        )));
+        bail!("type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0");
     }
     match types.into_iter().map(Type::from).find(|kind| *kind != result && !kind.is_number()) {
         None => Ok(result),

@@ -10,7 +10,7 @@ use super::compile::CompiledSelect;
 use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource};
 use super::types::{Type, data_type};
 use super::walk::wildcards_in;
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 
 /// The approximate CPU cost of expanding a call such as `mean(*)` for one field, in nanoseconds.
 const EXPAND_CALL_NS: u64 = 400;
@@ -153,9 +153,7 @@ async fn expand_field(
                 return Ok(());
             };
             let pattern = match argument {
-                Expr::Wildcard(WildcardKind::Tag) => {
-                    return Err(QueryError::statement(format!("unable to use tag wildcard in {name}()")));
-                }
+                Expr::Wildcard(WildcardKind::Tag) => bail!("unable to use tag wildcard in {name}()"),
                 Expr::Wildcard(_) => None,
                 Expr::Regex(regex) => Some(regex.compile().map_err(QueryError::statement)?),
                 _ => {
@@ -179,16 +177,10 @@ async fn expand_field(
         Expr::Binary(_) | Expr::Paren(_) => {
             let wildcards = wildcards_in(&field.expr);
             if wildcards.iter().any(|expr| matches!(expr, Expr::Wildcard(_))) {
-                return Err(QueryError::statement(format!(
-                    "unsupported expression with wildcard: {}",
-                    field.expr
-                )));
+                bail!("unsupported expression with wildcard: {}", field.expr);
             }
             if !wildcards.is_empty() {
-                return Err(QueryError::statement(format!(
-                    "unsupported expression with regex field: {}",
-                    field.expr
-                )));
+                bail!("unsupported expression with regex field: {}", field.expr);
             }
             out.push(field);
         }

@@ -13,7 +13,7 @@ use tidemark_influxql::ast::{CardinalitySubject, Dimension, Expr, ShowCardinalit
 use super::schema::{self, Condition, MeasurementFilter};
 use super::tags::keys_matching;
 use super::{ROW_NS, ShowContext};
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::result::{Cell, ChunkSplit, ResultSink, Series};
 use crate::source::DataSource;
 use crate::tag_filter::reject_compared_names;
@@ -40,7 +40,7 @@ pub async fn cardinality(
             CardinalitySubject::TagValues(_) => "SHOW TAG VALUES EXACT CARDINALITY",
             CardinalitySubject::FieldKey => "SHOW FIELD KEY CARDINALITY",
         };
-        return Err(QueryError::statement(format!("{statement_name} doesn't support time in WHERE clause")));
+        bail!("{statement_name} doesn't support time in WHERE clause");
     }
     if is_estimate {
         let count = estimate(statement, context, source).await?;
@@ -182,7 +182,7 @@ fn dimensions(dimensions: &[Dimension], all_tags: &BTreeSet<&[u8]>) -> Result<Ve
                 let regex = regex.compile().map_err(QueryError::statement)?;
                 tags.extend(all_tags.iter().filter(|tag| regex.is_match(tag)).map(|tag| tag.to_vec()));
             }
-            _ => return Err(QueryError::statement("only time and tag dimensions allowed")),
+            _ => bail!("only time and tag dimensions allowed"),
         }
     }
     Ok(tags.into_iter().collect())

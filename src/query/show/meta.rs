@@ -8,7 +8,7 @@ use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_durat
 use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
-use crate::error::{QueryError, Result};
+use crate::error::{Result, bail};
 use crate::result::{Cell, ResultSink, Series};
 
 /// A running query as SHOW QUERIES lists it.
@@ -64,7 +64,7 @@ pub async fn retention_policies(
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     let Some(database) = meta.database(database) else {
-        return Err(QueryError::statement(format!("database not found: {database}")));
+        bail!("database not found: {database}");
     };
     // InfluxDB 1.12 always has these columns. Clients of earlier versions may rely on their absence.
     let has_limits = database.retention_policies.iter().any(|policy| policy.write_limits.is_set());
@@ -95,7 +95,7 @@ pub async fn users(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()>
 
 pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut impl ResultSink) -> Result<()> {
     let Some(user) = meta.user(user) else {
-        return Err(QueryError::statement("user not found"));
+        bail!("user not found");
     };
     let mut privileges: Vec<_> = user.privileges.iter().collect();
     privileges.sort();

@@ -24,7 +24,7 @@ use tidemark_influxql::ast::{
 };
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
 
-use super::error::{QueryError, Result};
+use super::error::{QueryError, Result, bail};
 use super::result::{Cell, ChunkSplit, ResultSink, Series};
 use super::source::DataSource;
 use schema::{Condition, MeasurementFilter};
@@ -178,7 +178,7 @@ pub async fn measurements(
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
-        return Err(QueryError::statement("SHOW MEASUREMENTS doesn't support time in WHERE clause"));
+        bail!("SHOW MEASUREMENTS doesn't support time in WHERE clause");
     }
     let (scope, has_policy_columns) = scope(statement, context, meta, user)?;
     let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
@@ -228,9 +228,7 @@ fn scope(
             return Ok((databases.map(|database| (database.name.clone(), None)).collect(), true));
         }
         Some(ShowOn { database: NameOrAll::All, .. }) => {
-            return Err(QueryError::statement(
-                "query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database",
-            ));
+            bail!("query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database")
         }
         _ => context.required_database()?,
     };
@@ -284,10 +282,8 @@ fn matching_measurements(
         Expr::Paren(inner) => return matching_measurements(inner, names, values),
         Expr::Binary(binary) => binary,
         // InfluxDB's error message is the Go syntax of the expression.
-        Expr::Boolean(value) => {
-            return Err(QueryError::statement(format!("&influxql.BooleanLiteral{{Val:{value}}}")));
-        }
-        other => return Err(QueryError::statement(format!("invalid condition expression: {other}"))),
+        Expr::Boolean(value) => bail!("&influxql.BooleanLiteral{{Val:{value}}}"),
+        other => bail!("invalid condition expression: {other}"),
     };
     let negated = match binary.op {
         BinaryOp::And => {
@@ -303,11 +299,11 @@ fn matching_measurements(
         }
         BinaryOp::Equal | BinaryOp::Matches => false,
         BinaryOp::NotEqual | BinaryOp::NotMatches => true,
-        _ => return Err(QueryError::statement("invalid tag comparison operator")),
+        _ => bail!("invalid tag comparison operator"),
     };
     let symbol = binary.op.symbol();
     let Expr::VarRef(tag) = &binary.left else {
-        return Err(QueryError::statement(format!("left side of '{symbol}' must be a tag key")));
+        bail!("left side of '{symbol}' must be a tag key");
     };
     let regex;
     let matches: &dyn Fn(&[u8]) -> bool = match &binary.right {
@@ -316,11 +312,7 @@ fn matching_measurements(
             regex = pattern.compile().map_err(QueryError::statement)?;
             &|value| regex.is_match(value)
         }
-        _ => {
-            return Err(QueryError::statement(format!(
-                "right side of '{symbol}' must be a tag value string"
-            )));
-        }
+        _ => bail!("right side of '{symbol}' must be a tag value string"),
     };
     if tag.name == "_name" {
         return Ok(names.iter().filter(|name| matches(name) != negated).cloned().collect());

@@ -9,7 +9,7 @@ use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_influxql::regex::Pattern;
 
 use super::ShowContext;
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::plan::condition::{self, TimeContext};
 use crate::plan::rewrite::resolve_policy;
 use crate::source::merge_schema::merge_schema_replies;
@@ -39,7 +39,7 @@ impl MeasurementFilter {
         for source in sources {
             match source {
                 Source::Measurement(measurement) => names.add(measurement)?,
-                Source::Subquery(_) => return Err(QueryError::statement("invalid measurement")),
+                Source::Subquery(_) => bail!("invalid measurement"),
             }
         }
         Ok(names)
@@ -58,7 +58,7 @@ impl MeasurementFilter {
         let mut groups: Vec<(PolicyName, Self)> = Vec::new();
         for from_source in sources {
             let Source::Measurement(measurement) = from_source else {
-                return Err(QueryError::statement("invalid measurement"));
+                bail!("invalid measurement");
             };
             let policy = resolve_policy(source, measurement)?;
             let at = match groups.iter().position(|(existing, _)| *existing == policy) {
@@ -79,7 +79,7 @@ impl MeasurementFilter {
             MeasurementName::Regex(regex) => {
                 self.patterns.push(regex.compile().map_err(QueryError::statement)?)
             }
-            _ => return Err(QueryError::statement("invalid measurement")),
+            _ => bail!("invalid measurement"),
         }
         Ok(())
     }
