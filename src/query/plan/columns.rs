@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use tidemark_influxql::ast::{Expr, Field, SelectStatement};
 
+use super::walk::top_bottom_refs;
+
 /// Returns a field's column name: its alias, function name or variable name, or the names in its expression
 /// joined by `_`.
 pub(crate) fn field_name(field: &Field) -> String {
@@ -47,15 +49,9 @@ pub(crate) fn output_fields(statement: &SelectStatement) -> Vec<Field> {
     let mut fields = Vec::with_capacity(statement.fields.len());
     for field in &statement.fields {
         fields.push(field.clone());
-        if statement.target.is_none()
-            && let Expr::Call(call) = &field.expr
-            && matches!(call.name.as_str(), "top" | "bottom")
-            && call.args.len() > 2
-        {
-            for argument in &call.args[1..call.args.len() - 1] {
-                if matches!(argument, Expr::VarRef(_)) {
-                    fields.push(Field { expr: argument.clone(), alias: None });
-                }
+        if statement.target.is_none() {
+            for var in top_bottom_refs(&field.expr) {
+                fields.push(Field { expr: Expr::VarRef(var.clone()), alias: None });
             }
         }
     }

@@ -25,7 +25,7 @@ use super::rewrite::{ResolvedMeasurement, ResolvedSelect, ResolvedSource, type_i
 use super::subquery_limit::push_down_limit;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
 use super::types::{Type, check_cases, is_selector};
-use super::walk::{collect_calls, collect_refs};
+use super::walk::{collect_calls, collect_refs, top_bottom_refs};
 use super::where_clause::{split_condition, with_field_types};
 use crate::context::QueryContext;
 use crate::error::{Result, bail};
@@ -323,19 +323,9 @@ impl Planner<'_> {
         if self.resolved.compiled.statement.target.is_none() {
             return tags;
         }
-        for field in &self.resolved.fields {
-            let Expr::Call(call) = &field.expr else { continue };
-            if !matches!(call.name.as_str(), "top" | "bottom") || call.args.len() <= 2 {
-                continue;
-            }
-            for argument in &call.args[1..call.args.len() - 1] {
-                if let Expr::VarRef(var) = argument
-                    && self.var_type(var) == Type::Tag
-                    && !dimensions.contains(&var.name)
-                    && !tags.contains(&var)
-                {
-                    tags.push(var);
-                }
+        for var in self.resolved.fields.iter().flat_map(|field| top_bottom_refs(&field.expr)) {
+            if self.var_type(var) == Type::Tag && !dimensions.contains(&var.name) && !tags.contains(&var) {
+                tags.push(var);
             }
         }
         tags

@@ -20,6 +20,7 @@ use super::compile::{CompiledSelect, CompiledSource};
 use super::earlier_types::settled_schemas;
 use super::grouped_tags::GroupedTags;
 use super::types::{Type, type_of};
+use super::walk::top_bottom_refs;
 use super::wildcards::expand;
 use crate::context::Limits;
 use crate::error::{QueryError, Result, bail};
@@ -516,15 +517,8 @@ impl ResolvedSelect {
             if field_name(field) == name {
                 return self.type_of(&field.expr).unwrap_or(Type::Unknown);
             }
-            if let Expr::Call(call) = &field.expr
-                && matches!(call.name.as_str(), "top" | "bottom")
-                && call.args.len() > 2
-            {
-                for argument in &call.args[1..call.args.len() - 1] {
-                    if matches!(argument, Expr::VarRef(var) if var.name == name) {
-                        return self.type_of(argument).unwrap_or(Type::Unknown);
-                    }
-                }
+            if let Some(var) = top_bottom_refs(&field.expr).find(|var| var.name == name) {
+                return type_in_sources(&self.sources, var);
             }
         }
         if self.dimensions.iter().any(|dimension| dimension == name) { Type::Tag } else { Type::Unknown }

@@ -69,3 +69,15 @@ pub(crate) fn wildcards_in(expr: &Expr) -> Vec<&Expr> {
         _ => Vec::new(),
     }
 }
+
+/// Returns the fields and tags between the first and last argument if `expr` is a call of `top` or `bottom`.
+pub(super) fn top_bottom_refs(expr: &Expr) -> impl Iterator<Item = &VarRef> {
+    let middle: &[Expr] = match expr.arguments_of("top").or_else(|| expr.arguments_of("bottom")) {
+        Some([_, middle @ .., _]) => middle,
+        _ => &[],
+    };
+    middle.iter().filter_map(|argument| match argument {
+        Expr::VarRef(var) => Some(var),
+        _ => None,
+    })
+}

@@ -7,9 +7,9 @@ use tidemark_influxql::ast::{Dimension, Expr, Field, VarRef, WildcardKind};
 
 use super::columns::field_name;
 use super::compile::CompiledSelect;
-use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource};
+use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, data_type};
-use super::walk::wildcards_in;
+use super::walk::{top_bottom_refs, wildcards_in};
 use crate::error::{QueryError, Result, bail};
 
 /// The approximate CPU cost of expanding a call such as `mean(*)` for one field, in nanoseconds.
@@ -41,15 +41,8 @@ async fn fields_and_tags(
                 for field in &inner.fields {
                     let var_type = inner.type_of(&field.expr)?;
                     add(field_name(field), var_type);
-                    if let Expr::Call(call) = &field.expr
-                        && matches!(call.name.as_str(), "top" | "bottom")
-                        && call.args.len() > 2
-                    {
-                        for argument in &call.args[1..call.args.len() - 1] {
-                            if let Expr::VarRef(var) = argument {
-                                add(var.name.clone(), inner.type_of(argument)?);
-                            }
-                        }
+                    for var in top_bottom_refs(&field.expr) {
+                        add(var.name.clone(), type_in_sources(&inner.sources, var));
                     }
                 }
                 tags.extend(inner.dimensions.iter().cloned());
