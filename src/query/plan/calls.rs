@@ -253,13 +253,7 @@ pub(super) fn widen_read_range(node: &CallNode, read_range: &mut (i64, i64)) {
 }
 
 fn unsupported_type_error(name: &str, input: FieldType) -> QueryError {
-    let type_name = match input {
-        FieldType::Float => "float",
-        FieldType::Integer => "integer",
-        FieldType::Unsigned => "unsigned",
-        FieldType::Boolean => "boolean",
-        FieldType::String => "string",
-    };
+    let type_name = input.name();
     QueryError::UnsupportedType(format!(
         "unsupported {name} iterator type: *query.{type_name}InterruptIterator"
     ))

@@ -48,14 +48,7 @@ pub(crate) fn is_simple(condition: &Expr) -> bool {
     let Expr::Binary(binary) = condition else { return false };
     match binary.op {
         BinaryOp::And | BinaryOp::Or => is_simple(&binary.left) && is_simple(&binary.right),
-        BinaryOp::Equal
-        | BinaryOp::NotEqual
-        | BinaryOp::Less
-        | BinaryOp::LessEqual
-        | BinaryOp::Greater
-        | BinaryOp::GreaterEqual
-        | BinaryOp::Matches
-        | BinaryOp::NotMatches => {
+        op if op.is_comparison() => {
             let is_literal = matches!(
                 binary.right,
                 Expr::String(_) | Expr::Regex(_) | Expr::Integer(_) | Expr::Unsigned(_) | Expr::Number(_)

@@ -351,6 +351,18 @@ impl MeasurementMatcher {
     fn matches(&self, schema: &MeasurementSchema) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&schema.measurement))
     }
+
+    fn query(&self, time: TimeRange, limits: &Limits) -> SchemaQuery {
+        SchemaQuery {
+            shards: Vec::new(),
+            measurements: self.measurements.clone(),
+            time,
+            series: self.series.clone(),
+            kind: SchemaQueryKind::Schema,
+            limit: 0,
+            budget_bytes: limits.budget_bytes,
+        }
+    }
 }
 
 /// Returns the measurement schemas of every retention policy in a database, for all time. Schemas from
@@ -361,15 +373,7 @@ async fn database_schemas<D: DataSource>(
     matcher: &MeasurementMatcher,
     limits: &Limits,
 ) -> Result<Vec<MeasurementSchema>> {
-    let request = SchemaQuery {
-        shards: Vec::new(),
-        measurements: matcher.measurements.clone(),
-        time: TimeRange::ALL,
-        series: matcher.series.clone(),
-        kind: SchemaQueryKind::Schema,
-        limit: 0,
-        budget_bytes: limits.budget_bytes,
-    };
+    let request = matcher.query(TimeRange::ALL, limits);
     let mut all_schemas = Vec::new();
     for policy in source.policies(&policy.database)? {
         let replies = source.query_schema(&policy, &request).await?;
@@ -433,15 +437,7 @@ pub(crate) async fn schemas<D: DataSource>(
         bail!("invalid measurement");
     }
     let matcher = MeasurementMatcher::new(name)?;
-    let request = SchemaQuery {
-        shards: Vec::new(),
-        measurements: matcher.measurements.clone(),
-        time,
-        series: matcher.series.clone(),
-        kind: SchemaQueryKind::Schema,
-        limit: 0,
-        budget_bytes: limits.budget_bytes,
-    };
+    let request = matcher.query(time, limits);
     let replies = source.query_schema(policy, &request).await?;
     let mut matching_schemas = match merge_schema_replies(replies, &YieldBudget::new()).await {
         Some(SchemaQueryReply::Schema(schemas)) => {

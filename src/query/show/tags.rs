@@ -84,10 +84,7 @@ pub async fn tag_values(
         let matching_values =
             schema::tag_values_where(source, &policy, &names, &keys, &condition, count_max, context).await?;
         for (measurement, key, value) in matching_values {
-            if match &value_condition {
-                Some(expr) => value_matches(expr, &patterns, &value),
-                None => true,
-            } {
+            if value_condition.as_ref().is_none_or(|expr| value_matches(expr, &patterns, &value)) {
                 values.entry(measurement).or_default().insert((key, value));
             }
             context.yield_budget.consume(ROW_NS).await;
