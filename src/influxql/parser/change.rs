@@ -35,7 +35,7 @@ impl Parser<'_> {
             }
             Token::Database => Ok(Statement::DropDatabase { name: self.parse_ident()? }),
             Token::Field => {
-                let fields = self.parse_ident_list()?;
+                let fields = self.comma_separated(Self::parse_ident)?;
                 self.count_nodes(fields.len())?;
                 self.expect(Token::From)?;
                 Ok(Statement::DropField { fields, measurement: self.parse_ident()? })
@@ -327,7 +327,7 @@ impl Parser<'_> {
             Token::Any => SubscriptionMode::Any,
             _ => return Err(ParseError::expected(&lexeme, &["ALL", "ANY"])),
         };
-        let destinations = self.parse_string_list()?;
+        let destinations = self.comma_separated(Self::parse_string)?;
         Ok(Statement::CreateSubscription(CreateSubscription {
             name,
             database,

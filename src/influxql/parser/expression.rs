@@ -53,10 +53,7 @@ impl Parser<'_> {
         let leaf = match lexeme.token {
             Token::OpenParen => {
                 let (inner, height) = self.descend(Self::parse_expr_with_height)?;
-                let end = self.next();
-                if end.token != Token::CloseParen {
-                    return Err(ParseError::expected(&end, &[")"]));
-                }
+                self.expect(Token::CloseParen)?;
                 return check_depth(Expr::Paren(Box::new(inner)), height + 1);
             }
             Token::Ident if lexeme.is_word("case") && self.peek_token().is_word("when") => {

@@ -227,6 +227,21 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
+    /// Returns the next token, which must be `token`. The error calls it `description`.
+    fn next_of(&mut self, token: Token, description: &'static str) -> Result<Lexeme> {
+        let lexeme = self.next();
+        if lexeme.token == token { Ok(lexeme) } else { Err(ParseError::expected(&lexeme, &[description])) }
+    }
+
+    /// Parses one or more items, separated by commas.
+    fn comma_separated<T>(&mut self, item: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+        let mut items = vec![item(self)?];
+        while self.consume_if(Token::Comma) {
+            items.push(item(self)?);
+        }
+        Ok(items)
+    }
+
     /// Peeks at the next raw character, beyond any unread tokens. Peeking at EOF consumes it.
     fn peek_char(&mut self) -> Option<char> {
         let char = self.scanner.peek();
@@ -267,49 +282,17 @@ impl<'a> Parser<'a> {
     // ------------------------------------------------------------------------------------------- small rules
 
     fn parse_ident(&mut self) -> Result<String> {
-        let lexeme = self.next();
-        match lexeme.token {
-            Token::Ident => Ok(lexeme.text),
-            _ => Err(ParseError::expected(&lexeme, &["identifier"])),
-        }
-    }
-
-    fn parse_ident_list(&mut self) -> Result<Vec<String>> {
-        let mut idents = vec![self.parse_ident()?];
-        while self.consume_if(Token::Comma) {
-            idents.push(self.parse_ident()?);
-        }
-        Ok(idents)
+        Ok(self.next_of(Token::Ident, "identifier")?.text)
     }
 
     fn parse_string(&mut self) -> Result<String> {
-        let lexeme = self.next();
-        match lexeme.token {
-            Token::String => Ok(lexeme.text),
-            _ => Err(ParseError::expected(&lexeme, &["string"])),
-        }
-    }
-
-    fn parse_string_list(&mut self) -> Result<Vec<String>> {
-        let mut strings = vec![self.parse_string()?];
-        while self.consume_if(Token::Comma) {
-            strings.push(self.parse_string()?);
-        }
-        Ok(strings)
-    }
-
-    fn next_integer(&mut self) -> Result<Lexeme> {
-        let lexeme = self.next();
-        match lexeme.token {
-            Token::Integer => Ok(lexeme),
-            _ => Err(ParseError::expected(&lexeme, &["integer"])),
-        }
+        Ok(self.next_of(Token::String, "string")?.text)
     }
 
     /// Parses a replication factor.
     fn parse_replication(&mut self) -> Result<u64> {
         const MAX: i64 = i32::MAX as i64;
-        let lexeme = self.next_integer()?;
+        let lexeme = self.next_of(Token::Integer, "integer")?;
         let number: i64 = lexeme.text.parse().map_err(|_| out_of_range("Atoi", &lexeme))?;
         if !(1..=MAX).contains(&number) {
             let message = format!("invalid value {number}: must be 1 <= n <= {MAX}");
@@ -319,7 +302,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_id(&mut self) -> Result<u64> {
-        let lexeme = self.next_integer()?;
+        let lexeme = self.next_of(Token::Integer, "integer")?;
         lexeme.text.parse().map_err(|_| out_of_range("ParseUint", &lexeme))
     }
 
@@ -328,7 +311,7 @@ impl<'a> Parser<'a> {
         if !self.consume_if(token) {
             return Ok(0);
         }
-        let lexeme = self.next_integer()?;
+        let lexeme = self.next_of(Token::Integer, "integer")?;
         if lexeme.text.starts_with('-') {
             return Err(ParseError::at(lexeme.position, &format!("{} must be >= 0", token.name())));
         }
@@ -341,13 +324,8 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_finite_duration(&mut self) -> Result<i64> {
-        let lexeme = self.next();
-        match lexeme.token {
-            Token::Duration => {
-                parse_duration(&lexeme.text).map_err(|message| ParseError::at(lexeme.position, &message))
-            }
-            _ => Err(ParseError::expected(&lexeme, &["duration"])),
-        }
+        let lexeme = self.next_of(Token::Duration, "duration")?;
+        parse_duration(&lexeme.text).map_err(|message| ParseError::at(lexeme.position, &message))
     }
 
     /// Parses a regex if one comes next.

@@ -12,7 +12,7 @@ const SORT_FIELDS_MAX: usize = 32;
 impl Parser<'_> {
     /// Parses the rest of a statement after the SELECT keyword.
     pub(super) fn parse_select(&mut self, requires_into: bool) -> Result<SelectStatement> {
-        let fields = self.parse_fields()?;
+        let fields = self.comma_separated(Self::parse_field)?;
         let target = self.parse_target(requires_into)?;
         self.expect(Token::From)?;
         let sources = self.parse_sources(true)?;
@@ -54,16 +54,6 @@ impl Parser<'_> {
         Ok(Statement::Explain(ExplainStatement { kind, select: Box::new(self.parse_select(false)?) }))
     }
 
-    fn parse_fields(&mut self) -> Result<Vec<Field>> {
-        let mut fields = Vec::new();
-        loop {
-            fields.push(self.parse_field()?);
-            if !self.consume_if(Token::Comma) {
-                return Ok(fields);
-            }
-        }
-    }
-
     fn parse_field(&mut self) -> Result<Field> {
         let expr = match self.parse_regex()? {
             Some(regex) => Expr::Regex(regex),
@@ -100,13 +90,7 @@ impl Parser<'_> {
     }
 
     pub(super) fn parse_sources(&mut self, subqueries_allowed: bool) -> Result<Vec<Source>> {
-        let mut sources = Vec::new();
-        loop {
-            sources.push(self.parse_source(subqueries_allowed)?);
-            if !self.consume_if(Token::Comma) {
-                return Ok(sources);
-            }
-        }
+        self.comma_separated(|parser| parser.parse_source(subqueries_allowed))
     }
 
     fn parse_source(&mut self, subqueries_allowed: bool) -> Result<Source> {
@@ -143,22 +127,18 @@ impl Parser<'_> {
     }
 
     pub(super) fn parse_dimensions(&mut self) -> Result<Vec<Dimension>> {
-        let mut dimensions = Vec::new();
         if !self.consume_if(Token::Group) {
-            return Ok(dimensions);
+            return Ok(Vec::new());
         }
         self.expect(Token::By)?;
-        loop {
-            let expr = match self.parse_regex()? {
+        self.comma_separated(|parser| {
+            let expr = match parser.parse_regex()? {
                 Some(regex) => Expr::Regex(regex),
-                None => self.parse_expr()?,
+                None => parser.parse_expr()?,
             };
-            self.skip_space();
-            dimensions.push(Dimension { expr });
-            if !self.consume_if(Token::Comma) {
-                return Ok(dimensions);
-            }
-        }
+            parser.skip_space();
+            Ok(Dimension { expr })
+        })
     }
 
     /// Returns whether the next token is the identifier `word`, without consuming it. Used for `fill` and

@@ -197,7 +197,7 @@ impl Parser<'_> {
         match operator.token {
             Token::In => {
                 self.expect(Token::OpenParen)?;
-                let keys = self.parse_ident_list()?;
+                let keys = self.comma_separated(Self::parse_ident)?;
                 self.expect(Token::CloseParen)?;
                 Ok(TagKeyMatch::In(keys))
             }
