@@ -70,13 +70,6 @@ fn write_clause<T: Display>(f: &mut Formatter<'_>, prefix: &str, items: &[T]) ->
     write_list(f, items)
 }
 
-fn write_where_clause(f: &mut Formatter<'_>, condition: Option<&Expr>) -> Result {
-    match condition {
-        Some(condition) => write!(f, " WHERE {condition}"),
-        None => Ok(()),
-    }
-}
-
 fn write_on_clause(f: &mut Formatter<'_>, database: &Option<String>) -> Result {
     match database {
         Some(database) => write!(f, " ON {}", quote_ident(database)),
@@ -120,12 +113,12 @@ impl Display for Statement {
             Self::Delete(delete) => {
                 f.write_str("DELETE")?;
                 write_clause(f, " FROM ", &delete.sources)?;
-                write_where_clause(f, delete.condition.as_ref())
+                write_clause(f, " WHERE ", delete.condition.as_slice())
             }
             Self::DropSeries(drop) => {
                 f.write_str("DROP SERIES")?;
                 write_clause(f, " FROM ", &drop.sources)?;
-                write_where_clause(f, drop.condition.as_ref())
+                write_clause(f, " WHERE ", drop.condition.as_slice())
             }
             Self::DropField { fields, measurement } => {
                 f.write_str("DROP FIELD ")?;
@@ -205,7 +198,7 @@ impl Display for Statement {
                 f.write_str("SHOW SERIES")?;
                 write_on_clause(f, &show.database)?;
                 write_clause(f, " FROM ", &show.sources)?;
-                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " WHERE ", show.condition.as_slice())?;
                 write_clause(f, " ORDER BY ", &show.sort_fields)?;
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
@@ -214,7 +207,7 @@ impl Display for Statement {
                 write_on_clause(f, &show.database)?;
                 write_clause(f, " FROM ", &show.sources)?;
                 write_clause(f, " WITH KEY ", show.keys.as_slice())?;
-                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " WHERE ", show.condition.as_slice())?;
                 write_clause(f, " ORDER BY ", &show.sort_fields)?;
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])?;
                 write_limit_clauses(f, &[("SLIMIT", show.slimit), ("SOFFSET", show.soffset)])
@@ -224,7 +217,7 @@ impl Display for Statement {
                 write_on_clause(f, &show.database)?;
                 write_clause(f, " FROM ", &show.sources)?;
                 write!(f, " WITH KEY {}", show.keys)?;
-                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " WHERE ", show.condition.as_slice())?;
                 write_clause(f, " ORDER BY ", &show.sort_fields)?;
                 write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
@@ -269,7 +262,7 @@ impl Display for SelectStatement {
             write!(f, " INTO {}", target.measurement)?;
         }
         write_clause(f, " FROM ", &self.sources)?;
-        write_where_clause(f, self.condition.as_deref())?;
+        write_clause(f, " WHERE ", self.condition.as_slice())?;
         write_clause(f, " GROUP BY ", &self.dimensions)?;
         match self.fill {
             Fill::Null => {}
@@ -440,7 +433,7 @@ impl Display for ShowMeasurements {
             let operator = if matches!(source.name, MeasurementName::Regex(_)) { "=~" } else { "=" };
             write!(f, " WITH MEASUREMENT {operator} {source}")?;
         }
-        write_where_clause(f, self.condition.as_ref())?;
+        write_clause(f, " WHERE ", self.condition.as_slice())?;
         write_clause(f, " ORDER BY ", &self.sort_fields)?;
         write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
     }
@@ -486,7 +479,7 @@ impl Display for ShowCardinality {
         if let CardinalitySubject::TagValues(keys) = &self.subject {
             write!(f, " WITH KEY {keys}")?;
         }
-        write_where_clause(f, self.condition.as_ref())?;
+        write_clause(f, " WHERE ", self.condition.as_slice())?;
         write_clause(f, " GROUP BY ", &self.dimensions)?;
         write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
     }
