@@ -171,10 +171,9 @@ fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
     if response.first_error().is_some() {
         return None;
     }
-    let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
     let is_field = matches!(list, NameList::Fields { .. });
     let mut names: Vec<Name> = Vec::new();
-    for row in rows.take(NAMES_MAX) {
+    for row in response.rows().take(NAMES_MAX) {
         let text = row.get(column).map(value_to_string).unwrap_or_default();
         let field_type = row.get(1).filter(|_| is_field).map(value_to_string).unwrap_or_default();
         names.push(Name { text, field_type });

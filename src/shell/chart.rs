@@ -89,7 +89,7 @@ fn line_name(series: &Series, column: &str) -> String {
 
 impl Formatter for Chart {
     fn write_chunk(&mut self, response: QueryResponse, _: &mut dyn Write) -> io::Result<()> {
-        response.results.iter().flat_map(|result| &result.series).for_each(|series| self.add_series(series));
+        response.series().for_each(|series| self.add_series(series));
         Ok(())
     }
 

@@ -191,9 +191,7 @@ fn check_exists(session: &Session, statement: &str, name: &str, hint: &str) -> R
         session.print_line(&format!("{}: {error}", if has_username { "WARN" } else { "ERR" }))?;
         return Ok(has_username);
     }
-    let mut rows =
-        response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-    let found = rows.any(|row| row.first().map(value_to_string).as_deref() == Some(name));
+    let found = response.rows().any(|row| row.first().map(value_to_string).as_deref() == Some(name));
     if !found {
         session.print_line(hint)?;
     }

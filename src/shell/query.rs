@@ -153,8 +153,7 @@ fn write_response(
         };
         error = error.or_else(|| chunk.first_error().map(str::to_owned));
         if let Some(progress) = progress {
-            let series = chunk.results.iter().flat_map(|result| &result.series);
-            progress.add_rows(series.map(|series| series.values.len() as u64).sum());
+            progress.add_rows(chunk.rows().count() as u64);
             progress.clear();
         }
         formatter.write_chunk(chunk, out)?;

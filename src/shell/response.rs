@@ -40,6 +40,16 @@ pub struct Message {
 }
 
 impl QueryResponse {
+    /// Returns the series of all statements.
+    pub fn series(&self) -> impl Iterator<Item = &Series> {
+        self.results.iter().flat_map(|result| &result.series)
+    }
+
+    /// Returns the rows of all series.
+    pub fn rows(&self) -> impl Iterator<Item = &Vec<Value>> {
+        self.series().flat_map(|series| &series.values)
+    }
+
     /// Returns the top-level error, or else the first statement error.
     pub fn first_error(&self) -> Option<&str> {
         self.error.as_deref().or_else(|| self.results.iter().find_map(|result| result.error.as_deref()))

@@ -16,10 +16,6 @@ impl Formatter for Csv {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         response.results.iter().try_for_each(|result| self.write_result(result, out))
     }
-
-    fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 impl Csv {

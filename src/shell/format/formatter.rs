@@ -9,7 +9,9 @@ pub(crate) trait Formatter {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()>;
 
     /// Writes any buffered output. Call it after the last chunk.
-    fn finish(&mut self, out: &mut dyn Write) -> io::Result<()>;
+    fn finish(&mut self, _out: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Prints the server's messages as `influx` does.

@@ -105,15 +105,7 @@ pub(crate) fn put_row(
 
 impl Formatter for LineProtocol {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
-        response
-            .results
-            .iter()
-            .flat_map(|result| &result.series)
-            .try_for_each(|series| self.write_series(series, out))
-    }
-
-    fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
-        Ok(())
+        response.series().try_for_each(|series| self.write_series(series, out))
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct Markdown {
 impl Formatter for Markdown {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         write_messages(&response, out)?;
-        for series in response.results.iter().flat_map(|result| &result.series) {
+        for series in response.series() {
             let (columns, tags) = columns_with_tags(series);
             let table = (series.name.clone(), columns);
             if self.current_table.as_ref() != Some(&table) {

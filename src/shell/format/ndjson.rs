@@ -11,7 +11,7 @@ pub(crate) struct Ndjson;
 impl Formatter for Ndjson {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         let mut line = String::new();
-        for series in response.results.iter().flat_map(|result| &result.series) {
+        for series in response.series() {
             let mut prefix = String::from("{");
             let push_key = |text: &mut String, key: &str| {
                 if text.len() > 1 {
@@ -45,10 +45,6 @@ impl Formatter for Ndjson {
                 out.write_all(line.as_bytes())?;
             }
         }
-        Ok(())
-    }
-
-    fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
         Ok(())
     }
 }

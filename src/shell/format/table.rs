@@ -65,11 +65,7 @@ impl Table {
 impl Formatter for Table {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         write_messages(&response, out)?;
-        response
-            .results
-            .iter()
-            .flat_map(|result| &result.series)
-            .try_for_each(|series| self.write_series(series, out))
+        response.series().try_for_each(|series| self.write_series(series, out))
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {

@@ -16,15 +16,7 @@ pub(crate) struct Vertical {
 impl Formatter for Vertical {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
         write_messages(&response, out)?;
-        response
-            .results
-            .iter()
-            .flat_map(|result| &result.series)
-            .try_for_each(|series| self.write_series(series, out))
-    }
-
-    fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
-        Ok(())
+        response.series().try_for_each(|series| self.write_series(series, out))
     }
 }
 

@@ -135,8 +135,7 @@ fn is_database_visible(connection: &Connection, database: &str) -> Result<bool, 
 
 /// Returns the first column of a response.
 fn first_column(response: &QueryResponse) -> Vec<String> {
-    let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
-    rows.filter_map(|row| row.first().map(value_to_string)).collect()
+    response.rows().filter_map(|row| row.first().map(value_to_string)).collect()
 }
 
 /// Returns the retention policy names of a database, or none if the database does not exist. The inner error

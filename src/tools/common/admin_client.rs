@@ -160,8 +160,7 @@ impl AdminClient {
     /// Returns the newest timestamp in the result of [`Self::select`].
     pub(crate) fn newest_time(&self, statement: &str) -> Result<Option<i64>> {
         let response = self.select(statement)?;
-        let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|it| &it.values);
-        Ok(rows.filter_map(|row| row.first()?.as_i64()).max())
+        Ok(response.rows().filter_map(|row| row.first()?.as_i64()).max())
     }
 
     /// Returns the timestamp for a backup that starts now, and the nodes that are unreachable.
@@ -335,7 +334,7 @@ fn current_time(connection: &Connection) -> Result<i64> {
     let connection = connection.with_timeout(REQUEST_TIMEOUT);
     let query = QueryRequest { text: "SHOW DIAGNOSTICS FOR 'system'".to_owned(), ..QueryRequest::default() };
     let response = connection.query_buffered(&query).unwrap_or_default();
-    let queried = response.results.iter().flat_map(|result| &result.series).find_map(|series| {
+    let queried = response.series().find_map(|series| {
         series.values.first()?.get(series.columns.iter().position(|name| name == "currentTime")?)
     });
     let time = match queried {

@@ -38,7 +38,7 @@ pub(crate) fn preferred(restored: &Types, live: &Types) -> Vec<FieldDefinition> 
 pub(crate) fn live_types(target: &AdminClient, database: &str, policy: &str) -> Result<Types> {
     let (database, policy, mut types) = (quote_ident(database), quote_ident(policy), Types::new());
     let response = target.select(&format!("SHOW FIELD KEYS ON {database} FROM {database}.{policy}./.*/"))?;
-    for series in response.results.iter().flat_map(|result| &result.series) {
+    for series in response.series() {
         for row in &series.values {
             let text = |at: usize| row.get(at).and_then(|it| it.as_str());
             let field_type = PREFERENCE.into_iter().find(|it| text(1) == Some(it.name()));

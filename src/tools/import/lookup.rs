@@ -45,7 +45,7 @@ pub(super) fn times_on_target(
         conditions.concat()
     ))?;
     // Series with further tags match too.
-    let exact = response.results.iter().flat_map(|result| &result.series).filter(|series| {
+    let exact = response.series().filter(|series| {
         series.tags.iter().all(|(name, value)| *value == tags.get(name).map_or("", String::as_str))
     });
     let rows = exact.flat_map(|series| &series.values).filter(|row| row.iter().all(|it| !it.is_null()));
