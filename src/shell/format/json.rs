@@ -41,86 +41,71 @@ struct Writer {
 
 impl Writer {
     fn response(&mut self, response: &QueryResponse) {
-        let mut object = Container::default();
-        object.open(self, '{');
-        if !response.results.is_empty() {
-            object.key(self, "results");
-            self.list(&response.results, Self::result);
-        }
-        if let Some(error) = response.error.as_ref().filter(|error| !error.is_empty()) {
-            object.key(self, "error");
-            push_json_string(error, &mut self.text);
-        }
-        object.close(self, '}');
+        self.open('{');
+        self.optional_list("results", &response.results, Self::result);
+        self.optional_string("error", response.error.as_deref().unwrap_or_default());
+        self.close('}');
     }
 
     fn result(&mut self, result: &StatementResult) {
-        let mut object = Container::default();
-        object.open(self, '{');
-        if !result.series.is_empty() {
-            object.key(self, "series");
-            self.list(&result.series, Self::series);
-        }
-        if !result.messages.is_empty() {
-            object.key(self, "messages");
-            self.list(&result.messages, |writer, message| {
-                let mut object = Container::default();
-                object.open(writer, '{');
-                object.key(writer, "level");
-                push_json_string(&message.level, &mut writer.text);
-                object.key(writer, "text");
-                push_json_string(&message.text, &mut writer.text);
-                object.close(writer, '}');
-            });
-        }
-        if let Some(error) = result.error.as_ref().filter(|error| !error.is_empty()) {
-            object.key(self, "error");
-            push_json_string(error, &mut self.text);
-        }
-        object.close(self, '}');
+        self.open('{');
+        self.optional_list("series", &result.series, Self::series);
+        self.optional_list("messages", &result.messages, |writer, message| {
+            writer.object(&[("level", message.level.as_str()), ("text", message.text.as_str())]);
+        });
+        self.optional_string("error", result.error.as_deref().unwrap_or_default());
+        self.close('}');
     }
 
     fn series(&mut self, series: &Series) {
-        let mut object = Container::default();
-        object.open(self, '{');
-        if !series.name.is_empty() {
-            object.key(self, "name");
-            push_json_string(&series.name, &mut self.text);
+        self.open('{');
+        self.optional_string("name", &series.name);
+        if !series.tags.is_empty() {
+            self.key("tags");
+            self.object(&series.sorted_tags());
         }
-        let tags = series.sorted_tags();
-        if !tags.is_empty() {
-            object.key(self, "tags");
-            let mut inner = Container::default();
-            inner.open(self, '{');
-            for (key, value) in tags {
-                inner.key(self, key);
-                push_json_string(value, &mut self.text);
-            }
-            inner.close(self, '}');
-        }
-        if !series.columns.is_empty() {
-            object.key(self, "columns");
-            self.list(&series.columns, |writer, column| push_json_string(column, &mut writer.text));
-        }
-        if !series.values.is_empty() {
-            object.key(self, "values");
-            self.list(&series.values, |writer, row| writer.list(row, Self::value));
-        }
+        self.optional_list("columns", &series.columns, |writer, column| {
+            push_json_string(column, &mut writer.text)
+        });
+        self.optional_list("values", &series.values, |writer, row| writer.list(row, Self::value));
         if series.partial {
-            object.key(self, "partial");
+            self.key("partial");
             self.text.push_str("true");
         }
-        object.close(self, '}');
+        self.close('}');
+    }
+
+    /// Writes a member unless it is empty, like Go's `omitempty`.
+    fn optional_string(&mut self, key: &str, text: &str) {
+        if !text.is_empty() {
+            self.key(key);
+            push_json_string(text, &mut self.text);
+        }
+    }
+
+    fn optional_list<T>(&mut self, key: &str, items: &[T], write: impl FnMut(&mut Self, &T)) {
+        if !items.is_empty() {
+            self.key(key);
+            self.list(items, write);
+        }
+    }
+
+    fn object(&mut self, members: &[(&str, &str)]) {
+        self.open('{');
+        for (key, value) in members {
+            self.key(key);
+            push_json_string(value, &mut self.text);
+        }
+        self.close('}');
     }
 
     fn list<T>(&mut self, items: &[T], mut write: impl FnMut(&mut Self, &T)) {
-        let mut list = Container::default();
-        list.open(self, '[');
+        self.open('[');
         for item in items {
-            list.begin_element(self);
+            self.begin_element();
             write(self, item);
         }
-        list.close(self, ']');
+        self.close(']');
     }
 
     fn value(&mut self, value: &Value) {
@@ -129,47 +114,42 @@ impl Writer {
             other => self.text.push_str(&other.to_string()),
         }
     }
-}
 
-/// Writes the brackets, commas and line breaks of an object or array.
-#[derive(Default)]
-struct Container {
-    /// Number of elements or keys written so far.
-    count: usize,
-}
-
-impl Container {
-    fn open(&mut self, writer: &mut Writer, bracket: char) {
-        writer.text.push(bracket);
-        writer.depth += 1;
+    fn open(&mut self, bracket: char) {
+        self.text.push(bracket);
+        self.depth += 1;
     }
 
-    fn begin_element(&mut self, writer: &mut Writer) {
-        if self.count > 0 {
-            writer.text.push(',');
+    /// Returns whether the innermost open object or array has an element yet.
+    fn has_elements(&self) -> bool {
+        !self.text.ends_with(['{', '['])
+    }
+
+    fn begin_element(&mut self) {
+        if self.has_elements() {
+            self.text.push(',');
         }
-        self.count += 1;
-        self.newline(writer);
+        self.newline();
     }
 
-    fn key(&mut self, writer: &mut Writer, name: &str) {
-        self.begin_element(writer);
-        push_json_string(name, &mut writer.text);
-        writer.text.push_str(if writer.pretty { ": " } else { ":" });
+    fn key(&mut self, name: &str) {
+        self.begin_element();
+        push_json_string(name, &mut self.text);
+        self.text.push_str(if self.pretty { ": " } else { ":" });
     }
 
-    fn close(&mut self, writer: &mut Writer, bracket: char) {
-        writer.depth -= 1;
-        if self.count > 0 {
-            self.newline(writer);
+    fn close(&mut self, bracket: char) {
+        self.depth -= 1;
+        if self.has_elements() {
+            self.newline();
         }
-        writer.text.push(bracket);
+        self.text.push(bracket);
     }
 
-    fn newline(&self, writer: &mut Writer) {
-        if writer.pretty {
-            writer.text.push('\n');
-            writer.text.extend(std::iter::repeat_n("    ", writer.depth));
+    fn newline(&mut self) {
+        if self.pretty {
+            self.text.push('\n');
+            self.text.extend(std::iter::repeat_n("    ", self.depth));
         }
     }
 }
