@@ -21,18 +21,14 @@ use super::statement::{caret, qualify_sources};
 pub(crate) enum View {
     /// Use the session's format and chart settings.
     SessionDefault,
-    As(Format),
     Chart,
 }
 
 /// Runs one or more statements.
 pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
     let settings = &session.settings;
-    let view = match view {
-        View::SessionDefault if settings.chart && session.output.writes_to_terminal() => View::Chart,
-        View::SessionDefault => View::As(settings.format),
-        view => view,
-    };
+    let is_chart = view == View::Chart || settings.chart && session.output.writes_to_terminal();
+    let view = if is_chart { View::Chart } else { View::SessionDefault };
     let query_text = match settings.retention_policy.as_str() {
         "" => Ok(text.to_owned()),
         policy => qualify_sources(text, &settings.database, policy),
@@ -48,10 +44,10 @@ pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
         text: query_text,
         database: settings.database.clone(),
         retention_policy: settings.retention_policy.clone(),
-        epoch: match view {
+        epoch: match is_chart || settings.format == Format::Line {
             // Line protocol and charts both need numeric nanosecond timestamps.
-            View::As(Format::Line) | View::Chart => "ns".to_owned(),
-            _ => settings.precision.clone(),
+            true => "ns".to_owned(),
+            false => settings.precision.clone(),
         },
         chunked: settings.chunked,
         chunk_size: settings.chunk_size,
@@ -105,18 +101,12 @@ fn execute_and_print(
         Ok(chunks) => chunks,
         Err(failure) => return Ok(Outcome::RequestFailed(failure.to_string())),
     };
-    let size = session.output.size();
+    let (size, format) = (session.output.size(), session.settings.format);
     let mut formatter: Box<dyn Formatter> = match view {
         View::Chart => Box::new(Chart::new(size)),
-        View::As(format) => formatter(format, format_context(session, format, request)),
-        View::SessionDefault => {
-            formatter(session.settings.format, format_context(session, session.settings.format, request))
-        }
+        View::SessionDefault => formatter(format, format_context(session, format, request)),
     };
-    let may_page = match view {
-        View::As(format) => format.is_human_readable() && session.is_interactive,
-        View::Chart | View::SessionDefault => false,
-    };
+    let may_page = view != View::Chart && format.is_human_readable() && session.is_interactive;
     let mut writer = session.output.begin(may_page);
     let written = write_response(chunks, formatter.as_mut(), &mut writer, progress);
     let finished = writer.finish();
