@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tidemark_influxql::{quote_ident, quote_string};
+use tidemark_influxql::quote_ident;
 
 use super::connection::{Connection, QueryRequest};
 use super::response::value_to_string;
@@ -156,11 +156,10 @@ fn statement(list: &NameList) -> (String, &str, usize) {
 
 /// Queries the server for a list, sorted by name. Returns `None` if the query fails or times out.
 fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
-    let is_database_missing = *list != NameList::Databases && statement(list).1.is_empty();
-    if is_database_missing {
+    let (text, database, column) = statement(list);
+    if *list != NameList::Databases && database.is_empty() {
         return Some(Vec::new());
     }
-    let (text, database, column) = statement(list);
     let request = QueryRequest {
         text,
         database: database.to_owned(),
@@ -181,11 +180,6 @@ fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
     names.sort_by(|a, b| a.text.cmp(&b.text));
     names.dedup_by(|a, b| a.text == b.text);
     Some(names)
-}
-
-/// Quotes a tag value for use in a `WHERE` clause.
-pub(crate) fn quoted_value(value: &str) -> String {
-    quote_string(value)
 }
 
 #[cfg(test)]

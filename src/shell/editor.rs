@@ -18,15 +18,6 @@ use super::{completion, history, words};
 
 const MENU: &str = "names";
 
-/// The result of reading from the prompt.
-pub(crate) enum Input {
-    Line(String),
-    /// The user discarded the line with Ctrl-C.
-    Canceled,
-    /// The user pressed Ctrl-D.
-    Eof,
-}
-
 pub(crate) struct Editor {
     line_editor: Reedline,
 }
@@ -62,13 +53,8 @@ impl Editor {
         Self { line_editor: reedline }
     }
 
-    pub(crate) fn read(&mut self, prompt: &str) -> std::io::Result<Input> {
-        match self.line_editor.read_line(&ShellPrompt { left: prompt.to_owned() })? {
-            Signal::Success(line) => Ok(Input::Line(line)),
-            Signal::CtrlC => Ok(Input::Canceled),
-            Signal::CtrlD => Ok(Input::Eof),
-            _ => Ok(Input::Canceled),
-        }
+    pub(crate) fn read(&mut self, prompt: &str) -> std::io::Result<Signal> {
+        self.line_editor.read_line(&ShellPrompt { left: prompt.to_owned() })
     }
 
     pub(crate) fn history(&self) -> Vec<String> {

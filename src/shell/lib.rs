@@ -43,10 +43,11 @@ mod words;
 use std::io::{self, IsTerminal, Read};
 use std::process::ExitCode;
 
+use reedline::Signal;
 use tidemark_cli::errln;
 use tidemark_cli::shell::{self as command_line, Flags};
 
-use editor::{Editor, Input};
+use editor::Editor;
 use session::{Session, ShellError};
 
 /// Runs the shell. `arguments` excludes the program name.
@@ -120,10 +121,7 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
         flags.password = Some(from_environment("INFLUX_PASSWORD"));
     }
     let is_interactive = has_terminal && flags.execute.is_empty() && !flags.import && !flags.export;
-    let mut session = match Session::start(&flags, is_interactive) {
-        Ok(session) => session,
-        Err(error) => return fail(error),
-    };
+    let mut session = Session::start(&flags, is_interactive).map_err(ShellError::Statement)?;
     if !flags.precision.is_empty() {
         commands::set_precision(&mut session, &flags.precision.to_lowercase())?;
     }
@@ -144,10 +142,7 @@ fn run_with_flags(mut flags: Flags) -> session::Result {
     if !has_terminal {
         let mut bytes = Vec::new();
         io::stdin().read_to_end(&mut bytes)?;
-        return match text::decode(bytes) {
-            Ok(text) => script::run(&mut session, &text),
-            Err(error) => fail(error),
-        };
+        return script::run(&mut session, &text::decode(bytes).map_err(ShellError::Statement)?);
     }
     run_interactive(&mut session)
 }
@@ -167,9 +162,10 @@ fn run_interactive(session: &mut Session) -> session::Result {
     let mut editor = Editor::new(session.catalog.clone(), history::path().as_deref());
     loop {
         let line = match editor.read(&session.prompt())? {
-            Input::Line(line) => line,
-            Input::Canceled => continue,
-            Input::Eof => return Ok(()),
+            Signal::Success(line) => line,
+            Signal::CtrlD => return Ok(()),
+            // Ctrl-C discards the line.
+            _ => continue,
         };
         session.history = editor.history();
         for part in statement::script_parts(&line, words::is_command) {

@@ -3,15 +3,15 @@
 //! A source is an item of a `FROM` or `INTO` clause: a measurement, optionally qualified as
 //! `db.rp.measurement`.
 
-use tidemark_influxql::quote_ident;
 use tidemark_influxql::spans::{SpanKind, keywords};
+use tidemark_influxql::{quote_ident, quote_string};
 
 use super::candidates::{
     Candidate, Completion, candidate, function_candidates, keyword_candidates, matching, name_candidates,
 };
 use super::token::{Token, is_unfinished, statement_start, tokenize};
 use super::vocabulary::{AFTER_CREATE, AFTER_DROP, AFTER_SHOW, AFTER_SOURCE, STATEMENTS};
-use crate::catalog::{Catalog, NameList, quoted_value};
+use crate::catalog::{Catalog, NameList};
 use crate::words::COMMANDS;
 
 /// Completes the statement that contains the cursor.
@@ -319,6 +319,6 @@ impl CursorContext<'_> {
             return None;
         }
         let values = self.catalog.names(NameList::TagValues { database, measurement, tag });
-        Some(values.iter().map(|name| candidate(quoted_value(&name.text), "value")).collect())
+        Some(values.iter().map(|name| candidate(quote_string(&name.text), "value")).collect())
     }
 }

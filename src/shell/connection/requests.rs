@@ -168,30 +168,23 @@ impl Connection {
         parameters: &[(&str, &str)],
     ) -> Result<serde_json::Value, RequestError> {
         let resend = || if method == "GET" { Resend::Always } else { Resend::IfUnsent };
-        self.with_failover(resend, |node| node.request_json_once(method, path, parameters))
-    }
-
-    fn request_json_once(
-        &self,
-        method: &str,
-        path: &str,
-        parameters: &[(&str, &str)],
-    ) -> Result<serde_json::Value, RequestError> {
-        // Without a body of known length, a POST would use chunked encoding.
-        let body = (method == "POST").then_some((&[][..], OCTET_STREAM));
-        let response = self.send(method, path, parameters, body, None)?;
-        let status = response.status().as_u16();
-        if status != 200 {
-            return Err(rejection(response));
-        }
-        let mut bytes = Vec::new();
-        let read = response.into_body().into_reader().read_to_end(&mut bytes);
-        read.map_err(|error| self.convert_error(&error.into()))?;
-        serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
-            status,
-            message: format!("the response is not JSON: {error}"),
-            body: String::from_utf8_lossy(&bytes).into(),
-            retry_after: None,
+        self.with_failover(resend, |node| {
+            // Without a body of known length, a POST would use chunked encoding.
+            let body = (method == "POST").then_some((&[][..], OCTET_STREAM));
+            let response = node.send(method, path, parameters, body, None)?;
+            let status = response.status().as_u16();
+            if status != 200 {
+                return Err(rejection(response));
+            }
+            let mut bytes = Vec::new();
+            let read = response.into_body().into_reader().read_to_end(&mut bytes);
+            read.map_err(|error| node.convert_error(&error.into()))?;
+            serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
+                status,
+                message: format!("the response is not JSON: {error}"),
+                body: String::from_utf8_lossy(&bytes).into(),
+                retry_after: None,
+            })
         })
     }
 

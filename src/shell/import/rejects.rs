@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use crate::connection::WriteTarget;
+use crate::export::write_context;
 use crate::output_file::{OutputFile, OutputKind};
 
 pub(crate) struct Rejects {
@@ -27,11 +28,8 @@ impl Rejects {
     pub(crate) fn add(&mut self, target: &WriteTarget, line: &[u8], reason: &str) -> io::Result<()> {
         let context = (target.database.clone(), target.retention_policy.clone());
         if self.context.as_ref() != Some(&context) {
-            writeln!(
-                self.file,
-                "# DML\n# CONTEXT-DATABASE:{}\n# CONTEXT-RETENTION-POLICY:{}",
-                context.0, context.1
-            )?;
+            writeln!(self.file, "# DML")?;
+            write_context(&mut self.file, &context.0, &context.1)?;
             self.context = Some(context);
         }
         for reason in reason.lines() {
