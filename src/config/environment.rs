@@ -15,7 +15,7 @@ const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 pub(crate) fn apply_overrides(
     target: &mut Table,
     defaults: &Table,
-    environment: &impl Fn(&str) -> Option<String>,
+    environment: &dyn Fn(&str) -> Option<String>,
     errors: &mut Vec<String>,
 ) {
     let prefixes = PREFIXES.map(str::to_owned);
@@ -38,12 +38,12 @@ fn to_variable_name(key: &str) -> String {
 }
 
 /// Applies environment variables to a table, and collects the errors for invalid values.
-struct EnvironmentLayer<'a, E> {
-    environment: &'a E,
+struct EnvironmentLayer<'a> {
+    environment: &'a dyn Fn(&str) -> Option<String>,
     errors: &'a mut Vec<String>,
 }
 
-impl<E: Fn(&str) -> Option<String>> EnvironmentLayer<'_, E> {
+impl EnvironmentLayer<'_> {
     /// Applies overrides to one table. `names` are its variable name prefixes, such as `TIDEMARK_HTTP`,
     /// lowest precedence first. `path` is its key prefix, such as `http.`.
     fn apply(&mut self, target: &mut Table, defaults: &Table, names: &[String], path: &str) {
