@@ -54,7 +54,7 @@ impl AdminClient {
     /// Contacts the server and reads its clock.
     pub(crate) fn new(connection: Connection) -> Result<Self> {
         // Unlike a query, this request explains a wrong address or login, and waits for a busy server.
-        request(&connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
+        request(RetryPolicy::Backoff, &connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         let clock = ServerClock::remote(|| current_time(&connection))
             .map_err(|error| format!("failed to read the server's clock: {error}"))?;
         Ok(Self { connection, clock })
@@ -77,21 +77,19 @@ impl AdminClient {
             match self.connection.with_timeout(REQUEST_TIMEOUT).exchange("GET", "move/expiry", &[], None) {
                 // Earlier releases lack the route.
                 Err(RequestError::Rejected { status: 404, .. }) => self.now_ns(),
-                response => decode_response(
-                    &response.or_else(|_| request(&self.connection, "GET", "expiry", &[], None))?,
-                )?,
+                response => decode_response(&response.or_else(|_| self.get("expiry", &[]))?)?,
             };
         Ok(time.min(ServerClock::local().now_ns()))
     }
 
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
-        let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
+        let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
     /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
     pub(crate) fn is_previous_release(&self) -> Result<bool> {
-        let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
+        let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
         Ok(bytes.first() != Some(&FORMAT))
     }
 
@@ -110,8 +108,7 @@ impl AdminClient {
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
     pub(crate) fn propose(&self, command: &Command) -> Result<u64> {
-        let response = request(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
-        decode_response(&response)
+        decode_response(&self.post("catalogue", &[], &encode_command(command))?)
     }
 
     /// Records that a complete backup has just ended, for the server's metrics. Makes a single attempt. Fails
@@ -134,7 +131,7 @@ impl AdminClient {
 
     /// Returns the server's free disk space in bytes.
     pub(crate) fn free_space(&self) -> Result<u64> {
-        decode_response(&request(&self.connection, "GET", "room", &[], None)?)
+        decode_response(&self.get("room", &[])?)
     }
 
     /// Executes an InfluxQL statement.
@@ -165,7 +162,7 @@ impl AdminClient {
 
     /// Returns the timestamp for a backup that starts now, and the nodes that are unreachable.
     pub(crate) fn backup_point(&self) -> Result<BackupPoint> {
-        decode_response(&request(&self.connection, "GET", "moment", &[], None)?)
+        decode_response(&self.get("moment", &[])?)
     }
 
     /// Registers field types with every node that owns a shard of the group, and returns the types that are
@@ -187,7 +184,7 @@ impl AdminClient {
             let replica = ShardReplica::new(group, shard, owner);
             for chunk in accepted.chunks_mut(MAX_FIELDS_PER_REQUEST) {
                 let body = binary::encode(&chunk.to_vec());
-                let response = replica.request(&self.connection, "POST", "fields", &[], Some(&body))?;
+                let response = self.post("fields", &replica.0, &body)?;
                 let effective_types: Vec<FieldDefinition> = decode_response(&response)?;
                 if effective_types.len() != chunk.len() {
                     return Err("the server returned the wrong number of field types".to_owned());
@@ -207,7 +204,7 @@ impl AdminClient {
     ) -> Result<Installed> {
         let parameters = [("name", upload_id), ("import", import.id)];
         let body = import.position.as_ref().map(binary::encode).unwrap_or_default();
-        match &replica.request(&self.connection, "POST", "file", &parameters, Some(&body))?[..] {
+        match &self.post("file", &replica.with(&parameters), &body)?[..] {
             [] => Ok(Installed::Unrecorded),
             response => decode_response::<Option<ImportPosition>>(response).map(Installed::from),
         }
@@ -216,7 +213,7 @@ impl AdminClient {
     /// Marks an import as complete. Returns false if the replica lacks it.
     pub(crate) fn complete_import(&self, replica: ShardReplica, import_id: u64) -> Result<bool> {
         let parameters = [("import", import_id)];
-        decode_response(&replica.request(&self.connection, "POST", "complete", &parameters, Some(&[]))?)
+        decode_response(&self.post("complete", &replica.with(&parameters), &[])?)
     }
 
     /// Uploads a file to a replica, which does not use it yet.
@@ -228,20 +225,14 @@ impl AdminClient {
             chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
             file.read_exact_at(&mut chunk, offset).map_err(failed_to("read", path))?;
             let parameters = [("name", upload_id), ("offset", offset)];
-            replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
+            self.post("file", &replica.with(&parameters), &chunk)?;
         }
         Ok(())
     }
 
     /// Makes a replica verify its files, and add the uploaded ones.
     pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<RestoreOutcome> {
-        decode_response(&replica.request(
-            &self.connection,
-            "POST",
-            "restore",
-            &[],
-            Some(&binary::encode(request)),
-        )?)
+        decode_response(&self.post("restore", &replica.0, &binary::encode(request))?)
     }
 
     /// Returns whether an error from the server is about a corrupt file.
@@ -262,7 +253,7 @@ impl AdminClient {
     ) -> Result<(NodeId, Vec<u8>)> {
         let mut replica = vec![("group", group.id.0), ("shard", shard.id.0), ("clock", hlc_timestamp)];
         replica.extend(suspect.map(|node| ("suspect", node.0)));
-        decode_response(&request_with(retry, &self.connection, "GET", "files", &replica, None)?)
+        decode_response(&request(retry, &self.connection, "GET", "files", &replica, None)?)
     }
 
     /// Downloads a byte range of a TSM file. `file` is the file's id in the replica's manifest.
@@ -274,7 +265,15 @@ impl AdminClient {
         length: u64,
     ) -> Result<Vec<u8>> {
         let range = [("name", file), ("offset", offset), ("length", length)];
-        replica.request(&self.connection, "GET", "file", &range, None)
+        self.get("file", &replica.with(&range))
+    }
+
+    fn get(&self, path: &str, parameters: &[(&str, u64)]) -> Result<Vec<u8>> {
+        request(RetryPolicy::Backoff, &self.connection, "GET", path, parameters, None)
+    }
+
+    fn post(&self, path: &str, parameters: &[(&str, u64)], body: &[u8]) -> Result<Vec<u8>> {
+        request(RetryPolicy::Backoff, &self.connection, "POST", path, parameters, Some(body))
     }
 }
 
@@ -318,15 +317,8 @@ impl ShardReplica {
         Self([("group", group.id.0), ("shard", shard.id.0), ("node", owner.0)])
     }
 
-    fn request(
-        &self,
-        connection: &Connection,
-        method: &str,
-        path: &str,
-        extra_parameters: &[(&str, u64)],
-        body: Option<&[u8]>,
-    ) -> Result<Vec<u8>> {
-        request(connection, method, path, &[&self.0[..], extra_parameters].concat(), body)
+    fn with(&self, extra_parameters: &[(&'static str, u64)]) -> Vec<(&'static str, u64)> {
+        [&self.0[..], extra_parameters].concat()
     }
 }
 
@@ -353,19 +345,9 @@ fn decode_response<T: BinaryCodec>(bytes: &[u8]) -> Result<T> {
     binary::decode_exact(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
 }
 
-/// Sends a request, retrying temporary failures with exponential backoff. Prints a note before the first
-/// retry.
+/// Sends a request. If `retry` allows it, retries temporary failures with exponential backoff, and prints a
+/// note before the first retry.
 fn request(
-    connection: &Connection,
-    method: &str,
-    path: &str,
-    parameters: &[(&str, u64)],
-    body: Option<&[u8]>,
-) -> Result<Vec<u8>> {
-    request_with(RetryPolicy::Backoff, connection, method, path, parameters, body)
-}
-
-fn request_with(
     retry: RetryPolicy,
     connection: &Connection,
     method: &str,
