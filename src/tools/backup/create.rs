@@ -16,7 +16,7 @@ use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::server_clock::{ServerClock, snapshot_time};
 use crate::common::units::{format_duration, format_size, parse_size};
 use crate::repository::Repository;
-use crate::repository::scope::{Scope, groups};
+use crate::repository::scope::{Scope, groups, policies};
 use crate::repository::snapshot::Snapshot;
 
 /// Runs the backup. Returns whether it is complete and the repository has no known corruption. If the
@@ -150,18 +150,16 @@ fn check_still_selected(scope: &Scope, initial: &ClusterMeta, current: &ClusterM
 
 /// Prints a note for each retention policy that a rename has moved out of `scope` since its previous backup.
 fn print_renamed(audit: &Audit, scope: &Scope, meta: &ClusterMeta) {
-    for database in &meta.databases {
-        for policy in
-            database.retention_policies.iter().filter(|it| !scope.has_policy(&database.name, &it.name))
+    for (database, policy) in policies(meta) {
+        if !scope.has_policy(&database.name, &policy.name)
+            && let Some((old_database, old_policy)) = audit.previous_names(policy.id, scope)
         {
-            if let Some((old_database, old_policy)) = audit.previous_names(policy.id, scope) {
-                errln!(
-                    "note: {old_database}.{old_policy} was renamed to {}.{} and is not in this snapshot; \
-                     back it up under the new name",
-                    database.name,
-                    policy.name
-                );
-            }
+            errln!(
+                "note: {old_database}.{old_policy} was renamed to {}.{} and is not in this snapshot; \
+                 back it up under the new name",
+                database.name,
+                policy.name
+            );
         }
     }
 }

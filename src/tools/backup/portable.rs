@@ -26,6 +26,7 @@ use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::files::{FILE_KEYS, PART_KEYS};
 use crate::repository::location::reject_server_directory;
+use crate::repository::scope::{Group, groups};
 use crate::repository::snapshot::Snapshot;
 use crate::tsm1::meta::PortableMeta;
 use crate::{Result, failed_to, storage};
@@ -94,36 +95,32 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
-    for database in &meta.databases {
-        for policy in &database.retention_policies {
-            for group in policy.live_groups() {
-                if let Some(reason) = group.shards.iter().find_map(|shard| snapshot.shortfall(shard.id)) {
-                    missing.push(json!({
-                        "database": database.name,
-                        "policy": policy.name,
-                        "shardID": group.id.0,
-                        "reason": reason,
-                    }));
-                }
-                let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
-                let (shard_dir, file_name) =
-                    (unpacked.join("data").join(&prefix), format!("{file_prefix}.s{}.tar.gz", group.id));
-                if fs::read_dir(&shard_dir).map_err(failed_to("list", &shard_dir))?.next().is_none() {
-                    empty.push(group.id.0);
-                    continue;
-                }
-                let path = dir.join(&file_name);
-                let size = archive(&shard_dir, &prefix, &path).map_err(failed_to("write", &path))?;
-                files.push(json!({
-                    "database": database.name,
-                    "policy": policy.name,
-                    "shardID": group.id.0,
-                    "fileName": file_name,
-                    "size": size,
-                    "lastModified": 0,
-                }));
-            }
+    for Group { database, policy, info: group } in groups(meta) {
+        if let Some(reason) = group.shards.iter().find_map(|shard| snapshot.shortfall(shard.id)) {
+            missing.push(json!({
+                "database": database.name,
+                "policy": policy.name,
+                "shardID": group.id.0,
+                "reason": reason,
+            }));
         }
+        let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
+        let (shard_dir, file_name) =
+            (unpacked.join("data").join(&prefix), format!("{file_prefix}.s{}.tar.gz", group.id));
+        if fs::read_dir(&shard_dir).map_err(failed_to("list", &shard_dir))?.next().is_none() {
+            empty.push(group.id.0);
+            continue;
+        }
+        let path = dir.join(&file_name);
+        let size = archive(&shard_dir, &prefix, &path).map_err(failed_to("write", &path))?;
+        files.push(json!({
+            "database": database.name,
+            "policy": policy.name,
+            "shardID": group.id.0,
+            "fileName": file_name,
+            "size": size,
+            "lastModified": 0,
+        }));
     }
     let (metadata, users_needing_password_reset) = to_influxdb_meta(unscoped)?;
     let inner = metadata.encode_to_vec();

@@ -9,6 +9,7 @@ use tidemark_meta::store::recover::RecoveryPlan;
 use super::print::table;
 use crate::Result;
 use crate::common::units::format_time;
+use crate::repository::scope::{Group, groups};
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -112,19 +113,15 @@ impl Report {
 
 fn lost_shards(plan: &RecoveryPlan) -> Vec<LostShard> {
     let mut lost = Vec::new();
-    for database in &plan.former.databases {
-        for policy in &database.retention_policies {
-            for group in policy.live_groups() {
-                lost.extend(group.shards.iter().filter(|shard| plan.loses(shard)).map(|shard| LostShard {
-                    id: shard.id.0,
-                    database: database.name.to_string(),
-                    retention_policy: policy.name.to_string(),
-                    start: group.start,
-                    end: group.end,
-                    owners: shard.serving_replicas().map(|node| node.0).collect(),
-                }));
-            }
-        }
+    for Group { database, policy, info: group } in groups(&plan.former) {
+        lost.extend(group.shards.iter().filter(|shard| plan.loses(shard)).map(|shard| LostShard {
+            id: shard.id.0,
+            database: database.name.to_string(),
+            retention_policy: policy.name.to_string(),
+            start: group.start,
+            end: group.end,
+            owners: shard.serving_replicas().map(|node| node.0).collect(),
+        }));
     }
     lost
 }

@@ -50,11 +50,8 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
     let client = AdminClient::new(connection)?;
     let meta = client.metadata()?;
-    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-    for group in policies.flat_map(|policy| policy.live_groups()) {
-        group.shards.iter().try_for_each(|shard| {
-            client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff).map(drop)
-        })?;
+    for (group, shard) in meta.live_shards() {
+        client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff)?;
     }
     server.stop()?;
     write(&meta, &config.data.dir, work.path(), dir)?;

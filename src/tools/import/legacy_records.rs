@@ -19,6 +19,7 @@ use tidemark_meta::ClusterMeta;
 use super::convert::{ImportTask, recover_completion};
 use super::source::{Source, SourceGroup};
 use crate::common::work_dir::{Completion, RecordedTask, TaskRecord, WorkDir};
+use crate::repository::scope::policies;
 use crate::{Result, failed_to};
 
 /// Returns the tasks that may be from `source`, each with its group.
@@ -104,12 +105,9 @@ fn overlapping_policy<'a>(
     group: &SourceGroup,
     meta: &'a ClusterMeta,
 ) -> Option<(&'a str, &'a str)> {
-    meta.databases.iter().find_map(|database| {
-        let mut policies = database.retention_policies.iter();
-        let policy =
-            policies.find(|it| it.groups_in(group.time_range()).any(|it| it.id.0 == task.target_group))?;
-        Some((database.name.as_str(), policy.name.as_str()))
-    })
+    let (database, policy) = policies(meta)
+        .find(|(_, it)| it.groups_in(group.time_range()).any(|it| it.id.0 == task.target_group))?;
+    Some((database.name.as_str(), policy.name.as_str()))
 }
 
 /// Assigns to `source` the records that were made from exactly its files.

@@ -11,6 +11,7 @@ use tidemark_meta::ClusterMeta;
 
 use super::source::SourceGroup;
 use crate::Result;
+use crate::repository::scope::policies;
 
 /// Fails if `target` is the cluster `cluster_id` and has renamed the database or policy of a `selected`
 /// group, or another one to its name, unless `args` chooses the destination. `all` has every group of the
@@ -73,10 +74,8 @@ pub(super) fn check(
 /// Returns the database and policy that have `group`. Compares its time range too, because an export to
 /// InfluxDB keeps the cluster id and then assigns group ids of its own.
 fn current_names<'a>(group: &SourceGroup, target: &'a ClusterMeta) -> Option<(&'a str, &'a str)> {
-    target.databases.iter().find_map(|database| {
-        let policy = database.retention_policies.iter().find(|policy| {
-            policy.shard_groups.get(ShardGroupId(group.id)).is_some_and(|it| it.range() == group.time_range())
-        })?;
-        Some((database.name.as_str(), policy.name.as_str()))
-    })
+    let (database, policy) = policies(target).find(|(_, policy)| {
+        policy.shard_groups.get(ShardGroupId(group.id)).is_some_and(|it| it.range() == group.time_range())
+    })?;
+    Some((database.name.as_str(), policy.name.as_str()))
 }

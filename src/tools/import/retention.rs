@@ -14,6 +14,7 @@ use crate::common::admin_client::AdminClient;
 use crate::common::metadata::{Outcome, Policy, Schema};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
+use crate::repository::scope::policies;
 
 pub(super) struct Retention<'a> {
     pub source: &'a Source,
@@ -143,26 +144,22 @@ impl Retention<'_> {
         let (mut paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
         paused.retain(|id| !held.contains(id));
         let mut notes = Vec::new();
-        for database in &meta.databases {
-            for policy in
-                database.retention_policies.iter().filter(|it| paused.contains(&paused_id(meta, it)))
-            {
-                let id = paused_id(meta, policy);
-                if policy.duration != 0 {
-                    self.work.update_paused_policies(|policies| policies.retain(|it| *it != id))?;
-                    continue;
-                }
-                let duration = durations.iter().find(|it| it.0 == id).map(|it| format_duration_go(it.1));
-                notes.push(format!(
-                    "retention policy {}.{} is still paused by an import. To delete old data as its source \
-                     does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
-                    database.name,
-                    policy.name,
-                    quote_ident(&policy.name),
-                    quote_ident(&database.name),
-                    duration.as_deref().unwrap_or("<the source's duration>")
-                ));
+        for (database, policy) in policies(meta).filter(|(_, it)| paused.contains(&paused_id(meta, it))) {
+            let id = paused_id(meta, policy);
+            if policy.duration != 0 {
+                self.work.update_paused_policies(|policies| policies.retain(|it| *it != id))?;
+                continue;
             }
+            let duration = durations.iter().find(|it| it.0 == id).map(|it| format_duration_go(it.1));
+            notes.push(format!(
+                "retention policy {}.{} is still paused by an import. To delete old data as its source \
+                 does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
+                database.name,
+                policy.name,
+                quote_ident(&policy.name),
+                quote_ident(&database.name),
+                duration.as_deref().unwrap_or("<the source's duration>")
+            ));
         }
         Ok(notes)
     }

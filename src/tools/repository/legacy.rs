@@ -23,7 +23,7 @@ pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_K
 use super::files::{StoredFile, anchored, move_object, read_object};
 use super::location::reject_foreign_shards;
 use super::problem::Problem;
-use super::scope::{Scope, groups};
+use super::scope::Scope;
 use super::snapshot::{Snapshot, StoredShard};
 use crate::Result;
 use crate::storage::{Object, Storage};
@@ -52,9 +52,7 @@ pub(crate) fn is_shard_key(key: &str) -> bool {
 }
 
 fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
-    groups(meta).flat_map(|group| {
-        group.info.shards.iter().map(move |shard| ShardRef { group: group.info.id, shard: shard.id })
-    })
+    meta.live_shards().map(|(group, shard)| ShardRef { group: group.id, shard: shard.id })
 }
 
 pub(super) fn read_metadata(storage: &dyn Storage, key: &str) -> Result<ClusterMeta, Problem> {

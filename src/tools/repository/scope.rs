@@ -139,7 +139,7 @@ impl fmt::Display for Group<'_> {
     }
 }
 
-fn policies(meta: &ClusterMeta) -> impl Iterator<Item = (&DatabaseInfo, &RetentionPolicyInfo)> {
+pub(crate) fn policies(meta: &ClusterMeta) -> impl Iterator<Item = (&DatabaseInfo, &RetentionPolicyInfo)> {
     let databases = meta.databases.iter();
     databases
         .flat_map(|database| database.retention_policies.iter().map(move |policy| (&**database, &**policy)))

@@ -10,7 +10,7 @@ use tidemark_meta::ShardGroupInfo;
 
 use super::select::{Request, has_files};
 use crate::common::metadata::expiry::MONITOR_DATABASE;
-use crate::repository::scope::{Group, Scope};
+use crate::repository::scope::{Group, Scope, policies};
 use crate::repository::snapshot::Snapshot;
 
 /// Returns a note for each of the `older` snapshots, given newest first, that is the newest with such data of
@@ -89,16 +89,14 @@ pub(super) fn renamed(snapshots: impl Iterator<Item = Snapshot>, scope: &Scope) 
     // Each policy's newest name, if that is outside the scope and has not been reported.
     let (mut notes, mut newest) = (Vec::new(), BTreeMap::new());
     for snapshot in snapshots {
-        for database in &snapshot.meta.databases {
-            for policy in &database.retention_policies {
-                let is_requested = scope.has_policy(&database.name, &policy.name);
-                let name = || format!("{}.{} in snapshot {}", database.name, policy.name, snapshot.id);
-                let later = newest
-                    .entry((snapshot.meta.cluster_id, policy.id))
-                    .or_insert_with(|| (!is_requested).then(name));
-                if is_requested && let Some(later) = later.take() {
-                    notes.push(format!("{} is named {later}; select that name for its newest data", name()));
-                }
+        for (database, policy) in policies(&snapshot.meta) {
+            let is_requested = scope.has_policy(&database.name, &policy.name);
+            let name = || format!("{}.{} in snapshot {}", database.name, policy.name, snapshot.id);
+            let later = newest
+                .entry((snapshot.meta.cluster_id, policy.id))
+                .or_insert_with(|| (!is_requested).then(name));
+            if is_requested && let Some(later) = later.take() {
+                notes.push(format!("{} is named {later}; select that name for its newest data", name()));
             }
         }
     }

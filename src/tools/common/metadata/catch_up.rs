@@ -11,6 +11,7 @@ use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
+use super::apply::find_query;
 use super::backlog::Entry;
 use super::data_flow::DataFlow;
 use super::{ContinuousQuery, Database, NeededPoints, OmissionCause, Schema, location, measurements};
@@ -118,12 +119,10 @@ impl Schema {
     ) -> Vec<String> {
         let (mut missing, mut postponed) = (missing.to_vec(), Vec::new());
         for (database, query, create) in self.queries_in_dependency_order() {
-            let mut existing =
-                target.database(&database.name).into_iter().flat_map(|it| &it.continuous_queries);
             let into = create.select.target.as_ref().map(|into| location(&into.measurement));
             let is_missing = |needed: &NeededPoints| missing.iter().any(|range| needed.overlaps(range));
             if let Some(((into, policy), run)) = into.zip(query.run.as_ref())
-                && existing.all(|it| it.name != query.name)
+                && find_query(target, database, query).is_none()
                 && NeededPoints::of(create.clone(), run).iter().any(is_missing)
             {
                 missing.push(RequiredRange {
@@ -149,12 +148,8 @@ impl Schema {
     pub(super) fn queries_in_dependency_order(
         &self,
     ) -> Vec<(&Database, &ContinuousQuery, CreateContinuousQuery)> {
-        let queries = self.databases.iter().flat_map(|database| {
-            database
-                .continuous_queries
-                .iter()
-                .filter_map(move |it| Some((database, it, database.parse(it).ok()?)))
-        });
+        let queries =
+            self.queries().filter_map(|(database, it)| Some((database, it, database.parse(it).ok()?)));
         let mut queries: Vec<_> = queries.map(Some).collect();
         let flows = queries.iter().flatten().map(|(.., create)| DataFlow::new(&create.select));
         let (flows, mut ordered): (Vec<_>, _) = (flows.collect(), Vec::new());
