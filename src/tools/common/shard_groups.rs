@@ -14,6 +14,12 @@ pub(crate) struct RequiredRange {
     pub time: TimeRange,
 }
 
+impl RequiredRange {
+    pub(crate) fn new(database: &str, policy: &str, time: TimeRange) -> Self {
+        Self { database: database.to_owned(), policy: policy.to_owned(), time }
+    }
+}
+
 /// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are
 /// covered.
 pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]) -> Result<ClusterMeta> {

@@ -92,11 +92,9 @@ impl Inputs {
                      not acknowledged",
                     path.display()
                 )),
-                Err((offset, error)) => diagnostics.corruptions.push(Corruption {
-                    path: path.clone(),
-                    offset: offset as u64,
-                    reason: error.0.to_owned(),
-                }),
+                Err((offset, error)) => {
+                    diagnostics.corruptions.push(Corruption::new(path, offset as u64, error.0))
+                }
             }
             if cache.bytes > WAL_BYTES_MAX {
                 self.spill(std::mem::take(&mut cache), scratch)?;
@@ -157,11 +155,7 @@ impl Inputs {
         let Input::File { file, .. } = &self.inputs[input] else { return Ok(()) };
         let bytes = buffer.block(file, entry)?;
         let read = Block::open(bytes).and_then(|block| Decoder::default().times(block.times, out));
-        read.map_err(|error| Corruption {
-            path: file.path().to_owned(),
-            offset: entry.offset,
-            reason: error.0.to_owned(),
-        })
+        read.map_err(|error| Corruption::new(file.path(), entry.offset, error.0))
     }
 
     pub(crate) fn series_cursor(&self, diagnostics: &mut Diagnostics) -> MergedSeriesCursor<'_> {
@@ -194,11 +188,7 @@ fn read_tombstones(path: &Path, diagnostics: &mut Diagnostics) -> Result<Deleted
                 deleted.entry(entry.key).or_default().push((entry.from, entry.to));
             }
         }
-        Err(error) => diagnostics.corruptions.push(Corruption {
-            path: path.to_owned(),
-            offset: 0,
-            reason: error.0.to_owned(),
-        }),
+        Err(error) => diagnostics.corruptions.push(Corruption::new(path, 0, error.0)),
     }
     Ok(deleted)
 }

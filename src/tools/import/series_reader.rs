@@ -138,11 +138,7 @@ impl<'a> Reader<'a> {
         out: &mut TimedValues,
     ) -> Result<(), Corruption> {
         let Input::File { file, .. } = self.inputs.get(input) else { return Ok(()) };
-        let corrupt = |Malformed(reason): Malformed| Corruption {
-            path: file.path().to_owned(),
-            offset: entry.offset,
-            reason: reason.to_owned(),
-        };
+        let corrupt = |Malformed(reason): Malformed| Corruption::new(file.path(), entry.offset, reason);
         let block = Block::open(self.buffers[input].block(file, entry)?).map_err(corrupt)?;
         if block.field_type != out.values.field_type() {
             return Err(corrupt(Malformed("block type does not match the index")));

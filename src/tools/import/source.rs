@@ -87,11 +87,7 @@ impl SourceGroup {
     }
 
     pub(crate) fn required_range(&self) -> RequiredRange {
-        RequiredRange {
-            database: self.database.clone(),
-            policy: self.policy.clone(),
-            time: self.time_range(),
-        }
+        RequiredRange::new(&self.database, &self.policy, self.time_range())
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {

@@ -107,15 +107,9 @@ impl DataLayout {
         let (snapshot, checkout) = (repository.load_newest()?, Checkout::new(TempDir::new()?));
         checkout.add_all(&repository, &snapshot, Verification::Skipped);
         let layout = Self::of_backup(checkout.path(), snapshot.meta.clone(), Vec::new());
-        let layout = Self {
-            shortfalls: snapshot
-                .shards
-                .keys()
-                .filter_map(|id| Some((id.0, snapshot.shortfall(*id)?)))
-                .collect(),
-            ..layout
-        };
-        Ok(Self { _checkout: Some((checkout, repository)), ..layout })
+        let shortfalls =
+            snapshot.shards.keys().filter_map(|id| Some((id.0, snapshot.shortfall(*id)?))).collect();
+        Ok(Self { shortfalls, _checkout: Some((checkout, repository)), ..layout })
     }
 
     fn open_legacy_backup(dir: &Path) -> Self {

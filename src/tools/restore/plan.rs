@@ -67,7 +67,7 @@ pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &Cluste
         ranges.sort_by_key(|time| time.start);
         ranges.dedup();
         for time in ranges.into_iter().filter(|time| time.overlaps(&part.time)) {
-            let target = RequiredRange { database: database.to_owned(), policy: policy.to_owned(), time };
+            let target = RequiredRange::new(database, policy, time);
             let task = tasks.entry(time.start).or_insert(Task { target, parts: Vec::new() });
             task.parts.push(Part { time: part.time.intersect(&time), ..*part });
         }

@@ -27,7 +27,7 @@ pub(crate) mod wal;
 mod tests;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::varint::take_varint;
@@ -40,6 +40,12 @@ pub(crate) struct Corruption {
     pub path: PathBuf,
     pub offset: u64,
     pub reason: String,
+}
+
+impl Corruption {
+    pub(crate) fn new(path: &Path, offset: u64, reason: &str) -> Self {
+        Self { path: path.to_owned(), offset, reason: reason.to_owned() }
+    }
 }
 
 impl fmt::Display for Corruption {

@@ -78,7 +78,7 @@ impl TsmFile {
     }
 
     fn corruption(&self, offset: u64, reason: &str) -> Corruption {
-        Corruption { path: self.path.clone(), offset, reason: reason.to_owned() }
+        Corruption::new(&self.path, offset, reason)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Corruption> {

@@ -125,11 +125,7 @@ impl Schema {
                 && find_query(target, database, query).is_none()
                 && NeededPoints::of(create.clone(), run).iter().any(is_missing)
             {
-                missing.push(RequiredRange {
-                    database: into.into(),
-                    policy: policy.into(),
-                    time: TimeRange::ALL,
-                });
+                missing.push(RequiredRange::new(into, policy, TimeRange::ALL));
                 postponed.push((database.name.clone(), query.clone()));
             }
         }

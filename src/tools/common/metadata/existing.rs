@@ -76,11 +76,7 @@ impl Schema {
                         name == database.name && it.name == query.name
                     });
                     let (database, policy) = location(into);
-                    unreadable.push(RequiredRange {
-                        database: database.into(),
-                        policy: policy.into(),
-                        time: TimeRange::ALL,
-                    });
+                    unreadable.push(RequiredRange::new(database, policy, TimeRange::ALL));
                     continue;
                 }
             };
