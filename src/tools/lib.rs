@@ -47,3 +47,7 @@ type Result<T, E = String> = std::result::Result<T, E>;
 fn failed_to<E: std::fmt::Display>(operation: &'static str, path: &std::path::Path) -> impl Fn(E) -> String {
     move |error| format!("failed to {operation} {}: {error}", path.display())
 }
+
+fn to_message(error: tidemark_engine::Error) -> String {
+    error.to_string()
+}

@@ -10,7 +10,7 @@ use tidemark_engine::model::{Column, FieldType};
 use tidemark_engine::tsm::{FieldId, TsmWriter};
 use tidemark_meta::data::shard_position;
 
-use crate::Result;
+use crate::{Result, to_message};
 
 /// Rows with up to this many fields need no heap allocation.
 pub(crate) const INLINE_FIELDS: usize = 8;
@@ -47,10 +47,6 @@ pub(crate) struct ShardFile {
     pub name: String,
     /// Creation order. If two files contain the same point, the later file wins.
     pub number: usize,
-}
-
-fn to_message(error: tidemark_engine::Error) -> String {
-    error.to_string()
 }
 
 impl ShardWriters {

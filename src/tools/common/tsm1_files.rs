@@ -15,7 +15,7 @@ use tidemark_engine::tsm::{
 use crate::tsm1::key;
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{TimedValues, select_values};
-use crate::{Result, failed_to};
+use crate::{Result, failed_to, to_message};
 
 /// Maximum values held in memory, which determines how many fields are read together.
 const VALUES_MAX: u64 = 4 << 20;
@@ -25,10 +25,6 @@ const FILE_BYTES_MAX: u64 = 1_500_000_000;
 
 /// Maximum number of output files open at once.
 const MAX_OPEN_FILES: usize = 8;
-
-fn to_message(error: tidemark_engine::Error) -> String {
-    error.to_string()
-}
 
 /// An input file, positioned at a series.
 struct InputFile {
@@ -141,17 +137,13 @@ impl Tsm1Writers {
     }
 
     fn add(&mut self, at: usize, key: &[u8], decoded: &TimedValues) -> Result<()> {
-        if !self.open[at]
-            .0
-            .add(key, &decoded.times, &decoded.values)
-            .map_err(failed_to("write a TSM file in", &self.dir))?
-        {
+        let add = |writer: &mut TsmWriter, dir: &Path| {
+            writer.add(key, &decoded.times, &decoded.values).map_err(failed_to("write a TSM file in", dir))
+        };
+        if !add(&mut self.open[at].0, &self.dir)? {
             // The file has reached its block limit for this key, so continue in a new one.
             self.replace(at)?;
-            self.open[at]
-                .0
-                .add(key, &decoded.times, &decoded.values)
-                .map_err(failed_to("write a TSM file in", &self.dir))?;
+            add(&mut self.open[at].0, &self.dir)?;
         }
         self.open[at].1.clear();
         self.open[at].1.extend_from_slice(key);

@@ -135,13 +135,12 @@ impl Importer<'_> {
     ) -> Result<(Vec<ImportTask>, ClusterMeta)> {
         let mut meta = self.target.metadata()?;
         let mut tasks = Vec::new();
-        let mut seen_groups = Vec::new();
+        let mut seen_groups = BTreeSet::new();
         for (task, _) in completed.iter().filter(|(_, record)| record.has_out_of_range) {
             let group = &task.group;
-            if seen_groups.contains(&group.id) {
+            if !seen_groups.insert(group.id) {
                 continue;
             }
-            seen_groups.push(group.id);
             loop {
                 pinned.check(&meta)?;
                 let policy = meta.retention_policy(&group.database, &group.policy);

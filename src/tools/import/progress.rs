@@ -176,15 +176,11 @@ pub(crate) fn print_summary(records: &[(ImportTask, TaskRecord)]) -> u64 {
     let values: u64 = by_measurement.values().map(|totals| totals.values).sum();
     let skipped: u64 = by_measurement.values().map(|totals| totals.skipped).sum();
     outln!("{:>15} {values:>15} {skipped:>10}  {:16}  total", values + skipped, "");
-    let mut notes: Vec<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
-    notes.sort();
-    notes.dedup();
+    let notes: BTreeSet<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
     notes.iter().for_each(|note| outln!("note: {note}"));
-    let mut data_loss_messages: Vec<&String> =
+    let losses: BTreeSet<&String> =
         records.iter().flat_map(|(_, record)| &record.data_loss_messages).collect();
-    data_loss_messages.sort();
-    data_loss_messages.dedup();
-    data_loss_messages.iter().for_each(|data_loss_messages| outln!("MISSING: {data_loss_messages}"));
+    losses.iter().for_each(|message| outln!("MISSING: {message}"));
     skipped
 }
 

@@ -11,6 +11,7 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::rows;
 use super::rows::TolerantSeriesCursor;
+use crate::common::units::format_time;
 use crate::{Result, failed_to};
 
 /// Dumps a file and returns whether it is free of corruption.
@@ -60,8 +61,6 @@ async fn write_index(
     corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
     let meta = reader.meta();
-    let time =
-        |at| chrono::DateTime::from_timestamp_nanos(at).to_rfc3339_opts(chrono::SecondsFormat::AutoSi, true);
     writeln!(
         out,
         "{}: {} bytes, {} series, {} blocks, {} rows, {} values, {} to {}{}",
@@ -71,8 +70,8 @@ async fn write_index(
         meta.blocks,
         meta.rows,
         meta.values,
-        time(meta.min_time),
-        time(meta.max_time),
+        format_time(meta.min_time),
+        format_time(meta.max_time),
         if meta.is_cold { ", cold" } else { "" }
     )?;
     let Some(mut cursor) = TolerantSeriesCursor::begin(reader, &mut |error| corruptions.report(error)).await
@@ -90,8 +89,8 @@ async fn write_index(
             write!(
                 out,
                 "    {} to {}: {} rows, {location}",
-                time(block.min_time),
-                time(block.max_time),
+                format_time(block.min_time),
+                format_time(block.max_time),
                 block.rows
             )?;
             match reader.chunks(block) {

@@ -260,13 +260,8 @@ impl DataLayout {
         if is_missing {
             return None;
         }
-        match block_on(Manifest::read(&self.disk, &dir, &entries)) {
-            Ok(manifest) => Some(manifest),
-            Err(error) => {
-                corruptions.report(self.describe_error(&error));
-                None
-            }
-        }
+        let manifest = block_on(Manifest::read(&self.disk, &dir, &entries));
+        manifest.inspect_err(|error| corruptions.report(self.describe_error(error))).ok()
     }
 
     /// Returns the path of a file for messages. The files of a snapshot are links into its repository.

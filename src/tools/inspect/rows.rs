@@ -26,14 +26,9 @@ impl TolerantSeriesCursor {
         reader: &TsmReader<BlockingDisk>,
         on_error: &mut dyn FnMut(Error),
     ) -> Option<Self> {
-        match reader.schema().await {
-            // `cursor` reads one index page at a time, so that a corrupt page does not affect the others.
-            Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
-            Err(error) => {
-                on_error(error);
-                None
-            }
-        }
+        let schema = reader.schema().await.map_err(on_error).ok()?;
+        // `cursor` reads one index page at a time, so that a corrupt page does not affect the others.
+        Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") })
     }
 
     /// Advances to the next series. Returns false at the end.

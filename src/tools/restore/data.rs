@@ -18,7 +18,6 @@ use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
 use super::field_types::{conflict_error, print_several_types};
 use super::select::{Part, Request};
-use crate::Result;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::field_types::hides;
@@ -26,6 +25,7 @@ use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
+use crate::{Result, to_message};
 
 /// The pauses before a shard is sent again to a replica that is corrupt, and that the cluster is repairing.
 const REPAIR_WAIT_SECONDS: [u64; 6] = [1, 2, 4, 8, 15, 30];
@@ -55,10 +55,6 @@ impl GroupOutcome {
     fn add_target_problem(&mut self, shard: &ShardInfo, problem: &str) {
         self.target_problems.push(format!("shard {}: {problem}", shard.id));
     }
-}
-
-fn to_message(error: tidemark_engine::Error) -> String {
-    error.to_string()
 }
 
 impl GroupRestore<'_> {
