@@ -24,12 +24,12 @@ use super::source::merge_schema::merge_schema_replies;
 const BYTES_PER_SECOND: u64 = 400 << 20;
 
 /// Executes an EXPLAIN statement. `clock` returns the time in nanoseconds, for the timings of ANALYZE.
-pub async fn explain<D: DataSource, S: ResultSink>(
+pub async fn explain<D: DataSource>(
     source: &D,
     statement: &ExplainStatement,
     context: &StatementContext,
     clock: &dyn Fn() -> i64,
-    sink: &mut S,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let started_ns = clock();
     let (plan, _) = prepare(source, &statement.select, context).await?;

@@ -41,12 +41,12 @@ fn equal_tag_runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
 }
 
 /// Executes a `SELECT … INTO` and sends the number of points written to `sink`.
-pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
+pub async fn select_into<D: DataSource, W: PointWriter>(
     source: &D,
     statement: &SelectStatement,
     context: &StatementContext,
     writer: &mut W,
-    sink: &mut S,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let Some(target) = &statement.target else {
         bail!("invalid measurement");

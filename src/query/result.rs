@@ -141,17 +141,19 @@ impl Series {
     }
 }
 
-/// Receives the results of a statement.
+pub type Sending<'a> = std::pin::Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
+
+/// Receives the results of a statement. It is used as a trait object, so that statements are compiled once.
 pub trait ResultSink {
     /// Accepts a chunk, waiting until there is capacity for it.
-    async fn series(&mut self, series: Series) -> Result<()>;
+    fn series(&mut self, series: Series) -> Sending<'_>;
 
     /// Accepts a message for the user, such as one of InfluxDB's deprecation warnings.
-    async fn message(&mut self, level: &str, text: &str) -> Result<()>;
+    fn message<'a>(&'a mut self, level: &'a str, text: &'a str) -> Sending<'a>;
 
     /// Finishes with the chunks that the sink has queued. Called while the statement can still be canceled.
-    async fn drain(&mut self) -> Result<()> {
-        Ok(())
+    fn drain(&mut self) -> Sending<'_> {
+        Box::pin(async move { Ok(()) })
     }
 }
 
@@ -160,12 +162,12 @@ pub trait ResultSink {
 pub struct DiscardSink;
 
 impl ResultSink for DiscardSink {
-    async fn series(&mut self, _: Series) -> Result<()> {
-        Ok(())
+    fn series(&mut self, _: Series) -> Sending<'_> {
+        Box::pin(async move { Ok(()) })
     }
 
-    async fn message(&mut self, _: &str, _: &str) -> Result<()> {
-        Ok(())
+    fn message<'a>(&'a mut self, _: &'a str, _: &'a str) -> Sending<'a> {
+        Box::pin(async move { Ok(()) })
     }
 }
 
@@ -177,13 +179,17 @@ pub struct CollectingSink {
 }
 
 impl ResultSink for CollectingSink {
-    async fn series(&mut self, series: Series) -> Result<()> {
-        self.series.push(series);
-        Ok(())
+    fn series(&mut self, series: Series) -> Sending<'_> {
+        Box::pin(async move {
+            self.series.push(series);
+            Ok(())
+        })
     }
 
-    async fn message(&mut self, level: &str, text: &str) -> Result<()> {
-        self.messages.push((level.to_string(), text.to_string()));
-        Ok(())
+    fn message<'a>(&'a mut self, level: &'a str, text: &'a str) -> Sending<'a> {
+        Box::pin(async move {
+            self.messages.push((level.to_string(), text.to_string()));
+            Ok(())
+        })
     }
 }

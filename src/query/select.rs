@@ -84,11 +84,11 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<(
 
 /// Executes a SELECT without INTO. Plans with the cached schema first, and runs again with the current schema
 /// if the cache was stale.
-pub async fn select<D: DataSource, S: ResultSink>(
+pub async fn select<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
     context: &StatementContext,
-    sink: &mut S,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     source.allow_cached_schema();
     if !try_select(source, statement, context, sink).await? {
@@ -100,11 +100,11 @@ pub async fn select<D: DataSource, S: ResultSink>(
 
 /// Plans and executes the statement once. Returns `false`, without sending anything to `sink`, if the plan
 /// was based on a stale schema.
-async fn try_select<D: DataSource, S: ResultSink>(
+async fn try_select<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
     context: &StatementContext,
-    sink: &mut S,
+    sink: &mut dyn ResultSink,
 ) -> Result<bool> {
     let (plan, time_name) = match prepare(source, statement, context).await {
         Err(_) if !source.validate_cached_schema().await => return Ok(false),
@@ -117,12 +117,12 @@ async fn try_select<D: DataSource, S: ResultSink>(
 }
 
 /// Executes a plan. Returns `false` as [`try_select`] does.
-async fn execute<D: DataSource, S: ResultSink>(
+async fn execute<D: DataSource>(
     source: &D,
     plan: &Plan,
     time_name: &str,
     context: &StatementContext,
-    sink: &mut S,
+    sink: &mut dyn ResultSink,
 ) -> Result<bool> {
     let mut stream = PlanStream::new(plan, source, context.query.clone(), context.now as u64);
     let columns = header(plan, time_name);

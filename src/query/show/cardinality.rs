@@ -22,7 +22,7 @@ pub async fn cardinality(
     statement: &ShowCardinality,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let has_clause = !statement.sources.is_empty()
         || statement.condition.is_some()

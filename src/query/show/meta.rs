@@ -38,16 +38,12 @@ fn integer(number: u64) -> Cell {
 }
 
 /// Sends a series even if it has no rows, so that clients see the columns.
-async fn send(sink: &mut impl ResultSink, name: &str, columns: &[&str], rows: Vec<Vec<Cell>>) -> Result<()> {
+async fn send(sink: &mut dyn ResultSink, name: &str, columns: &[&str], rows: Vec<Vec<Cell>>) -> Result<()> {
     sink.series(Series::from_rows(name.as_bytes(), columns, rows)).await
 }
 
 /// Lists the databases that the user may read or write.
-pub async fn databases(
-    meta: &ClusterMeta,
-    user: Option<&UserInfo>,
-    sink: &mut impl ResultSink,
-) -> Result<()> {
+pub async fn databases(meta: &ClusterMeta, user: Option<&UserInfo>, sink: &mut dyn ResultSink) -> Result<()> {
     let visible = |name: &str| {
         user.is_none_or(|user| {
             user.is_authorized(Privilege::Read, name) || user.is_authorized(Privilege::Write, name)
@@ -58,11 +54,7 @@ pub async fn databases(
     send(sink, "databases", &["name"], rows).await
 }
 
-pub async fn retention_policies(
-    meta: &ClusterMeta,
-    database: &str,
-    sink: &mut impl ResultSink,
-) -> Result<()> {
+pub async fn retention_policies(meta: &ClusterMeta, database: &str, sink: &mut dyn ResultSink) -> Result<()> {
     let Some(database) = meta.database(database) else {
         bail!("database not found: {database}");
     };
@@ -88,12 +80,12 @@ pub async fn retention_policies(
     send(sink, "", &columns.concat(), rows).await
 }
 
-pub async fn users(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn users(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let row = |user: &UserInfo| vec![Cell::text(user.name.as_str()), Cell::Boolean(user.admin)];
     send(sink, "", &["user", "admin"], meta.users.iter().map(row).collect()).await
 }
 
-pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut dyn ResultSink) -> Result<()> {
     let Some(user) = meta.user(user) else {
         bail!("user not found");
     };
@@ -108,7 +100,7 @@ pub async fn grants(meta: &ClusterMeta, user: &str, sink: &mut impl ResultSink) 
 pub async fn continuous_queries(
     meta: &ClusterMeta,
     may_read: impl Fn(&str) -> bool,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     for database in meta.databases.iter().filter(|database| may_read(&database.name)) {
         let queries = database.continuous_queries.iter();
@@ -120,7 +112,7 @@ pub async fn continuous_queries(
 }
 
 /// Lists subscriptions by database, omitting databases that have none.
-pub async fn subscriptions(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn subscriptions(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     for database in &meta.databases {
         let mut rows = Vec::new();
         for policy in &database.retention_policies {
@@ -164,7 +156,7 @@ fn format_owner(owner: &ShardOwner) -> String {
     }
 }
 
-pub async fn shards(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn shards(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let columns = [
         "id",
         "database",
@@ -200,7 +192,7 @@ pub async fn shards(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()
     Ok(())
 }
 
-pub async fn shard_groups(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn shard_groups(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let mut rows = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
@@ -221,7 +213,7 @@ pub async fn shard_groups(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Res
 }
 
 /// Lists the unacknowledged reports of possible data loss, with one row per shard.
-pub async fn loss(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let unlisted = meta.losses.unlisted_shards;
     if unlisted > 0 {
         let warning = format!("{unlisted} more shards were reported, but the list was full");
@@ -305,7 +297,7 @@ impl ClusterStatus {
     }
 }
 
-pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut impl ResultSink) -> Result<()> {
+pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut dyn ResultSink) -> Result<()> {
     let row = |node: &NodeInfo, role: &str| {
         let version = meta.members.iter().find(|member| member.node == node.id);
         vec![
@@ -330,7 +322,7 @@ pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut impl
 pub async fn replication(
     meta: &ClusterMeta,
     status: &ClusterStatus,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let mut rows = Vec::new();
     for database in &meta.databases {
@@ -367,7 +359,7 @@ pub async fn replication(
     send(sink, "replication", &columns, rows.into_iter().map(|(_, row)| row).collect()).await
 }
 
-pub async fn rejects(rejects: &[Reject], sink: &mut impl ResultSink) -> Result<()> {
+pub async fn rejects(rejects: &[Reject], sink: &mut dyn ResultSink) -> Result<()> {
     let row = |reject: &Reject| {
         let texts = [
             &reject.reason,
@@ -386,7 +378,7 @@ pub async fn rejects(rejects: &[Reject], sink: &mut impl ResultSink) -> Result<(
     if rows.is_empty() { Ok(()) } else { send(sink, "rejects", &columns, rows).await }
 }
 
-pub async fn queries(running: &[RunningQuery], sink: &mut impl ResultSink) -> Result<()> {
+pub async fn queries(running: &[RunningQuery], sink: &mut dyn ResultSink) -> Result<()> {
     let row = |query: &RunningQuery| {
         // Truncates the duration to the largest unit that fits.
         let unit = [SECOND, MILLISECOND, MICROSECOND]

@@ -70,7 +70,7 @@ impl Page {
 
 /// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
 async fn send_page(
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
     yield_budget: &YieldBudget,
     split: ChunkSplit,
     name: &[u8],
@@ -113,7 +113,7 @@ pub async fn series(
     statement: &ShowSeries,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let condition = Condition::new(statement.condition.as_ref(), context)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
@@ -148,7 +148,7 @@ pub async fn field_keys(
     statement: &ShowFieldKeys,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
     for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
@@ -175,7 +175,7 @@ pub async fn measurements(
     source: &impl DataSource,
     meta: &ClusterMeta,
     user: Option<&UserInfo>,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
         bail!("SHOW MEASUREMENTS doesn't support time in WHERE clause");

@@ -19,7 +19,7 @@ pub async fn tag_keys(
     statement: &ShowTagKeys,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let policies = source.policies(context.required_database()?)?;
     let condition = Condition::new(statement.condition.as_ref(), context)?;
@@ -55,7 +55,7 @@ pub async fn tag_values(
     statement: &ShowTagValues,
     context: &ShowContext<'_>,
     source: &impl DataSource,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let policies = source.policies(context.required_database()?)?;
     let mut condition = Condition::new(statement.condition.as_ref(), context)?;

@@ -5,7 +5,7 @@ use flume::r#async::SendFut;
 use tidemark_query::encode::parallel::EncodeQueue;
 use tidemark_query::encode::{EncodedRows, Encoder, Options};
 use tidemark_query::error::{QueryError, Result};
-use tidemark_query::result::{ResultSink, Series};
+use tidemark_query::result::{ResultSink, Sending, Series};
 
 use crate::cores::{Cores, counters};
 
@@ -125,32 +125,37 @@ impl EncodeSink {
 }
 
 impl ResultSink for EncodeSink {
-    async fn series(&mut self, series: Series) -> Result<()> {
-        let is_large = self.cells >= SINGLE_CORE_CELLS && EncodeQueue::is_worthwhile(&series);
-        self.cells += series.rows() * series.values.len();
-        if is_large && self.queue.is_none() && self.cores.count() > 1 {
-            let queue = self.queue.insert(Box::new(EncodeQueue::new(self.options, self.pending_bytes_max)));
-            self.cores.start_encoders(&queue.jobs());
-        }
-        let unqueued = match &mut self.queue {
-            Some(queue) => queue.push(series),
-            None => Some(series),
-        };
-        self.write_queued(unqueued.is_some()).await?;
-        match &unqueued {
-            Some(series) => self.write(series, None).await,
-            None => Ok(()),
-        }
+    fn series(&mut self, series: Series) -> Sending<'_> {
+        Box::pin(async move {
+            let is_large = self.cells >= SINGLE_CORE_CELLS && EncodeQueue::is_worthwhile(&series);
+            self.cells += series.rows() * series.values.len();
+            if is_large && self.queue.is_none() && self.cores.count() > 1 {
+                let queue =
+                    self.queue.insert(Box::new(EncodeQueue::new(self.options, self.pending_bytes_max)));
+                self.cores.start_encoders(&queue.jobs());
+            }
+            let unqueued = match &mut self.queue {
+                Some(queue) => queue.push(series),
+                None => Some(series),
+            };
+            self.write_queued(unqueued.is_some()).await?;
+            match &unqueued {
+                Some(series) => self.write(series, None).await,
+                None => Ok(()),
+            }
+        })
     }
 
-    async fn drain(&mut self) -> Result<()> {
-        self.write_queued(true).await
+    fn drain(&mut self) -> Sending<'_> {
+        Box::pin(self.write_queued(true))
     }
 
-    async fn message(&mut self, level: &str, text: &str) -> Result<()> {
-        self.drain().await?;
-        self.encoder.message(level, text);
-        Ok(())
+    fn message<'a>(&'a mut self, level: &'a str, text: &'a str) -> Sending<'a> {
+        Box::pin(async move {
+            self.drain().await?;
+            self.encoder.message(level, text);
+            Ok(())
+        })
     }
 }
 

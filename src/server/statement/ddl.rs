@@ -189,7 +189,7 @@ pub(crate) async fn warn_of_single_replica(
     environment: &impl Environment,
     database: &str,
     policy: &str,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
     let name = meta.retention_policy(database, policy).map(|policy| &policy.name);
@@ -207,7 +207,7 @@ pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,
     now: i64,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
     if meta.database(&create.database).is_none() {

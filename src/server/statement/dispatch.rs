@@ -48,7 +48,7 @@ pub(crate) async fn execute(
     context: &Context,
     source: &impl DataSource,
     environment: &impl Environment,
-    sink: &mut impl ResultSink,
+    sink: &mut dyn ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
     let request = context.show_context(resolved);
@@ -185,7 +185,7 @@ pub(crate) async fn execute(
     }
 }
 
-async fn send_series(results: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
+async fn send_series(results: Vec<Series>, sink: &mut dyn ResultSink) -> Result<()> {
     for series in results {
         sink.series(series).await?;
     }

@@ -6,7 +6,7 @@
 
 use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -281,11 +281,21 @@ impl Executor {
 
     /// Executes one statement and writes its result to `sink`. Dropping the future cancels the statement on
     /// every core.
-    pub async fn execute<S: ResultSink>(
+    pub fn execute<'a>(
+        &'a self,
+        resolved: &'a ResolvedStatement,
+        request: &'a RequestContext,
+        sink: &'a mut dyn ResultSink,
+    ) -> Pin<Box<dyn Future<Output = Result<()>> + 'a>> {
+        // Without the box, each caller's codegen unit would compile all statements again.
+        Box::pin(self.admit_and_run(resolved, request, sink))
+    }
+
+    async fn admit_and_run(
         &self,
         resolved: &ResolvedStatement,
         request: &RequestContext,
-        sink: &mut S,
+        sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
         if let Some(reason) = inner.cores.fence_reason() {
@@ -383,13 +393,13 @@ impl Executor {
 
     /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
     /// it changed, so that stale metadata never causes that error.
-    async fn run_with_meta_retry<S: ResultSink>(
+    async fn run_with_meta_retry(
         &self,
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
         query_context: QueryContext,
         source: &FanOut,
-        sink: &mut S,
+        sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
         match self.run(statement, user, query_context.clone(), source, sink).await {
@@ -404,13 +414,13 @@ impl Executor {
         }
     }
 
-    async fn run<S: ResultSink>(
+    async fn run(
         &self,
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
         query_context: QueryContext,
         source: &FanOut,
-        sink: &mut S,
+        sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let inner = &*self.0;
         privilege::reauthorize(statement, user, &inner.cores.view().current())
@@ -439,12 +449,12 @@ impl Executor {
         }
     }
 
-    async fn select<S: ResultSink>(
+    async fn select(
         &self,
         select: &SelectStatement,
         query_context: QueryContext,
         source: &FanOut,
-        sink: &mut S,
+        sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let inner = &*self.0;
         let context = self.context(query_context);

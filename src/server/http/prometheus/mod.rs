@@ -20,8 +20,8 @@ use tidemark_influxql::check_size;
 use tidemark_line_protocol::{Points, Precision};
 use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_net::pool::Reservation;
-use tidemark_query::error::{QueryError, Result as QueryResult};
-use tidemark_query::result::{Cell, ResultSink, Series};
+use tidemark_query::error::QueryError;
+use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
 use super::rejects::senders;
 use super::write::WriteTarget;
@@ -369,36 +369,42 @@ struct SeriesSink {
 }
 
 impl ResultSink for SeriesSink {
-    async fn series(&mut self, chunk: Series) -> QueryResult<()> {
-        let [times, values] = chunk.values.as_slice() else { return Ok(()) };
-        if !self.name_matchers.iter().all(|matcher| matcher.matches(&chunk.name)) {
-            return Ok(());
-        }
-        let labels = labels(&chunk);
-        let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
-        let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
-        let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
-        self.reservation.grow(bytes).map_err(|_| {
-            QueryError::statement(format!(
-                "not enough memory for the remote read response: need {requested} bytes, request \
-                 buffer pool limit {limit} bytes"
-            ))
-        })?;
-        let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
-            (Cell::Time(time), Cell::Float(value)) => {
-                Some(Sample { value, timestamp: time.div_euclid(1_000_000) })
+    fn series(&mut self, chunk: Series) -> Sending<'_> {
+        Box::pin(async move {
+            let [times, values] = chunk.values.as_slice() else { return Ok(()) };
+            if !self.name_matchers.iter().all(|matcher| matcher.matches(&chunk.name)) {
+                return Ok(());
             }
-            _ => None,
-        });
-        match self.series.last_mut() {
-            Some(last) if last.labels == labels => last.samples.extend(samples),
-            _ => self.series.push(TimeSeries { samples: samples.collect(), labels, ..TimeSeries::default() }),
-        }
-        Ok(())
+            let labels = labels(&chunk);
+            let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
+            let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
+            let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
+            self.reservation.grow(bytes).map_err(|_| {
+                QueryError::statement(format!(
+                    "not enough memory for the remote read response: need {requested} bytes, request \
+                 buffer pool limit {limit} bytes"
+                ))
+            })?;
+            let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
+                (Cell::Time(time), Cell::Float(value)) => {
+                    Some(Sample { value, timestamp: time.div_euclid(1_000_000) })
+                }
+                _ => None,
+            });
+            match self.series.last_mut() {
+                Some(last) if last.labels == labels => last.samples.extend(samples),
+                _ => self.series.push(TimeSeries {
+                    samples: samples.collect(),
+                    labels,
+                    ..TimeSeries::default()
+                }),
+            }
+            Ok(())
+        })
     }
 
-    async fn message(&mut self, _: &str, _: &str) -> QueryResult<()> {
-        Ok(())
+    fn message<'a>(&'a mut self, _: &'a str, _: &'a str) -> Sending<'a> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

@@ -117,7 +117,7 @@ impl<'a> Request<'a> {
                 .map_err(|error| ApiError::forbidden(error.to_string()))?;
         }
         http.cores.refuse_if_draining().map_err(ApiError::overload)?;
-        Box::pin(http.executor.execute(&statement, &context, &mut DiscardSink)).await.map_err(to_api_error)
+        http.executor.execute(&statement, &context, &mut DiscardSink).await.map_err(to_api_error)
     }
 }
 
