@@ -92,55 +92,55 @@ fn unpack_slice<S: Simd>(
     out: &mut [MaybeUninit<i64>],
     mut map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
 ) {
-    macro_rules! by_width {
-        ($($w:literal)*) => {
-            match width {
-                $($w => dispatch!(cpu, |cpu| unpack_groups::<S, $w>(cpu, bytes, out, map)),)*
-                _ => {
-                    for (group, slots) in out.chunks_mut(8).enumerate() {
-                        let four = |first| {
-                            std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64)
-                        };
-                        write_partial(map([cpu.lanes(four(0)), cpu.lanes(four(4))]), slots);
-                    }
-                }
-            }
-        };
+    if !(1..=WIDTH_MAX).contains(&(width as usize)) {
+        for (group, slots) in out.chunks_mut(8).enumerate() {
+            let four = |first| std::array::from_fn(|at| get(bytes, width, group * 8 + first + at) as i64);
+            write_partial(map([cpu.lanes(four(0)), cpu.lanes(four(4))]), slots);
+        }
+        return;
     }
-    by_width!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33
-        34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50 51 52 53 54 55 56 57);
+    macro_rules! by_width {
+        ($($w:literal)*) => { [$(unpack_groups::<S, _, $w>),*] };
+    }
+    let kernels: &[fn(S, &[u8], &mut [MaybeUninit<i64>], _) -> _; WIDTH_MAX] = &by_width!(
+        1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32 33
+        34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50 51 52 53 54 55 56 57
+    );
+    let kernel = kernels[width as usize - 1];
+    let (groups, map) = kernel(cpu, bytes, out, map);
+    // Loads may read past the end of a group, so the last groups are unpacked from a padded copy.
+    let (bytes, rest) = (&bytes[groups * width as usize..], &mut out[groups * 8..]);
+    let (mut padded, mut values) = ([0; 2 * LOAD_SPAN_MAX], [MaybeUninit::uninit(); 8 * LOAD_SPAN_MAX]);
+    padded[..bytes.len()].copy_from_slice(bytes);
+    let (groups, _) = kernel(cpu, &padded, &mut values[..rest.len().next_multiple_of(8)], map);
+    rest.copy_from_slice(&values[..groups * 8][..rest.len()]);
 }
 
 /// The largest width at which any value can be read with one eight-byte load.
 const WIDTH_MAX: usize = 57;
 const LOAD_SPAN_MAX: usize = load_span(WIDTH_MAX);
 
-/// Unpacks values of a width up to [`WIDTH_MAX`]. Writes every slot of `out`.
-#[inline(always)]
-fn unpack_groups<S: Simd, const W: usize>(
-    cpu: S,
+/// Unpacks the whole groups whose loads stay within `bytes`. Returns their number, and `map`. This function
+/// is compiled hundreds of times, so keep it small.
+fn unpack_groups<S: Simd, M: FnMut([S::Lanes; 2]) -> [S::Lanes; 2], const W: usize>(
+    instructions: S,
     bytes: &[u8],
     out: &mut [MaybeUninit<i64>],
-    map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
-) {
-    // Moving the closure into a local lets its state stay in registers between groups.
-    let mut map = map;
-    // Loads may read past the end of a group, so the last groups are unpacked from a padded copy.
-    let span = const { load_span(W) };
-    let fast_groups = ((bytes.len() + W).saturating_sub(span) / W).min(out.len() / 8);
-    let (fast, rest) = out.split_at_mut(fast_groups * 8);
-    let groups = bytes.windows(span).step_by(W);
-    for (group, [first, second]) in groups.zip(fast.as_chunks_mut::<4>().0.as_chunks_mut::<2>().0) {
-        let values = map([unpack_four::<S, W, 0>(cpu, group), unpack_four::<S, W, 4>(cpu, group)]);
-        values[0].write(first);
-        values[1].write(second);
-    }
-    let mut padded = [0; 2 * LOAD_SPAN_MAX];
-    let bytes = &bytes[fast_groups * W..];
-    padded[..bytes.len()].copy_from_slice(bytes);
-    for (group, slots) in padded.windows(span).step_by(W).zip(rest.chunks_mut(8)) {
-        write_partial(map([unpack_four::<S, W, 0>(cpu, group), unpack_four::<S, W, 4>(cpu, group)]), slots);
-    }
+    map: M,
+) -> (usize, M) {
+    dispatch!(instructions, |cpu| {
+        // Moving the closure into a local lets its state stay in registers between groups.
+        let mut map = map;
+        let span = const { load_span(W) };
+        let count = ((bytes.len() + W).saturating_sub(span) / W).min(out.len() / 8);
+        let slots = out[..count * 8].as_chunks_mut::<4>().0.as_chunks_mut::<2>().0;
+        for (group, [first, second]) in bytes.windows(span).step_by(W).zip(slots) {
+            let values = map([unpack_four::<S, W, 0>(cpu, group), unpack_four::<S, W, 4>(cpu, group)]);
+            values[0].write(first);
+            values[1].write(second);
+        }
+        (count, map)
+    })
 }
 
 /// The strategy for loading four adjacent values into a register.
