@@ -7,11 +7,13 @@ use std::process::ExitCode;
 
 use tidemark::http::INFLUXDB_VERSION;
 use tidemark::node::{self, RunOptions};
-use tidemark::{BUILD_BRANCH, BUILD_COMMIT};
 use tidemark_cli::server::{Command, ConfigArgs, Request, RunArgs, config_file};
 use tidemark_cli::{errln, out, outln};
 use tidemark_config::{ConfigError, EffectiveConfig, Secrets};
 use tidemark_runtime::allocator::retain_freed_memory;
+
+const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
+const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
 /// Buffers are often freed on another core than the one that allocated them. mimalloc makes that cheap.
 #[global_allocator]
@@ -68,6 +70,7 @@ fn execute(command: Command) -> Result<ExitCode, String> {
 fn run(args: RunArgs) -> Result<(), String> {
     abort_on_panic();
     retain_freed_memory();
+    tidemark::REVISION.get_or_init(|| (BUILD_BRANCH, BUILD_COMMIT));
     node::run(&RunOptions {
         config: config_file(args.config.as_ref()),
         pidfile: args.pidfile,

@@ -7,9 +7,12 @@
 // These macros panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-/// The Git branch and commit of this build, or "unknown" if it was not built from a checkout.
-pub const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
-pub const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
+/// The Git branch and commit of the program, which sets them at startup.
+pub static REVISION: std::sync::OnceLock<(&str, &str)> = std::sync::OnceLock::new();
+
+fn revision() -> (&'static str, &'static str) {
+    REVISION.get().copied().unwrap_or(("unknown", "unknown"))
+}
 
 // The errors that clients receive.
 mod error;

@@ -118,7 +118,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let _clock = steady_clock::start(&dirs.data)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        commit = crate::BUILD_COMMIT,
+        commit = crate::revision().1,
         cores = resources.cores,
         pinned = resources.cpus.iter().all(Option::is_some),
         simd = tidemark_engine::cpu::vector_instructions(),

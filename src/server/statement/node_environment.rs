@@ -164,8 +164,8 @@ impl Environment for NodeEnvironment {
             (
                 "build",
                 vec![
-                    ("Branch", text(crate::BUILD_BRANCH)),
-                    ("Commit", text(crate::BUILD_COMMIT)),
+                    ("Branch", text(crate::revision().0)),
+                    ("Commit", text(crate::revision().1)),
                     ("Version", text(env!("CARGO_PKG_VERSION"))),
                 ],
             ),

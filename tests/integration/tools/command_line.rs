@@ -92,7 +92,7 @@ fn output_to_a_full_disk_is_an_error() {
 
 #[test]
 fn every_spelling_of_version_prints_the_commit() {
-    let expected = format!("(git: {} {})", tidemark::BUILD_BRANCH, tidemark::BUILD_COMMIT);
+    let expected = format!("(git: {} {})", env!("TIDEMARK_BRANCH"), env!("TIDEMARK_COMMIT"));
     for argument in ["version", "-version", "--version"] {
         let output = stdout_of_success(&tidemarkd(&[argument]).output().expect("failed to run the command"));
         assert!(output.starts_with("Tidemark v") && output.contains(&expected), "{output}");
@@ -100,7 +100,7 @@ fn every_spelling_of_version_prints_the_commit() {
     let mut git = Command::new("git");
     git.args(["--git-dir=.git", "rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));
     let is_checkout = git.output().is_ok_and(|output| output.status.success());
-    assert_eq!(tidemark::BUILD_COMMIT != "unknown", is_checkout);
+    assert_eq!(env!("TIDEMARK_COMMIT") != "unknown", is_checkout);
 }
 
 #[test]
