@@ -3,16 +3,13 @@
 //! Operating systems usually get rule changes months before a Tidemark release does. The files are read once
 //! at startup ([`load_system_zones`]), so an update takes effect after a restart.
 
-mod tzif;
-
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use chrono::{DateTime, NaiveDateTime, Offset, TimeDelta, TimeZone};
 use chrono_tz::{IANA_TZDB_VERSION, Tz};
-
-use self::tzif::ZoneRules;
+use tz::TimeZone as ZoneRules;
 
 /// The standard locations of zone files. As in InfluxDB, `ZONEINFO` can name another directory.
 const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/usr/share/lib/zoneinfo"];
@@ -69,7 +66,7 @@ impl Zone {
                 let utc = DateTime::from_timestamp(time, 0).unwrap_or_default().naive_utc();
                 i64::from(zone.offset_from_utc_datetime(&utc).fix().local_minus_utc())
             }
-            Self::System(rules) => rules.offset_at(time),
+            Self::System(rules) => system_offset_at(rules, time),
         }
     }
 
@@ -83,6 +80,16 @@ impl Zone {
         let offset = [before, after].into_iter().find(is_valid).unwrap_or(before);
         local - TimeDelta::seconds(offset)
     }
+}
+
+fn system_offset_at(rules: &ZoneRules, time: i64) -> i64 {
+    let rules = rules.as_ref();
+    let local_time_type = rules.find_local_time_type(time).unwrap_or_else(|_| {
+        // If the file has no rule for later years, its last transition stays in effect.
+        let index = rules.transitions().last().map_or(0, |last| last.local_time_type_index());
+        &rules.local_time_types()[index]
+    });
+    local_time_type.ut_offset().into()
 }
 
 /// Loads the system's zones and returns their version, if they are newer than the built-in ones.
@@ -122,7 +129,7 @@ fn load_zone_dir(dir: &Path, prefix: &str, depth: usize, zones: &mut HashMap<Str
             }
         } else if metadata.len() <= FILE_BYTES_MAX
             && let Ok(bytes) = std::fs::read(entry.path())
-            && let Some(rules) = ZoneRules::parse(&bytes)
+            && let Ok(rules) = ZoneRules::from_tz_data(&bytes)
         {
             zones.insert(format!("{prefix}{name}"), rules);
         }
@@ -132,6 +139,61 @@ fn load_zone_dir(dir: &Path, prefix: &str, depth: usize, zones: &mut HashMap<Str
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a TZif file (RFC 9636) that has no transitions, so that `rule` applies to all years.
+    fn zone_file(rule: &str) -> Vec<u8> {
+        let header = [b"TZif3".as_slice(), &[0; 31], &[0, 0, 0, 1, 0, 0, 0, 4]].concat();
+        let block = [header.as_slice(), &[0; 6], b"UTC\0"].concat();
+        [block.as_slice(), &block, b"\n", rule.as_bytes(), b"\n"].concat()
+    }
+
+    fn system_zone(rule: &str) -> Zone {
+        Zone::System(Box::leak(Box::new(ZoneRules::from_tz_data(&zone_file(rule)).expect(rule))))
+    }
+
+    fn check_rule(rule: &str, time: i64, hours: f64) {
+        assert_eq!(system_zone(rule).offset_at(time) as f64 / 3600.0, hours, "{rule} at {time}");
+    }
+
+    #[test]
+    fn footer_rule_gives_offsets_for_later_years() {
+        const JULY_2030: i64 = 1_909_000_000;
+        const JANUARY_2030: i64 = 1_894_000_000;
+        check_rule("<-07>7", JULY_2030, -7.0);
+        check_rule("<+0545>-5:45", JULY_2030, 5.75);
+        check_rule("CET-1CEST,M3.5.0,M10.5.0/3", JULY_2030, 2.0);
+        check_rule("CET-1CEST,M3.5.0,M10.5.0/3", JANUARY_2030, 1.0);
+        check_rule("AEST-10AEDT,M10.1.0,M4.1.0/3", JULY_2030, 10.0);
+        check_rule("AEST-10AEDT,M10.1.0,M4.1.0/3", JANUARY_2030, 11.0);
+        check_rule("<-02>2<-01>,M3.5.0/-1,M10.5.0/0", JULY_2030, -1.0);
+        check_rule("EST5EDT,J60/0,J300/0", JULY_2030, -4.0);
+        check_rule("EST5EDT4,59/0,299", JANUARY_2030, -5.0);
+        // The transition is exactly at 2030-03-31 01:00 UTC.
+        check_rule("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_199, 1.0);
+        check_rule("CET-1CEST,M3.5.0,M10.5.0/3", 1_901_149_200, 2.0);
+    }
+
+    #[test]
+    fn last_transition_stays_in_effect_without_a_footer_rule() {
+        let types = [3_600, 7_200].map(|it| tz::LocalTimeType::with_ut_offset(it).expect("invalid offset"));
+        let transitions = vec![tz::timezone::Transition::new(100, 1)];
+        let rules = ZoneRules::new(transitions, types.to_vec(), Vec::new(), None).expect("invalid zone");
+        assert_eq!([99, 100, i64::MAX].map(|time| system_offset_at(&rules, time)), [3_600, 7_200, 7_200]);
+    }
+
+    #[test]
+    fn invalid_zone_files_are_rejected() {
+        for rule in ["X", "EST5EDT", "EST5EDT,M13.1.0,M1.1.0", "EST5EDT,M3.2.0", "<x"] {
+            assert!(ZoneRules::from_tz_data(&zone_file(rule)).is_err(), "{rule}");
+        }
+        let mut file = zone_file("");
+        for end in 0..file.len() - 2 {
+            assert!(ZoneRules::from_tz_data(&file[..end]).is_err(), "{end}");
+        }
+        // The counts in the first header.
+        file[20..44].fill(0xff);
+        assert!(ZoneRules::from_tz_data(&file).is_err());
+    }
 
     /// Checks that `local` converts to `utc`.
     fn check(zone: Zone, local: &str, utc: &str) {
@@ -144,8 +206,7 @@ mod tests {
     #[test]
     fn to_utc_resolves_ambiguous_and_skipped_times() {
         let built_in = Zone::from_name("America/New_York").expect("time zone not found");
-        let footer = ZoneRules::from_footer("EST5EDT,M3.2.0,M11.1.0").expect("failed to parse the zone rule");
-        for zone in [built_in, Zone::System(Box::leak(Box::new(footer)))] {
+        for zone in [built_in, system_zone("EST5EDT,M3.2.0,M11.1.0")] {
             check(zone, "2024-07-01 12:00", "2024-07-01 16:00");
             check(zone, "2024-12-01 12:00", "2024-12-01 17:00");
             check(zone, "2024-11-03 01:30", "2024-11-03 05:30");
@@ -164,13 +225,20 @@ mod tests {
         let end_week = if version == IANA_TZDB_VERSION { 3_500 } else { 2_500 };
         let mut zones = HashMap::new();
         load_zone_dir(Path::new(ZONEINFO_DIRS[0]), "", DEPTH_MAX, &mut zones);
+        for name in chrono_tz::TZ_VARIANTS.iter().map(|zone| zone.name()) {
+            assert_eq!(zones.contains_key(name), Path::new(ZONEINFO_DIRS[0]).join(name).exists(), "{name}");
+        }
         for name in
             ["America/New_York", "Europe/Berlin", "Australia/Sydney", "Africa/Casablanca", "Asia/Tehran"]
         {
             let built_in = Zone::BuiltIn(name.parse().expect("time zone not found"));
             for week in 1_600..end_week {
                 let time = week * 7 * 86_400;
-                assert_eq!(zones[name].offset_at(time), built_in.offset_at(time), "{name} at {time}");
+                assert_eq!(
+                    system_offset_at(&zones[name], time),
+                    built_in.offset_at(time),
+                    "{name} at {time}"
+                );
             }
         }
     }
