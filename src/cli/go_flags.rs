@@ -15,14 +15,14 @@ const REDACTED: &str = "[REDACTED]";
 
 /// The reason that a command line does not run a command.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Stop {
+pub enum Error {
     /// `-h` or `-help` was given.
     Help,
     /// A flag or its value is invalid, or an argument is missing. Holds the message.
-    Invalid(String),
+    Flag(String),
     /// The command line has surplus positional arguments. Holds those arguments, with possible passwords
     /// redacted.
-    Unexpected(String),
+    Arguments(String),
 }
 
 /// A command line, sorted into flags in clap's syntax and positional arguments.
@@ -42,7 +42,7 @@ pub(crate) fn parse(
     command: Option<&Command>,
     arguments: &[String],
     extra_false_values: &[&str],
-) -> Result<ArgMatches, Stop> {
+) -> Result<ArgMatches, Error> {
     let mut words = Vec::from_iter(command.map(|command| command.get_name().to_owned()));
     let command = command.unwrap_or(program);
     let mut translation = Translation::default();
@@ -82,7 +82,7 @@ impl Translation {
         command: &Command,
         arguments: &[String],
         extra_false_values: &[&str],
-    ) -> Result<(), Stop> {
+    ) -> Result<(), Error> {
         let takes_positionals = command.has_subcommands() || command.get_positionals().next().is_some();
         let mut rest = arguments.iter().enumerate();
         let mut last_flag = "";
@@ -102,7 +102,7 @@ impl Translation {
             let follows_password = last_flag == "password";
             let quote = |text| if follows_password { REDACTED } else { redact(text) };
             if flag.starts_with(['-', '=']) {
-                return Err(Stop::Invalid(format!("bad flag syntax: {}", quote(argument))));
+                return Err(Error::Flag(format!("bad flag syntax: {}", quote(argument))));
             }
             let (name, value) =
                 flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
@@ -110,8 +110,8 @@ impl Translation {
                 let flag = format!("-{name}");
                 let flag = if follows_password { REDACTED } else { redact(&flag) };
                 return Err(match name {
-                    "h" | "help" => Stop::Help,
-                    _ => Stop::Invalid(format!("flag provided but not defined: {flag}")),
+                    "h" | "help" => Error::Help,
+                    _ => Error::Flag(format!("flag provided but not defined: {flag}")),
                 });
             };
             last_flag = name;
@@ -121,7 +121,7 @@ impl Translation {
                 // would become the database name and appear in later messages.
                 let is_value = |next: &&str| name == "password" || !is_password_flag(next);
                 let value = value.or_else(|| rest.next().map(|(_, next)| next.as_str()).filter(is_value));
-                let value = value.ok_or_else(|| Stop::Invalid(format!("flag needs an argument: -{name}")))?;
+                let value = value.ok_or_else(|| Error::Flag(format!("flag needs an argument: -{name}")))?;
                 self.flags.push(format!("{long}={value}"));
                 continue;
             }
@@ -135,7 +135,7 @@ impl Translation {
                 other => {
                     let message =
                         format!("invalid boolean value \"{}\" for -{name}: parse error", quote(other));
-                    return Err(Stop::Invalid(message));
+                    return Err(Error::Flag(message));
                 }
             }
         }
@@ -156,10 +156,10 @@ fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 
 /// Converts an error from clap to Go's wording. clap's own message would show flags with two dashes, and
 /// could quote a password.
-fn describe(error: &clap::Error) -> Stop {
+fn describe(error: &clap::Error) -> Error {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let argument = context(ContextKind::InvalidArg);
-    Stop::Invalid(match error.kind() {
+    Error::Flag(match error.kind() {
         ErrorKind::ValueValidation => {
             let name = argument.trim_start_matches('-').split(' ').next().unwrap_or_default();
             let value = context(ContextKind::InvalidValue);
@@ -174,12 +174,12 @@ fn describe(error: &clap::Error) -> Stop {
 
 /// Builds the error for surplus arguments. They are redacted if the command line has a password flag, because
 /// they may be the rest of an unquoted password, as in `-password two words`.
-fn unexpected(extra_arguments: &[String], arguments: &[String]) -> Stop {
+fn unexpected(extra_arguments: &[String], arguments: &[String]) -> Error {
     let has_password_flag = arguments.iter().any(|argument| after_password_flag(argument).is_some());
     if has_password_flag || may_set_password(&extra_arguments.join(" ")) {
-        return Stop::Unexpected(REDACTED.to_owned());
+        return Error::Arguments(REDACTED.to_owned());
     }
-    Stop::Unexpected(extra_arguments.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
+    Error::Arguments(extra_arguments.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
 }
 
 /// Returns the text after `-password` if the argument begins with it, ignoring case and the number of dashes.

@@ -9,7 +9,7 @@ pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs
 pub use crate::cluster::{
     ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RecoverArgs, RemoveArgs, RepairArgs,
 };
-use crate::go_flags::{self, Stop, redact};
+use crate::go_flags::{self, Error, redact};
 use crate::help::Page;
 
 const ABOUT: &str = "Runs and manages a server of the Tidemark time-series database.
@@ -345,6 +345,7 @@ pub enum Request {
 pub fn parse(arguments: &[String]) -> Result<Request, String> {
     let program = definition();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let overview = || Request::Help(Page::new("tidemarkd", &program).to_text());
     let help_flag = ["-help".to_owned()];
     let find_two_words = |first: &str, second: &str| {
         program.find_subcommand(format!("{first} {second}")).map(clap::Command::get_name)
@@ -354,9 +355,7 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
             (name, &help_flag[..])
         }
         [first, second, ..] if let Some(name) = find_two_words(first, second) => (name, &arguments[2..]),
-        ["help", "cluster"] | ["cluster", "-h" | "-help" | "--help"] => {
-            return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));
-        }
+        ["help", "cluster"] | ["cluster", "-h" | "-help" | "--help"] => return Ok(overview()),
         ["cluster", ..] => {
             let names = program.get_subcommands().filter_map(|it| it.get_name().strip_prefix("cluster "));
             return Err(format!(
@@ -365,9 +364,7 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
             ));
         }
         ["help", topic, ..] if !topic.starts_with('-') => (topic, &help_flag[..]),
-        ["help" | "-h" | "-help" | "--help", ..] => {
-            return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));
-        }
+        ["help" | "-h" | "-help" | "--help", ..] => return Ok(overview()),
         ["version" | "-version" | "--version", ..] => ("version", &[][..]),
         [name, ..] if !name.starts_with('-') => (name, &arguments[1..]),
         _ => ("run", arguments),
@@ -381,11 +378,11 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
             Ok(command) => return Ok(Request::Command { name, command }),
             Err(error) => error.kind().to_string(),
         },
-        Err(Stop::Help) => {
+        Err(Error::Help) => {
             return Ok(Request::Help(Page::new(&format!("tidemarkd {name}"), subcommand).to_text()));
         }
-        Err(Stop::Invalid(message)) => message,
-        Err(Stop::Unexpected(arguments)) => format!("unexpected argument: {arguments}"),
+        Err(Error::Flag(message)) => message,
+        Err(Error::Arguments(arguments)) => format!("unexpected argument: {arguments}"),
     };
     Err(format!("{name}: {message}\nRun 'tidemarkd help {name}' for usage"))
 }

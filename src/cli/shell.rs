@@ -2,7 +2,8 @@
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 
-use crate::go_flags::{self, Stop, redact};
+pub use crate::go_flags::Error;
+use crate::go_flags::{self, redact};
 use crate::help::Page;
 
 const EXAMPLES: &str = "\
@@ -99,24 +100,9 @@ pub struct Flags {
     pub version: bool,
 }
 
-/// The reason that the shell does not start.
-#[derive(Debug, PartialEq)]
-pub enum Error {
-    /// Help was requested. Exit code 0.
-    Help,
-    /// The message for an invalid flag or value. Exit code 2.
-    Flag(String),
-    /// Surplus arguments that are neither flags nor their values. Exit code 1.
-    Arguments(String),
-}
-
 /// Parses the arguments that follow the program name.
 pub fn parse(arguments: &[String]) -> Result<Flags, Error> {
-    let matches = go_flags::parse(&Flags::command(), None, arguments, &[]).map_err(|stop| match stop {
-        Stop::Help => Error::Help,
-        Stop::Invalid(message) => Error::Flag(message),
-        Stop::Unexpected(arguments) => Error::Arguments(arguments),
-    })?;
+    let matches = go_flags::parse(&Flags::command(), None, arguments, &[])?;
     let flags = Flags::from_arg_matches(&matches).map_err(|error| Error::Flag(error.kind().to_string()))?;
     let language = redact(&flags.query_type);
     let reason = match language {
