@@ -5,14 +5,7 @@ use std::collections::HashSet;
 use super::client::{Client, Request};
 use super::error::{S3Error, S3Result};
 use super::xml::Element;
-
-pub(super) struct Entry {
-    /// Relative to the storage's prefix.
-    pub key: String,
-    pub bytes: u64,
-    /// Has no quotes.
-    pub etag: String,
-}
+use crate::storage::Object;
 
 /// How an operation splits its result into pages.
 struct Paging {
@@ -69,15 +62,15 @@ fn relative<'a>(key: &'a str, prefix: &str) -> S3Result<&'a str> {
 }
 
 /// Returns the objects below `dir`, except for the directory markers that consoles create.
-pub(super) fn objects(client: &Client, dir: &str) -> S3Result<Vec<Entry>> {
+pub(super) fn objects(client: &Client, dir: &str) -> S3Result<Vec<Object>> {
     let prefix = format!("{}{dir}/", client.config.prefix);
     OBJECTS.collect(client, &[("list-type", "2"), ("prefix", &prefix)], |page| {
         let mut entries = Vec::new();
         for object in page.children("Contents") {
             let key = format!("{dir}/{}", relative(object.required("Key")?, &prefix)?);
             if !key.ends_with('/') {
-                let etag = object.required("ETag")?.trim_matches('"').to_owned();
-                entries.push(Entry { key, bytes: object.parsed("Size")?, etag });
+                let stamp = object.required("ETag")?.trim_matches('"').to_owned();
+                entries.push(Object { key, bytes: object.parsed("Size")?, stamp });
             }
         }
         Ok(entries)

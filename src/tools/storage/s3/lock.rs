@@ -1,4 +1,4 @@
-//! Repository locks, as objects named `<mode>-<random id>.lock`.
+//! Repository locks, as objects named `<access>-<random id>.lock`.
 //!
 //! A process writes its lock and then lists the others. Of two processes that start together, at least one
 //! sees the other and gives up. A thread rewrites the lock periodically. All times are on the server's clock,
@@ -26,18 +26,12 @@ use super::error::{S3Error, S3Result};
 use super::listing;
 use super::upload::random_id;
 use crate::Result;
+use crate::storage::{Access, LOCKS_DIR, Lock};
 
 const LEASE: TimeDelta = TimeDelta::minutes(5);
 const STALE_AFTER: TimeDelta = TimeDelta::minutes(2 * LEASE.num_minutes());
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    Read,
-    Add,
-    Delete,
-}
-
-impl Mode {
+impl Access {
     fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -47,10 +41,11 @@ impl Mode {
     }
 
     /// Returns `None` if `key` is not the key of a lock.
-    fn of_key(dir: &str, key: &str) -> Option<Self> {
-        let (name, id) = key.strip_prefix(dir)?.strip_prefix('/')?.strip_suffix(".lock")?.split_once('-')?;
+    fn of_key(key: &str) -> Option<Self> {
+        let (name, id) =
+            key.strip_prefix(LOCKS_DIR)?.strip_prefix('/')?.strip_suffix(".lock")?.split_once('-')?;
         let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        [Self::Read, Self::Add, Self::Delete].into_iter().find(|mode| is_id && mode.name() == name)
+        [Self::Read, Self::Add, Self::Delete].into_iter().find(|access| is_id && access.name() == name)
     }
 
     fn excludes(self, other: Self) -> bool {
@@ -107,8 +102,8 @@ struct Lease {
 }
 
 impl Lease {
-    fn create(client: &Arc<Client>, dir: &str, mode: Mode) -> S3Result<Self> {
-        let key = format!("{dir}/{}-{}.lock", mode.name(), random_id()?);
+    fn create(client: &Arc<Client>, access: Access) -> S3Result<Self> {
+        let key = format!("{LOCKS_DIR}/{}-{}.lock", access.name(), random_id()?);
         let contents = serde_json::json!(Holder::this_process()).to_string().into_bytes();
         let written = write(client, &key, &contents)?;
         Ok(Self { client: client.clone(), key, contents, written })
@@ -179,11 +174,11 @@ fn remove(client: &Client, key: &str) {
     let _ = client.delete(&Request::object(Method::DELETE, key).best_effort());
 }
 
-/// Fails if a live lock other than `own_key` excludes `mode`. Deletes stale locks, unless `own_key` is
+/// Fails if a live lock other than `own_key` excludes `access`. Deletes stale locks, unless `own_key` is
 /// `None`.
-fn check_other_locks(client: &Client, dir: &str, mode: Mode, own_key: Option<&str>) -> Result<()> {
-    for entry in listing::objects(client, dir).map_err(client.failed_to("list", dir))? {
-        let Some(other) = Mode::of_key(dir, &entry.key).filter(|_| Some(&*entry.key) != own_key) else {
+fn check_other_locks(client: &Client, access: Access, own_key: Option<&str>) -> Result<()> {
+    for entry in listing::objects(client, LOCKS_DIR).map_err(client.failed_to("list", LOCKS_DIR))? {
+        let Some(other) = Access::of_key(&entry.key).filter(|_| Some(&*entry.key) != own_key) else {
             continue;
         };
         let read = |response: Response| Ok((response.age()?, response.into_bytes()?));
@@ -197,7 +192,7 @@ fn check_other_locks(client: &Client, dir: &str, mode: Mode, own_key: Option<&st
             if holder.is_some() && own_key.is_some() {
                 remove(client, &entry.key);
             }
-        } else if mode.excludes(other) {
+        } else if access.excludes(other) {
             let holder = holder.map_or_else(String::new, |holder| {
                 format!(" (pid {} on {})", holder.pid, holder.host.escape_debug())
             });
@@ -214,32 +209,35 @@ fn check_other_locks(client: &Client, dir: &str, mode: Mode, own_key: Option<&st
 }
 
 pub(super) struct S3Lock {
-    /// The channel to the thread that owns the [`Lease`], and that thread. `None` only while being dropped.
+    /// The channel to the thread that owns the [`Lease`], and that thread. `None` if there is no lease.
     thread: Option<(Sender<Sender<Result<()>>>, JoinHandle<()>)>,
 }
 
 impl S3Lock {
-    /// Returns `None` if the lock is only for reading and the server does not accept writes.
-    pub(super) fn acquire(client: &Arc<Client>, dir: &str, mode: Mode) -> Result<Option<Self>> {
-        let lease = match Lease::create(client, dir, mode) {
+    /// Takes no lease if the lock is only for reading and the server does not accept writes.
+    pub(super) fn acquire(client: &Arc<Client>, access: Access) -> Result<Self> {
+        let lease = match Lease::create(client, access) {
             // A restore must work with read-only credentials, and from a server that is full.
-            Err(S3Error::Response { .. }) if mode == Mode::Read => {
-                return check_other_locks(client, dir, mode, None).map(|()| None);
+            Err(S3Error::Response { .. }) if access == Access::Read => {
+                return check_other_locks(client, access, None).map(|()| Self { thread: None });
             }
             result => result.map_err(client.failed_to("lock", ""))?,
         };
-        check_other_locks(client, dir, mode, Some(&lease.key))?;
+        check_other_locks(client, access, Some(&lease.key))?;
         let (sender, checks) = flume::bounded(1);
         let thread = thread::Builder::new().name("s3-lock".to_owned()).spawn(move || lease.maintain(&checks));
         let thread =
             thread.map_err(|error| format!("failed to lock {}: {error}", client.config.location("")))?;
-        Ok(Some(Self { thread: Some((sender, thread)) }))
+        Ok(Self { thread: Some((sender, thread)) })
     }
+}
 
+impl Lock for S3Lock {
     /// Asks the server whether the lock is still held. Costs one request.
-    pub(super) fn confirm(&self) -> Result<()> {
+    fn check(&self) -> Result<()> {
+        let Some((checks, _)) = &self.thread else { return Ok(()) };
         let (reply, result) = flume::bounded(1);
-        let sent = self.thread.as_ref().and_then(|(checks, _)| checks.send(reply).ok());
+        let sent = checks.send(reply).ok();
         sent.and_then(|()| result.recv().ok()).ok_or("the thread that refreshes the lock has stopped")?
     }
 }

@@ -29,8 +29,8 @@ use ureq::http::Method;
 use self::client::{Client, Payload, Request};
 use self::config::Config;
 use self::download::Download;
-use self::lock::{Mode, S3Lock};
-use super::{Access, LOCKS_DIR, Lock, Object, Storage};
+use self::lock::S3Lock;
+use super::{Access, Lock, Object, Storage};
 use crate::{Result, failed_to};
 
 pub(super) struct S3Storage {
@@ -48,21 +48,6 @@ impl S3Storage {
     }
 }
 
-impl Lock for S3Lock {
-    fn check(&self) -> Result<()> {
-        self.confirm()
-    }
-}
-
-/// Used instead of a lock by a reader that may not write to the bucket.
-struct NoLock;
-
-impl Lock for NoLock {
-    fn check(&self) -> Result<()> {
-        Ok(())
-    }
-}
-
 impl Storage for S3Storage {
     fn location(&self, key: &str) -> String {
         self.client.config.location(key)
@@ -73,11 +58,7 @@ impl Storage for S3Storage {
     }
 
     fn list(&self, dir: &str) -> Result<Vec<Object>> {
-        let entries = listing::objects(&self.client, dir).map_err(self.client.failed_to("list", dir))?;
-        Ok(entries
-            .into_iter()
-            .map(|entry| Object { key: entry.key, bytes: entry.bytes, stamp: entry.etag })
-            .collect())
+        listing::objects(&self.client, dir).map_err(self.client.failed_to("list", dir))
     }
 
     fn stat(&self, key: &str) -> Result<Option<Object>> {
@@ -124,14 +105,6 @@ impl Storage for S3Storage {
     }
 
     fn lock(&self, access: Access) -> Result<Box<dyn Lock>> {
-        let mode = match access {
-            Access::Read => Mode::Read,
-            Access::Add => Mode::Add,
-            Access::Delete => Mode::Delete,
-        };
-        Ok(match S3Lock::acquire(&self.client, LOCKS_DIR, mode)? {
-            Some(lock) => Box::new(lock),
-            None => Box::new(NoLock),
-        })
+        Ok(Box::new(S3Lock::acquire(&self.client, access)?))
     }
 }
