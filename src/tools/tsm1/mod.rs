@@ -59,9 +59,7 @@ struct ByteReader<'a>(&'a [u8]);
 
 impl<'a> ByteReader<'a> {
     fn bytes(&mut self, length: usize) -> Result<&'a [u8]> {
-        let (head, rest) = self.0.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
-        self.0 = rest;
-        Ok(head)
+        self.0.split_off(..length).ok_or(Malformed("unexpected end of data"))
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {

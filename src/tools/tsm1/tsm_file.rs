@@ -20,7 +20,7 @@ use super::{ByteReader, Corruption, block};
 
 pub(crate) const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
 const FOOTER_BYTES: u64 = 8;
-const ENTRY_BYTES: usize = 28;
+pub(super) const ENTRY_BYTES: usize = 28;
 
 /// Read-ahead size. Blocks of adjacent keys are contiguous and are read in order.
 const READ_BYTES: usize = 256 << 10;
@@ -182,16 +182,11 @@ impl ReadAheadBuffer {
     /// Returns the bytes of a block, reading from the file if they are not buffered.
     pub(crate) fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
         let size = entry.size as usize;
-        let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_offset);
-        if end.is_none() {
+        let end = entry.offset.saturating_add(size as u64);
+        if end > file.index_offset {
             return Err(file.corruption(entry.offset, "block extends past the data section"));
         }
-        let buffered_at = |buffer: &Self| {
-            let from = entry.offset.checked_sub(buffer.offset)?;
-            let from = usize::try_from(from).ok().filter(|from| *from + size <= buffer.bytes.len())?;
-            Some(from)
-        };
-        if buffered_at(self).is_none() {
+        if entry.offset < self.offset || end > self.offset + self.bytes.len() as u64 {
             let left = usize::try_from(file.index_offset - entry.offset).unwrap_or(usize::MAX);
             self.bytes.resize(size.max(READ_BYTES).min(left), 0);
             self.offset = entry.offset;
@@ -200,7 +195,7 @@ impl ReadAheadBuffer {
                 return Err(corruption);
             }
         }
-        let from = buffered_at(self).unwrap_or(0);
+        let from = (entry.offset - self.offset) as usize;
         Ok(&self.bytes[from..from + size])
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tidemark_engine::model::ColumnData;
 
 use super::encode;
-use super::tsm_file::MAGIC;
+use super::tsm_file::{ENTRY_BYTES, MAGIC};
 
 /// Values per block, as in every InfluxDB release.
 const BLOCK_VALUES: usize = 1000;
@@ -31,7 +31,6 @@ pub struct TsmWriter {
     key: Vec<u8>,
     key_type: u8,
     entries: Vec<u8>,
-    entry_count: usize,
 }
 
 impl TsmWriter {
@@ -50,7 +49,6 @@ impl TsmWriter {
             key: Vec::new(),
             key_type: 0,
             entries: Vec::new(),
-            entry_count: 0,
         })
     }
 
@@ -63,7 +61,7 @@ impl TsmWriter {
             self.end_key()?;
             self.key.extend_from_slice(key);
         }
-        if self.entry_count + times.len().div_ceil(BLOCK_VALUES) > BLOCKS_MAX {
+        if self.entries.len() / ENTRY_BYTES + times.len().div_ceil(BLOCK_VALUES) > BLOCKS_MAX {
             return Ok(false);
         }
         for from in (0..times.len()).step_by(BLOCK_VALUES) {
@@ -77,23 +75,21 @@ impl TsmWriter {
             }
             self.entries.extend_from_slice(&self.written.to_be_bytes());
             self.entries.extend_from_slice(&(self.block.len() as u32).to_be_bytes());
-            self.entry_count += 1;
             self.written += self.block.len() as u64;
         }
         Ok(true)
     }
 
     fn end_key(&mut self) -> io::Result<()> {
-        if self.entry_count > 0 {
+        if !self.entries.is_empty() {
             self.index.write_all(&(self.key.len() as u16).to_be_bytes())?;
             self.index.write_all(&self.key)?;
             self.index.write_all(&[self.key_type])?;
-            self.index.write_all(&(self.entry_count as u16).to_be_bytes())?;
+            self.index.write_all(&((self.entries.len() / ENTRY_BYTES) as u16).to_be_bytes())?;
             self.index.write_all(&self.entries)?;
         }
         self.key.clear();
         self.entries.clear();
-        self.entry_count = 0;
         Ok(())
     }
 

@@ -199,8 +199,7 @@ impl TimedValues {
     pub(crate) fn retain(&mut self, predicate: impl Fn(i64) -> bool) {
         let indexes: Vec<usize> = (0..self.times.len()).filter(|&at| predicate(self.times[at])).collect();
         if indexes.len() < self.times.len() {
-            self.values = select_values(&self.values, &indexes);
-            self.times = indexes.iter().map(|&at| self.times[at]).collect();
+            *self = self.select(&indexes);
         }
     }
 
@@ -208,13 +207,13 @@ impl TimedValues {
     pub(crate) fn sorted_and_deduplicated(&self) -> Self {
         let mut order: Vec<usize> = (0..self.times.len()).collect();
         order.sort_by_key(|&at| self.times[at]);
-        let is_last =
-            |at: usize| order.get(at + 1).is_none_or(|&next| self.times[next] != self.times[order[at]]);
-        let indexes: Vec<usize> = (0..order.len()).filter(|&at| is_last(at)).map(|at| order[at]).collect();
-        Self {
-            times: indexes.iter().map(|&at| self.times[at]).collect(),
-            values: select_values(&self.values, &indexes),
-        }
+        let duplicates = order.chunk_by(|&a, &b| self.times[a] == self.times[b]);
+        self.select(&Vec::from_iter(duplicates.map(|run| run[run.len() - 1])))
+    }
+
+    fn select(&self, indexes: &[usize]) -> Self {
+        let times = indexes.iter().map(|&at| self.times[at]).collect();
+        Self { times, values: select_values(&self.values, indexes) }
     }
 }
 
