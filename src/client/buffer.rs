@@ -15,10 +15,10 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use crate::failures::{self, Failures};
-use crate::{Client, Error, Point, Unwritten, UnwrittenBatch, WriterOptions, point};
+use crate::{Client, Error, Point, Unwritten, UnwrittenBatch, WriterOptions};
 
 pub(crate) type ErrorCallback = Box<dyn FnMut(&UnwrittenBatch) + Send>;
 
@@ -147,9 +147,7 @@ impl Buffer {
 
     /// Encodes a point as line protocol. A point without a timestamp gets the current time.
     pub fn encode_point(&self, point: &Point) -> Result<String, Error> {
-        let mut line = String::new();
-        self.client.put_line(&mut line, point, point::nanoseconds(SystemTime::now()))?;
-        Ok(line)
+        self.client.encode_points([point])
     }
 
     /// Calls `poll` after every state change until it returns a value, blocking the thread in between.
@@ -218,7 +216,7 @@ impl Buffer {
     pub fn begin_flush(&self) -> Flush<'_> {
         let mut state = self.state();
         let (points, waiter) = (state.accepted, Waiter::new(self, &mut state));
-        if let Some(until) = Instant::now().checked_add(self.client.retry_time()) {
+        if let Some(until) = Instant::now().checked_add(self.client.retry_for) {
             state.flush_deadlines.insert(waiter.id, FlushDeadline { points, until });
         }
         state.flush_up_to = points;
@@ -238,9 +236,9 @@ impl Buffer {
         while let Some((batch, retry_for)) = self.next_batch() {
             // If the server is down and a flush's deadline has passed, fail the remaining batches without
             // sending them. Otherwise the flush would wait for one timeout per batch.
-            let is_past_deadline = retry_for.is_zero() && !self.client.retry_time().is_zero();
+            let is_past_deadline = retry_for.is_zero() && !self.client.retry_for.is_zero();
             if !is_past_deadline || !last_result.as_ref().is_err_and(Error::is_retryable) {
-                last_result = self.client.write_lines_with_retries(&batch.lines, retry_for);
+                last_result = self.client.try_write_lines(&batch.lines, retry_for).map_err(|it| it.error);
             }
             match &last_result {
                 Err(error) if error.is_too_large() && batch.points() > 1 => self.split(batch),
@@ -271,7 +269,7 @@ impl Buffer {
         }
         let flushes = state.flush_deadlines.values().filter(|flush| state.completed < flush.points);
         let time_left = flushes.map(|flush| flush.until.saturating_duration_since(Instant::now()));
-        let retry_for = time_left.fold(self.client.retry_time(), Duration::min);
+        let retry_for = time_left.fold(self.client.retry_for, Duration::min);
         state.queue.pop_front().map(|batch| (batch, retry_for))
     }
 

@@ -36,11 +36,11 @@ const CERTIFICATE_FILES: [&str; 3] =
 pub struct Client {
     agent: Agent,
     /// Used instead of `agent` by asynchronous requests.
-    connections: Arc<Connections>,
+    pub(crate) connections: Arc<Connections>,
     nodes: Arc<Nodes>,
-    target: Target,
-    timeout: Duration,
-    retry_for: Duration,
+    pub(crate) target: Target,
+    pub(crate) timeout: Duration,
+    pub(crate) retry_for: Duration,
 }
 
 impl Client {
@@ -179,8 +179,9 @@ impl Client {
 
     /// Checks that the server is reachable and returns its version.
     pub fn ping(&self) -> Result<String, Error> {
-        let response =
-            self.send(&self.target.ping()?, || Resend::Always, Some(self.timeout)).map_err(|it| it.error)?;
+        let response = self
+            .send(&self.target.get("ping")?, || Resend::Always, Some(self.timeout))
+            .map_err(|it| it.error)?;
         let version = response.headers().get("X-Influxdb-Version").and_then(|value| value.to_str().ok());
         Ok(version.unwrap_or_default().to_owned())
     }
@@ -194,7 +195,7 @@ impl Client {
 
     /// Writes raw line protocol. Its timestamps must be in the client's [precision](Self::precision).
     pub fn write_lines(&self, lines: &str) -> Result<(), Error> {
-        self.write_lines_with_retries(lines, self.retry_for)
+        self.try_write_lines(lines, self.retry_for).map_err(|failure| failure.error)
     }
 
     /// Creates a query or other InfluxQL statement without sending it.
@@ -202,28 +203,13 @@ impl Client {
         Query::new(self.clone(), text.into())
     }
 
-    pub(crate) fn connections(&self) -> &Arc<Connections> {
-        &self.connections
-    }
-
     /// Returns a client that sends its requests through `agent`.
     pub(crate) fn with_agent(self, agent: Agent) -> Self {
         Self { agent, ..self }
     }
 
-    pub(crate) fn request_timeout(&self) -> Duration {
-        self.timeout
-    }
-
-    pub(crate) fn retry_time(&self) -> Duration {
-        self.retry_for
-    }
-
-    pub(crate) fn target(&self) -> &Target {
-        &self.target
-    }
-
-    /// Encodes points as line protocol. Points without a timestamp all get the current time.
+    /// Encodes points as line protocol. Points without a timestamp all get the current time, so that
+    /// retries do not duplicate them.
     pub(crate) fn encode_points<P: Borrow<Point>>(
         &self,
         points: impl IntoIterator<Item = P>,
@@ -231,25 +217,14 @@ impl Client {
         let now_ns = point::nanoseconds(SystemTime::now());
         let mut lines = String::new();
         for point in points {
-            self.put_line(&mut lines, point.borrow(), now_ns)?;
+            let point: &Point = point.borrow();
+            line::put(&mut lines, point, point.time_ns.or(Some(now_ns)), self.target.precision)?;
+            lines.push('\n');
         }
         Ok(lines)
     }
 
-    /// Appends a point and a newline. A point without a timestamp gets `now_ns`, so that retries do not
-    /// duplicate it.
-    pub(crate) fn put_line(&self, lines: &mut String, point: &Point, now_ns: i64) -> Result<(), Error> {
-        line::put(lines, point, point.time_ns.or(Some(now_ns)), self.target.precision)?;
-        lines.push('\n');
-        Ok(())
-    }
-
     /// Writes line protocol, and retries after retryable errors for up to `retry_for`.
-    pub(crate) fn write_lines_with_retries(&self, lines: &str, retry_for: Duration) -> Result<(), Error> {
-        self.try_write_lines(lines, retry_for).map_err(|failure| failure.error)
-    }
-
-    /// Writes like [`Self::write_lines_with_retries`], and also reports whether the caller may retry.
     pub(crate) fn try_write_lines(&self, lines: &str, retry_for: Duration) -> Result<(), Failure> {
         if lines.is_empty() {
             return Ok(());
@@ -264,24 +239,16 @@ impl Client {
         }
     }
 
-    /// Sends a query. The timeout covers the response headers but not the body, which may stream for longer.
-    pub(crate) fn send_query(
-        &self,
-        text: &str,
-        request: &Request<Vec<u8>>,
-    ) -> Result<Response<ureq::Body>, Error> {
-        self.send(request, || Resend::for_query(text), None).map_err(|failure| failure.error)
-    }
-
     /// Makes one attempt, which may involve several nodes.
-    fn send(
+    pub(crate) fn send(
         &self,
         request: &Request<Vec<u8>>,
         resend: impl FnOnce() -> Resend,
         total_timeout: Option<Duration>,
     ) -> Result<Response<ureq::Body>, Failure> {
         let probe = |url: &str| {
-            let response = self.send_to(url, &self.target.ready()?, Some(self.timeout.min(PROBE_TIMEOUT)))?;
+            let response =
+                self.send_to(url, &self.target.get("ready")?, Some(self.timeout.min(PROBE_TIMEOUT)))?;
             // Reading the body makes the connection reusable.
             response.into_body().read_to_vec()?;
             Ok(())

@@ -13,22 +13,13 @@ use crate::{Error, Point, Precision, Value};
 /// The characters to escape in tags and field keys. Measurements do not escape the equals sign.
 const DELIMITERS: [char; 3] = [',', ' ', '='];
 
-/// Appends a point to `out`. Leaves `out` unchanged on error.
+/// Appends a point to `out`. After an error, `out` may end with a part of it.
 pub(crate) fn put(
     out: &mut String,
     point: &Point,
     time_ns: Option<i64>,
     precision: Precision,
 ) -> Result<(), Error> {
-    let start = out.len();
-    let result = try_put(out, point, time_ns, precision);
-    if result.is_err() {
-        out.truncate(start);
-    }
-    result
-}
-
-fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Precision) -> Result<(), Error> {
     let measurement = point.measurement.as_str();
     if measurement.starts_with(['#', '\t', '\0']) {
         return Err(encoding_error("measurement", measurement, "starts with a comment marker, tab or NUL"));
@@ -183,6 +174,5 @@ mod tests {
         put(&mut out, &Point::new("m").field("v", 1), Some(-1), Precision::Second).unwrap();
         assert_eq!(out, "m v=1i -1");
         assert!(put(&mut out, &Point::new("m").tag("k", "v"), None, Precision::Second).is_err());
-        assert_eq!(out, "m v=1i -1", "a rejected point must not change the output");
     }
 }

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::StreamDeserializer;
 use serde_json::de::IoRead;
 
+use crate::resend::Resend;
 use crate::{Client, Error, Series, Value, row};
 
 /// Rows per response chunk, which makes a chunk a few hundred kilobytes.
@@ -65,9 +66,10 @@ impl Query {
     /// [`Series`] values with the same name and tags.
     pub fn series(self) -> Result<SeriesParts, Error> {
         let parameters = parameters_json(&self.parameters)?;
-        let response = self
-            .client
-            .send_query(&self.text, &self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
+        let request = self.client.target.query(&self.text, &parameters, CHUNK_ROWS)?;
+        // The timeout covers the response headers but not the body, which may stream for longer.
+        let sent = self.client.send(&request, || Resend::for_query(&self.text), None);
+        let response = sent.map_err(|failure| failure.error)?;
         let reader: Box<dyn Read + Send> = Box::new(response.into_body().into_reader());
         let documents = serde_json::Deserializer::from_reader(BufReader::new(reader)).into_iter();
         Ok(SeriesParts { documents, ready: Vec::new().into_iter(), more_follows: true, is_done: false })

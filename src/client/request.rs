@@ -98,12 +98,8 @@ impl Target {
         self.authorization = Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{password}"))));
     }
 
-    pub fn ping(&self) -> Result<Request<Vec<u8>>, Error> {
-        build_request(self.request_builder("GET", "ping", &[]), Vec::new())
-    }
-
-    pub fn ready(&self) -> Result<Request<Vec<u8>>, Error> {
-        build_request(self.request_builder("GET", "ready", &[]), Vec::new())
+    pub fn get(&self, path: &str) -> Result<Request<Vec<u8>>, Error> {
+        build_request(self.request_builder("GET", path, &[]), Vec::new())
     }
 
     pub fn write(&self, lines: &str) -> Result<Request<Vec<u8>>, Error> {

@@ -72,7 +72,7 @@ impl Client {
     /// Writes raw line protocol. See [`crate::Client::write_lines`].
     pub async fn write_lines(&self, lines: impl Into<String>) -> Result<(), Error> {
         let lines = Arc::new(lines.into());
-        let mut retries = Retries::new(self.0.retry_time());
+        let mut retries = Retries::new(self.0.retry_for);
         let mut start = Instant::now();
         loop {
             let lines = Arc::clone(&lines);
@@ -107,7 +107,7 @@ impl Query {
     /// Sends the query and streams the result as rows of type `T`. See [`crate::Query::rows`].
     pub async fn rows<T: DeserializeOwned + Send + 'static>(self) -> Result<Rows<T>, Error> {
         let client = self.0.client().clone();
-        let (request, queued_at) = (Request::new(client.connections()), Instant::now());
+        let (request, queued_at) = (Request::new(&client.connections), Instant::now());
         let begin = move |lease: &ConnectionLease| {
             let client = client_for_lease(client, lease, queued_at)?;
             self.0.with_client(client).series().inspect_err(|_| lease.release())
@@ -254,7 +254,7 @@ async fn send<T: Send + 'static>(
     start: Instant,
     call: impl FnOnce(crate::Client) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let (request, client) = (Request::new(client.connections()), client.clone());
+    let (request, client) = (Request::new(&client.connections), client.clone());
     let task = request.spawn(start, move |lease| {
         let result = call(client_for_lease(client, lease, start)?);
         lease.release();
@@ -270,7 +270,7 @@ fn client_for_lease(
     lease: &ConnectionLease,
     start: Instant,
 ) -> Result<crate::Client, Error> {
-    if start.elapsed() > client.request_timeout() {
+    if start.elapsed() > client.timeout {
         return Err(Error::unavailable("timed out waiting for the client's other requests to finish"));
     }
     let agent = lease.acquire().ok_or_else(|| Error::unavailable("the request was cancelled"))?;
