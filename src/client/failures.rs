@@ -24,15 +24,8 @@ pub(crate) struct Failures {
     retryable_bytes: usize,
     /// Memory used by the permanently rejected entries of `batches`.
     rejected_bytes: usize,
-    summary: Option<Summary>,
-}
-
-/// The failed batches whose lines are not kept.
-#[derive(Debug)]
-struct Summary {
-    batches: usize,
-    points: usize,
-    last_error: Error,
+    /// The entry with an [`Error::Summary`] for the failed batches whose lines are not kept.
+    summary: Option<UnwrittenBatch>,
 }
 
 impl Failures {
@@ -66,23 +59,20 @@ impl Failures {
 
     /// Records a batch without keeping its lines.
     pub fn add_to_summary(&mut self, batch: UnwrittenBatch) {
-        let (batches, points) =
-            self.summary.take().map_or((0, 0), |summary| (summary.batches, summary.points));
+        let (batches, points) = match self.summary {
+            Some(UnwrittenBatch { points, error: Error::Summary { batches, .. }, .. }) => (batches, points),
+            _ => (0, 0),
+        };
         let points = points.saturating_add(batch.unstored_points());
-        self.summary = Some(Summary { batches: batches + 1, points, last_error: batch.error });
+        let error = Error::Summary { batches: batches + 1, last: Box::new(batch.error) };
+        self.summary = Some(UnwrittenBatch { lines: String::new(), points, error });
     }
 
     /// Returns and clears all recorded failures.
     pub fn take(&mut self) -> Result<(), Unwritten> {
         (self.retryable_bytes, self.rejected_bytes) = (0, 0);
         let mut batches = mem::take(&mut self.batches);
-        batches.extend(self.summary.take().map(|Summary { batches, points, last_error: last }| {
-            UnwrittenBatch {
-                lines: String::new(),
-                points,
-                error: Error::Summary { batches, last: Box::new(last) },
-            }
-        }));
+        batches.extend(self.summary.take());
         if batches.is_empty() { Ok(()) } else { Err(Unwritten { batches }) }
     }
 }

@@ -152,18 +152,18 @@ pub struct SeriesParts {
 }
 
 impl SeriesParts {
-    /// Reads one document. Returns `None` at the end of the response.
-    fn read_document(&mut self) -> Option<Result<(), Error>> {
+    /// Reads one document. Returns false at the end of the response.
+    fn read_document(&mut self) -> Result<bool, Error> {
         let document = match self.documents.next() {
             Some(Ok(document)) => document,
             Some(Err(error)) if error.is_io() || error.is_eof() => {
-                return Some(Err(Error::Answer(format!("the response was truncated: {error}"))));
+                return Err(Error::Answer(format!("the response was truncated: {error}")));
             }
-            Some(Err(error)) => return Some(Err(Error::Answer(format!("malformed response: {error}")))),
+            Some(Err(error)) => return Err(Error::Answer(format!("malformed response: {error}"))),
             None if self.more_follows => {
-                return Some(Err(Error::Answer("the response ended before its last chunk".to_owned())));
+                return Err(Error::Answer("the response ended before its last chunk".to_owned()));
             }
-            None => return None,
+            None => return Ok(false),
         };
         let mut first_error = document.error;
         let mut ready = Vec::new();
@@ -174,11 +174,8 @@ impl SeriesParts {
             ready.extend(result.series);
         }
         self.ready = ready.into_iter();
-        Some(match first_error {
-            // The HTTP request succeeded, but the statement failed.
-            Some(message) => Err(Error::Refused { status: 200, message }),
-            None => Ok(()),
-        })
+        // The HTTP request succeeded even if the statement failed.
+        first_error.map_or(Ok(true), |message| Err(Error::Refused { status: 200, message }))
     }
 }
 
@@ -190,13 +187,10 @@ impl Iterator for SeriesParts {
             if let Some(series) = self.ready.next() {
                 return Some(Ok(series));
             }
-            match self.read_document() {
-                Some(Ok(())) => {}
-                Some(Err(error)) => {
-                    self.is_done = true;
-                    return Some(Err(error));
-                }
-                None => self.is_done = true,
+            let read = self.read_document();
+            self.is_done = !matches!(read, Ok(true));
+            if let Err(error) = read {
+                return Some(Err(error));
             }
         }
         None
