@@ -3,17 +3,18 @@
 //! It is hand-written so that its overhead is small and known. It supports only the responses that the
 //! benchmarked servers send.
 
-use std::io::{Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 /// The socket read and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
+const READ_BUFFER_BYTES: usize = 256 << 10;
+
 pub struct Client {
     address: String,
-    stream: Option<TcpStream>,
-    incoming: ReadBuffer,
+    stream: Option<BufReader<TcpStream>>,
 }
 
 pub struct Response {
@@ -31,7 +32,7 @@ struct ResponseHead {
 
 impl Client {
     pub fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), stream: None, incoming: ReadBuffer::default() }
+        Self { address: address.to_owned(), stream: None }
     }
 
     pub fn get(&mut self, path: &str) -> Result<Response, String> {
@@ -108,139 +109,71 @@ impl Client {
         head: &str,
         body: &[u8],
         on_chunk: &mut dyn FnMut(&[u8]),
-    ) -> std::io::Result<ResponseHead> {
+    ) -> io::Result<ResponseHead> {
         if self.stream.is_none() {
             let stream = TcpStream::connect(&self.address)?;
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
             stream.set_write_timeout(Some(TIMEOUT))?;
-            self.stream = Some(stream);
-            self.incoming.clear();
+            self.stream = Some(BufReader::with_capacity(READ_BUFFER_BYTES, stream));
         }
         let stream = self.stream.as_mut().expect("BUG: the stream must be connected here");
-        stream.write_all(head.as_bytes())?;
-        stream.write_all(body)?;
-        read_response(stream, &mut self.incoming, on_chunk)
+        stream.get_mut().write_all(head.as_bytes())?;
+        stream.get_mut().write_all(body)?;
+        read_response(stream, on_chunk)
     }
 }
 
-fn read_response(
-    stream: &mut TcpStream,
-    incoming: &mut ReadBuffer,
-    on_chunk: &mut dyn FnMut(&[u8]),
-) -> std::io::Result<ResponseHead> {
-    let (head_bytes, status, length, chunked, retry_after) = loop {
-        let mut headers = [httparse::EMPTY_HEADER; 64];
-        let mut response = httparse::Response::new(&mut headers);
-        match response.parse(incoming.unread()).map_err(std::io::Error::other)? {
-            httparse::Status::Complete(head) => {
-                let find = |name: &str| {
-                    response
-                        .headers
-                        .iter()
-                        .find(|header| header.name.eq_ignore_ascii_case(name))
-                        .map(|header| String::from_utf8_lossy(header.value).into_owned())
-                };
-                let length = find("content-length").and_then(|text| text.parse::<usize>().ok());
-                let chunked = find("transfer-encoding").is_some_and(|text| text.contains("chunked"));
-                let retry = find("retry-after").and_then(|text| text.parse().ok());
-                break (head, response.code.unwrap_or(0), length, chunked, retry);
-            }
-            httparse::Status::Partial => incoming.fill(stream)?,
+fn read_response(stream: &mut dyn BufRead, on_chunk: &mut dyn FnMut(&[u8])) -> io::Result<ResponseHead> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if stream.read_until(b'\n', &mut head)? == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
         }
+    }
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut response = httparse::Response::new(&mut headers);
+    response.parse(&head).map_err(io::Error::other)?;
+    let find = |name: &str| {
+        let header = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+        header.map(|header| String::from_utf8_lossy(header.value).into_owned()).unwrap_or_default()
     };
-    incoming.consume(head_bytes);
-    if chunked {
+    let status = response.code.unwrap_or(0);
+    if find("transfer-encoding").contains("chunked") {
         loop {
-            let line_len = loop {
-                match incoming.unread().windows(2).position(|pair| pair == b"\r\n") {
-                    Some(at) => break at,
-                    None => incoming.fill(stream)?,
-                }
-            };
-            let text = String::from_utf8_lossy(&incoming.unread()[..line_len]).into_owned();
-            let size = usize::from_str_radix(text.split(';').next().unwrap_or("").trim(), 16)
-                .map_err(std::io::Error::other)?;
-            incoming.consume(line_len + 2);
-            stream_body(stream, incoming, size, on_chunk)?;
-            while incoming.unread().len() < 2 {
-                incoming.fill(stream)?;
+            let mut line = String::new();
+            if stream.read_line(&mut line)? == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
             }
-            incoming.consume(2);
+            let digits = line.split(';').next().unwrap_or("").trim();
+            let size = usize::from_str_radix(digits, 16).map_err(io::Error::other)?;
+            stream_body(stream, size, on_chunk)?;
+            stream_body(stream, "\r\n".len(), &mut |_| {})?;
             if size == 0 {
                 break;
             }
         }
-    } else {
-        let length = if status == 204 { 0 } else { length.unwrap_or(0) };
-        stream_body(stream, incoming, length, on_chunk)?;
+    } else if status != 204 {
+        stream_body(stream, find("content-length").parse().unwrap_or(0), on_chunk)?;
     }
-    Ok(ResponseHead { status, retry_after })
+    Ok(ResponseHead { status, retry_after: find("retry-after").parse().ok() })
 }
 
-/// Passes the next `remaining` bytes to `on_chunk` as they arrive.
-fn stream_body(
-    stream: &mut TcpStream,
-    incoming: &mut ReadBuffer,
-    mut remaining: usize,
-    on_chunk: &mut dyn FnMut(&[u8]),
-) -> std::io::Result<()> {
-    while remaining > 0 {
-        if incoming.unread().is_empty() {
-            incoming.fill(stream)?;
-        }
-        let available = incoming.unread().len().min(remaining);
-        on_chunk(&incoming.unread()[..available]);
-        incoming.consume(available);
-        remaining -= available;
+/// Passes the next `left` bytes to `on_chunk` as they arrive.
+fn stream_body(stream: &mut dyn BufRead, mut left: usize, on_chunk: &mut dyn FnMut(&[u8])) -> io::Result<()> {
+    while left > 0 {
+        let unread = match stream.fill_buf() {
+            // A read with a timeout is interrupted when the process is stopped and resumed. Retry it.
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            Ok([]) => return Err(ErrorKind::UnexpectedEof.into()),
+            result => result?,
+        };
+        let available = unread.len().min(left);
+        on_chunk(&unread[..available]);
+        stream.consume(available);
+        left -= available;
     }
     Ok(())
-}
-
-/// Received bytes that have not been consumed. The backing memory is zeroed once, not on every read.
-#[derive(Default)]
-struct ReadBuffer {
-    bytes: Vec<u8>,
-    /// The unconsumed bytes are `bytes[start..end]`.
-    start: usize,
-    end: usize,
-}
-
-/// The minimum free space for each read.
-const READ_BYTES: usize = 256 * 1024;
-
-impl ReadBuffer {
-    fn unread(&self) -> &[u8] {
-        &self.bytes[self.start..self.end]
-    }
-
-    fn consume(&mut self, bytes: usize) {
-        self.start += bytes;
-    }
-
-    fn clear(&mut self) {
-        (self.start, self.end) = (0, 0);
-    }
-
-    /// Blocks until more bytes arrive.
-    fn fill(&mut self, stream: &mut TcpStream) -> std::io::Result<()> {
-        if self.start > 0 {
-            self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
-        }
-        if self.bytes.len() < self.end + READ_BYTES {
-            self.bytes.resize(self.end + READ_BYTES, 0);
-        }
-        let read = loop {
-            match stream.read(&mut self.bytes[self.end..]) {
-                // A read with a timeout is interrupted when the process is stopped and resumed. Retry it.
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                read => break read?,
-            }
-        };
-        self.end += read;
-        if read == 0 { Err(std::io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
-    }
 }
 
 /// Percent-encodes a query parameter.
