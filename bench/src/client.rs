@@ -24,6 +24,13 @@ pub struct Response {
     pub retry_after: Option<u64>,
 }
 
+impl Response {
+    /// Returns the status and the body, for an error message.
+    pub fn describe(&self) -> String {
+        format!("{}: {}", self.status, String::from_utf8_lossy(&self.body))
+    }
+}
+
 /// The parts of a response's status line and headers that callers need.
 struct ResponseHead {
     status: u16,

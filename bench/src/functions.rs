@@ -118,7 +118,7 @@ pub fn expand(text: &str, workload: &Workload) -> String {
 /// few. They begin at the first point, because InfluxQL's transformations also read earlier windows.
 fn placeholders(workload: &Workload) -> [(&'static str, String); 8] {
     let start = workload.start * SECOND_NS;
-    let span = i64::from(workload.steps) * i64::from(workload.interval) * SECOND_NS;
+    let span = workload.span() * SECOND_NS;
     // For three days, these are 12 hours, 72 minutes and one hour.
     let (long, short, window) = (span / 6, span / 60, span / 72);
     let range = |length| format!("time >= {start} AND time < {}", start + length);

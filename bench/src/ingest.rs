@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::client::{Client, encode};
 use crate::process::{self, Process};
-use crate::report::Report;
+use crate::report::{Report, histogram, quantile_ms};
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Body, Workload};
 
@@ -141,15 +141,15 @@ pub fn run(options: &Options) -> Result<(), String> {
     report.number("values_per_second", values as f64 / elapsed);
     report.number("megabytes_per_second", input_bytes as f64 / elapsed / 1e6);
     for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
-        report.number(&format!("batch_ms_{name}"), latency.value_at_quantile(quantile) as f64 / 1e3);
+        report.number(&format!("batch_ms_{name}"), quantile_ms(&latency, quantile));
     }
     if options.compactions {
         let mut idle_latency = latency.clone();
         let _ = idle_latency.subtract(&compacting_latency);
         for (name, latencies) in [("merging", &compacting_latency), ("quiet", &idle_latency)] {
             report.count(&format!("batches_{name}"), latencies.len());
-            report.number(&format!("batch_ms_p50_{name}"), latencies.value_at_quantile(0.5) as f64 / 1e3);
-            report.number(&format!("batch_ms_p99_{name}"), latencies.value_at_quantile(0.99) as f64 / 1e3);
+            report.number(&format!("batch_ms_p50_{name}"), quantile_ms(latencies, 0.5));
+            report.number(&format!("batch_ms_p99_{name}"), quantile_ms(latencies, 0.99));
         }
     }
     let millions = values as f64 / 1e6;
@@ -189,10 +189,6 @@ pub fn run(options: &Options) -> Result<(), String> {
         }
         _ => Ok(()),
     }
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("BUG: invalid histogram precision")
 }
 
 /// Returns the CPU seconds used between two samples, by thread name, in descending order.
@@ -378,12 +374,7 @@ impl Sender {
                         let wait = response.retry_after.map_or(100, |seconds| (seconds * 1_000).min(1_000));
                         std::thread::sleep(Duration::from_millis(wait));
                     }
-                    status => {
-                        return Err(format!(
-                            "write failed with status {status}: {}",
-                            String::from_utf8_lossy(&response.body)
-                        ));
-                    }
+                    _ => return Err(format!("write failed with status {}", response.describe())),
                 }
             },
             Self::Tcp { address, stream } => {
@@ -418,12 +409,12 @@ fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, St
         }
         Dialect::Victoria => {
             let workload = &options.workload;
-            let span = i64::from(workload.steps) * i64::from(workload.interval) + 3_600;
+            let span = workload.span() + 3_600;
             let promql = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
             let path = format!(
                 "/api/v1/query?nocache=1&query={}&time={}",
                 encode(&promql),
-                workload.start + i64::from(workload.steps) * i64::from(workload.interval)
+                workload.start + workload.span()
             );
             let response = client.get(&path)?;
             let json: serde_json::Value =

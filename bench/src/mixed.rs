@@ -23,7 +23,7 @@ use crate::client::{Client, encode};
 use crate::process::{Process, set_thread_nice, stolen_ticks};
 use crate::queries;
 use crate::query::path;
-use crate::report::Report;
+use crate::report::{Report, histogram, quantile_ms};
 use crate::shiftable_body::ShiftableBody;
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Random, Workload};
@@ -120,15 +120,6 @@ impl Round {
     }
 }
 
-fn histogram() -> Histogram<u64> {
-    Histogram::new(3).expect("BUG: invalid histogram precision")
-}
-
-/// Returns a quantile of a histogram of microseconds, in milliseconds.
-fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
-    histogram.value_at_quantile(quantile) as f64 / 1e3
-}
-
 /// Merges histograms into one.
 fn merge_histograms<'a>(histograms: impl Iterator<Item = &'a Histogram<u64>>) -> Histogram<u64> {
     let mut all = histogram();
@@ -149,11 +140,8 @@ pub fn run(options: &Options) -> Result<(), String> {
         return Err("mixed supports only --dialect influx".to_owned());
     }
     let workload = &options.workload;
-    let new_workload = Workload {
-        start: workload.start + i64::from(workload.steps) * i64::from(workload.interval),
-        steps: GENERATED_STEPS,
-        ..workload.clone()
-    };
+    let new_workload =
+        Workload { start: workload.start + workload.span(), steps: GENERATED_STEPS, ..workload.clone() };
     // Each connection has its own bodies and sends them repeatedly. Each repetition (a pass) advances their
     // timestamps by the whole generated time span.
     let mut bodies: Vec<Vec<ShiftableBody>> = (0..options.connections).map(|_| Vec::new()).collect();
@@ -293,11 +281,7 @@ fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -
             let response = client.post(&path, "", b"")?;
             let latency_us = request_start.elapsed().as_micros() as u64;
             if response.status != 200 {
-                return Err(format!(
-                    "{name}: {}: {}",
-                    response.status,
-                    String::from_utf8_lossy(&response.body)
-                ));
+                return Err(format!("{name}: {}", response.describe()));
             }
             // The first rotation through the queries is a warm-up that opens files and fills caches.
             if rotation > 0 {
@@ -382,12 +366,7 @@ fn write_loop(
                         stats.retries += 1;
                         std::thread::sleep(Duration::from_millis(20));
                     }
-                    status => {
-                        return Err(format!(
-                            "write failed with status {status}: {}",
-                            String::from_utf8_lossy(&response.body)
-                        ));
-                    }
+                    _ => return Err(format!("write failed with status {}", response.describe())),
                 }
             }
             let _ = stats.latency_us.record(request_start.elapsed().as_micros() as u64);

@@ -56,9 +56,9 @@ impl Process {
         ticks / per_second
     }
 
-    /// Returns the name and CPU seconds of each thread, busiest first.
+    /// Returns the name and CPU seconds of each thread.
     pub fn cpu_seconds_by_thread(&self) -> Vec<(String, f64)> {
-        let mut threads: Vec<(String, f64)> = std::fs::read_dir(format!("/proc/{}/task", self.pid))
+        std::fs::read_dir(format!("/proc/{}/task", self.pid))
             .into_iter()
             .flatten()
             .flatten()
@@ -68,9 +68,7 @@ impl Process {
                 let name = std::fs::read_to_string(task.path().join("comm")).ok()?;
                 Some((name.trim().to_owned(), nanoseconds / 1e9))
             })
-            .collect();
-        threads.sort_by(|a, b| b.1.total_cmp(&a.1));
-        threads
+            .collect()
     }
 
     /// Returns the current and peak resident set size, in bytes.

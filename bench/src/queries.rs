@@ -3,7 +3,7 @@
 
 use clap::builder::PossibleValuesParser;
 
-use crate::workload::{Random, Workload};
+use crate::workload::{CPU_FIELDS, Random, Workload};
 
 /// All query names, in execution order.
 pub const NAMES: [&str; 15] = [
@@ -28,19 +28,6 @@ pub const NAMES: [&str; 15] = [
 pub fn names() -> PossibleValuesParser {
     PossibleValuesParser::new(NAMES)
 }
-
-const FIELDS: [&str; 10] = [
-    "usage_user",
-    "usage_system",
-    "usage_idle",
-    "usage_nice",
-    "usage_iowait",
-    "usage_irq",
-    "usage_softirq",
-    "usage_steal",
-    "usage_guest",
-    "usage_guest_nice",
-];
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
@@ -75,7 +62,7 @@ pub fn generate(name: &str, workload: &Workload, random: &mut Random) -> Option<
             promql: None,
         },
         "scan-max" => {
-            let (start, end) = (workload.start, workload.start + generator.span());
+            let (start, end) = (workload.start, workload.start + workload.span());
             Query {
                 influxql: "SELECT max(usage_user), mean(usage_user), count(usage_user) FROM cpu".to_owned(),
                 promql: Some((end, end, 1, format!("max(max_over_time(cpu_usage_user[{}s]))", end - start))),
@@ -91,15 +78,10 @@ struct QueryGenerator<'a> {
 }
 
 impl QueryGenerator<'_> {
-    /// Returns the time span of the data, in seconds.
-    fn span(&self) -> i64 {
-        i64::from(self.workload.steps) * i64::from(self.workload.interval)
-    }
-
     /// Picks a random range of `length` seconds, or the whole span if that is shorter.
     fn range(&mut self, length: i64) -> (i64, i64) {
-        let length = length.min(self.span());
-        let slack = (self.span() - length).max(1) as u64;
+        let length = length.min(self.workload.span());
+        let slack = (self.workload.span() - length).max(1) as u64;
         let start = self.workload.start + self.random.below(slack) as i64;
         (start, start + length)
     }
@@ -203,7 +185,7 @@ impl QueryGenerator<'_> {
 
 /// Applies `function` to the first `fields` fields, as in `max(usage_user), max(usage_system)`.
 fn calls(function: &str, fields: usize) -> String {
-    FIELDS[..fields].iter().map(|field| format!("{function}({field})")).collect::<Vec<_>>().join(", ")
+    CPU_FIELDS[..fields].iter().map(|field| format!("{function}({field})")).collect::<Vec<_>>().join(", ")
 }
 
 fn where_hosts(hosts: &[String]) -> String {
@@ -216,7 +198,7 @@ fn where_time(start: i64, end: i64) -> String {
 }
 
 fn prom_series(fields: usize, hosts: Option<&[String]>) -> String {
-    let names = FIELDS[..fields].iter().map(|field| format!("cpu_{field}")).collect::<Vec<_>>().join("|");
+    let names = CPU_FIELDS[..fields].iter().map(|field| format!("cpu_{field}")).collect::<Vec<_>>().join("|");
     let hosts = hosts.map_or(String::new(), |hosts| format!(",hostname=~\"{}\"", hosts.join("|")));
     format!("{{__name__=~\"{names}\"{hosts}}}")
 }

@@ -4,14 +4,13 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
-use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Response, encode};
 use crate::functions;
 use crate::process::Process;
 use crate::queries::{self, Query};
-use crate::report::round;
+use crate::report::{histogram, quantile_ms, round};
 use crate::target::{Dialect, Target};
 use crate::workload::{Random, Workload};
 
@@ -163,7 +162,7 @@ fn measure(
     let budget_ms = options.budget_ms.or((options.set == QuerySet::Functions).then_some(FUNCTIONS_BUDGET_MS));
     let budget = budget_ms.map_or(Duration::MAX, Duration::from_millis);
     let cpu = || server.map_or(0.0, Process::cpu_seconds);
-    let mut latency = Histogram::<u64>::new(3).expect("BUG: invalid histogram precision");
+    let mut latency = histogram();
     let (mut bytes, mut requests, mut spent, cpu_before) = (0, 0, Duration::ZERO, cpu());
     for path in paths.iter().cycle().take(options.repeat as usize + 1) {
         let request_start = Instant::now();
@@ -187,7 +186,7 @@ fn measure(
             break;
         }
     }
-    let ms = |quantile| round(latency.value_at_quantile(quantile) as f64 / 1e3);
+    let ms = |quantile| round(quantile_ms(&latency, quantile));
     Ok(Some(json!({
         "server": options.target.name, "query": case.name, "p50_ms": ms(0.5), "p99_ms": ms(0.99),
         "max_ms": ms(1.0), "server_cpu_ms": round((cpu() - cpu_before) * 1e3 / requests as f64),

@@ -1,6 +1,7 @@
 //! Prints benchmark results as a table and as a line of JSON.
 
 use comfy_table::{ContentArrangement, Table, presets};
+use hdrhistogram::Histogram;
 use serde_json::{Map, Value};
 
 /// Named results, in display order.
@@ -38,6 +39,15 @@ impl Report {
             println!("{}", Value::Object(self.rows.iter().cloned().collect::<Map<_, _>>()));
         }
     }
+}
+
+pub fn histogram() -> Histogram<u64> {
+    Histogram::new(3).expect("BUG: invalid histogram precision")
+}
+
+/// Returns a quantile of a histogram of microseconds, in milliseconds.
+pub fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+    histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
 /// Rounds to four significant digits. Returns 0 for NaN and infinities.

@@ -62,7 +62,7 @@ const REGIONS: [(&str, u32); 9] = [
     ("sa-east-1", 3),
 ];
 
-const CPU_FIELDS: [&str; 10] = [
+pub const CPU_FIELDS: [&str; 10] = [
     "usage_user",
     "usage_system",
     "usage_idle",
@@ -89,6 +89,11 @@ const DEVOPS: [(&str, usize); 8] = [
 ];
 
 impl Workload {
+    /// Returns the time span of the data, in seconds.
+    pub fn span(&self) -> i64 {
+        i64::from(self.steps) * i64::from(self.interval)
+    }
+
     /// Returns the number of field values that one host writes in one step.
     pub fn values_per_step(&self) -> u64 {
         match self.kind {
@@ -159,7 +164,9 @@ pub fn generate(workload: &Workload, batch: u32) -> Vec<Body> {
                     _ => next.clamp(0.0, 100.0),
                 };
             }
-            write_step(workload, host, time, step, &mut body, &mut |body| {
+            write_step(workload, host, time, step, &mut body, &mut |body, values| {
+                body.lines += 1;
+                body.values += values;
                 if body.lines >= batch {
                     let capacity = body.bytes.capacity();
                     let next = Body { bytes: Vec::with_capacity(capacity), lines: 0, values: 0 };
@@ -200,28 +207,24 @@ fn new_host(workload: &Workload, host: u32, random: &mut Random) -> Host {
     Host { tags, fields }
 }
 
-/// Appends one host's lines for one step to `body`, and calls `line_done` after each line.
+/// Appends one host's lines for one step to `body`, and calls `line_done` with each line's value count.
 fn write_step(
     workload: &Workload,
     host: &Host,
     time: i64,
     step: u32,
     body: &mut Body,
-    line_done: &mut dyn FnMut(&mut Body),
+    line_done: &mut dyn FnMut(&mut Body, u32),
 ) {
     if workload.kind == Kind::Cardinality {
         let _ = writeln!(body.bytes, "state,{} value={:.2} {time}", host.tags, host.fields[0]);
-        body.lines += 1;
-        body.values += 1;
-        line_done(body);
+        line_done(body, 1);
         return;
     }
     if workload.kind == Kind::CpuFloat {
         let (tags, user, system) = (&host.tags, host.fields[0], host.fields[1]);
         let _ = writeln!(body.bytes, "cpu_float,{tags} usage_user={user},usage_system={system} {time}");
-        body.lines += 1;
-        body.values += 2;
-        line_done(body);
+        line_done(body, 2);
         return;
     }
     let _ = write!(body.bytes, "cpu,{} ", host.tags);
@@ -230,9 +233,7 @@ fn write_step(
         let _ = write!(body.bytes, "{comma}{name}={}i", *value as i64);
     }
     let _ = writeln!(body.bytes, " {time}");
-    body.lines += 1;
-    body.values += 10;
-    line_done(body);
+    line_done(body, 10);
     if workload.kind == Kind::CpuOnly {
         return;
     }
@@ -248,9 +249,7 @@ fn write_step(
             let _ = write!(body.bytes, "{comma}field_{at}={value}i");
         }
         let _ = writeln!(body.bytes, " {time}");
-        body.lines += 1;
-        body.values += fields as u32;
-        line_done(body);
+        line_done(body, fields as u32);
     }
 }
 

@@ -18,7 +18,7 @@ use hdrhistogram::Histogram;
 
 use crate::client::{Client, encode};
 use crate::process::{Process, stolen_ticks};
-use crate::report::Report;
+use crate::report::{Report, histogram, quantile_ms};
 use crate::shiftable_body::ShiftableBody;
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Workload};
@@ -67,7 +67,7 @@ struct WriteStats {
 
 impl WriteStats {
     fn new() -> Self {
-        Self { latency_us: Histogram::new(3).expect("BUG: invalid histogram precision"), batches: Vec::new() }
+        Self { latency_us: histogram(), batches: Vec::new() }
     }
 }
 
@@ -86,7 +86,7 @@ impl<'a> Writer<'a> {
         let workload = &options.workload;
         let bodies =
             workload::generate(workload, options.batch).into_iter().map(ShiftableBody::new).collect();
-        let pass_ns = i64::from(workload.steps) * i64::from(workload.interval) * 1_000_000_000;
+        let pass_ns = workload.span() * 1_000_000_000;
         Self { options, client: Client::new(&options.target.address), bodies, batches_sent: 0, pass_ns }
     }
 
@@ -111,11 +111,7 @@ impl<'a> Writer<'a> {
             let _ = stats.latency_us.record(latency_us);
             stats.batches.push((latency_us, query.load(Ordering::Relaxed)));
             if response.status != 204 {
-                return Err(format!(
-                    "write failed with status {}: {}",
-                    response.status,
-                    String::from_utf8_lossy(&response.body)
-                ));
+                return Err(format!("write failed with status {}", response.describe()));
             }
             std::thread::sleep(Duration::from_millis(self.options.pause_ms));
         }
@@ -151,11 +147,7 @@ fn prepare(options: &Options) -> Result<(), String> {
     for body in statements::data() {
         let response = client.post(&format!("/write?db={}", encode(database)), "", body.as_bytes())?;
         if response.status != 204 {
-            return Err(format!(
-                "failed to load test data: status {}: {}",
-                response.status,
-                String::from_utf8_lossy(&response.body)
-            ));
+            return Err(format!("failed to load test data: status {}", response.describe()));
         }
     }
     Ok(())
@@ -227,14 +219,14 @@ pub fn run(options: &Options) -> Result<(), String> {
     );
     report.count("queries", queries.len() as u64 * u64::from(options.rounds));
     report.number("seconds_of_queries", seconds);
-    let ms = |latencies: &Histogram<u64>, quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
     for (name, latencies) in [("alone", &alone.latency_us), ("beside", &concurrent.latency_us)] {
         report.count(&format!("batches_{name}"), latencies.len());
         for (percentile, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
-            report.number(&format!("batch_ms_{percentile}_{name}"), ms(latencies, quantile));
+            report.number(&format!("batch_ms_{percentile}_{name}"), quantile_ms(latencies, quantile));
         }
     }
-    report.number("batch_p99_times", ms(&concurrent.latency_us, 0.99) / ms(&alone.latency_us, 0.99));
+    let p99_ratio = quantile_ms(&concurrent.latency_us, 0.99) / quantile_ms(&alone.latency_us, 0.99);
+    report.number("batch_p99_times", p99_ratio);
     report.number("stolen_percent_of_a_cpu", steal_ticks as f64 / seconds);
     if let Some(server) = &server {
         report.number("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
