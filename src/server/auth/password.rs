@@ -4,8 +4,7 @@
 //! Hashing and verifying deliberately take tens of milliseconds and 19 MiB, so they run on the helper thread,
 //! never on a core.
 
-use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
-use argon2::{Algorithm, Argon2, Params, Version};
+use argon2::{Algorithm, Argon2, Params, PasswordHasher, PasswordVerifier, Version};
 
 /// Returns a hasher with the recommended parameters: 19 MiB, 2 passes, 1 lane.
 fn hasher() -> Argon2<'static> {
@@ -14,8 +13,8 @@ fn hasher() -> Argon2<'static> {
 
 /// Hashes a password. `salt` must be random.
 pub(crate) fn hash(password: &str, salt: [u8; 16]) -> Result<String, String> {
-    let salt = SaltString::encode_b64(&salt).map_err(|error| error.to_string())?;
-    let hash = hasher().hash_password(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
+    let hash =
+        hasher().hash_password_with_salt(password.as_bytes(), &salt).map_err(|error| error.to_string())?;
     Ok(hash.to_string())
 }
 
@@ -24,7 +23,7 @@ pub(crate) fn verify(password: &str, hash: &str) -> bool {
     if hash.starts_with("$2") {
         return bcrypt::verify(password, hash).unwrap_or(false);
     }
-    PasswordHash::new(hash).is_ok_and(|hash| hasher().verify_password(password.as_bytes(), &hash).is_ok())
+    hasher().verify_password(password.as_bytes(), hash).is_ok()
 }
 
 #[cfg(test)]
