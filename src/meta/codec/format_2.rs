@@ -1,166 +1,88 @@
 //! Decodes metadata from releases without clustering, in which a shard only has a list of node ids.
+//!
+//! The fields of each struct literal are in the order of the encoding.
 
 use std::sync::Arc;
 
-use tidemark_engine::binary_struct;
-use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed};
+use tidemark_engine::model::{NodeId, ShardId};
 
 use super::super::data::*;
 use super::super::shard_group::assign_slots;
 
-pub(crate) struct State {
-    index: u64,
-    cluster_id: u64,
-    nodes: Vec<NodeInfo>,
-    databases: Vec<Database>,
-    users: Vec<UserInfo>,
-    pending_deletes: Vec<Delete>,
-    last_id: u64,
-    last_shard_group_id: u64,
-    last_shard_id: u64,
-    continuous_query_runs: Vec<ContinuousQueryRun>,
+pub(super) fn decode(mut bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
+    let bytes = &mut bytes;
+    let meta = ClusterMeta {
+        index: BinaryCodec::take(bytes)?,
+        cluster_id: BinaryCodec::take(bytes)?,
+        nodes: BinaryCodec::take(bytes)?,
+        databases: take_list(bytes, take_database)?,
+        users: BinaryCodec::take(bytes)?,
+        pending_deletes: take_list(bytes, take_delete)?,
+        last_id: BinaryCodec::take(bytes)?,
+        last_shard_group_id: BinaryCodec::take(bytes)?,
+        last_shard_id: BinaryCodec::take(bytes)?,
+        continuous_query_runs: BinaryCodec::take(bytes)?,
+        ..ClusterMeta::default()
+    };
+    if bytes.is_empty() { Ok(meta) } else { Err(Malformed("unexpected trailing bytes")) }
 }
 
-/// A pending delete in format 2. It is discarded at the next startup.
-struct Delete {
-    id: u64,
-    target: DeleteTarget,
-}
-
-struct Database {
-    id: DatabaseId,
-    name: String,
-    default_retention_policy: String,
-    retention_policies: Vec<Policy>,
-    continuous_queries: Vec<ContinuousQueryInfo>,
-}
-
-struct Policy {
-    id: RetentionPolicyId,
-    name: String,
-    duration: i64,
-    shard_group_duration: i64,
-    replica_n: u32,
-    shard_groups: Vec<Group>,
-    subscriptions: Vec<SubscriptionInfo>,
-}
-
-struct Group {
-    id: ShardGroupId,
-    start: i64,
-    end: i64,
-    deleted_at: Option<i64>,
-    shards: Vec<Shard>,
-}
-
-struct Shard {
-    id: ShardId,
-    owners: Vec<NodeId>,
-}
-
-binary_struct!(State {
-    index,
-    cluster_id,
-    nodes,
-    databases,
-    users,
-    pending_deletes,
-    last_id,
-    last_shard_group_id,
-    last_shard_id,
-    continuous_query_runs
-});
-binary_struct!(Delete { id, target });
-binary_struct!(Database { id, name, default_retention_policy, retention_policies, continuous_queries });
-binary_struct!(Policy { id, name, duration, shard_group_duration, replica_n, shard_groups, subscriptions });
-binary_struct!(Group { id, start, end, deleted_at, shards });
-binary_struct!(Shard { id, owners });
-
-impl From<State> for ClusterMeta {
-    fn from(state: State) -> Self {
-        Self {
-            index: state.index,
-            cluster_id: state.cluster_id,
-            nodes: state.nodes,
-            databases: state.databases.into_iter().map(|database| Arc::new(database.into())).collect(),
-            users: state.users,
-            pending_deletes: state.pending_deletes.into_iter().map(PendingDelete::from).collect(),
-            continuous_query_runs: state.continuous_query_runs,
-            last_id: state.last_id,
-            last_shard_group_id: state.last_shard_group_id,
-            last_shard_id: state.last_shard_id,
-            ..Self::default()
-        }
+fn take_list<T>(
+    bytes: &mut &[u8],
+    take_item: fn(&mut &[u8]) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    let count = u64::take(bytes)?;
+    if count > bytes.len() as u64 {
+        return Err(Malformed("item count exceeds the data length"));
     }
+    (0..count).map(|_| take_item(bytes)).collect()
 }
 
-impl From<Delete> for PendingDelete {
-    fn from(delete: Delete) -> Self {
-        let (coordinator, remaining) = (NodeId(1), vec![NodeId(1)]);
-        Self {
-            id: delete.id,
-            version: (0, 0),
-            coordinator,
-            target: delete.target,
-            remaining,
-            is_acknowledged: false,
-        }
-    }
+/// A pending delete in format 2 is discarded at the next startup.
+fn take_delete(bytes: &mut &[u8]) -> Result<PendingDelete, Malformed> {
+    let (id, target) = BinaryCodec::take(bytes)?;
+    let (coordinator, remaining) = (NodeId(1), vec![NodeId(1)]);
+    Ok(PendingDelete { id, version: (0, 0), coordinator, target, remaining, is_acknowledged: false })
 }
 
-impl From<Database> for DatabaseInfo {
-    fn from(database: Database) -> Self {
-        Self {
-            id: database.id,
-            name: database.name,
-            default_retention_policy: database.default_retention_policy,
-            retention_policies: database
-                .retention_policies
-                .into_iter()
-                .map(|policy| Arc::new(policy.into()))
-                .collect(),
-            continuous_queries: database.continuous_queries,
-        }
-    }
+fn take_database(bytes: &mut &[u8]) -> Result<Arc<DatabaseInfo>, Malformed> {
+    Ok(Arc::new(DatabaseInfo {
+        id: BinaryCodec::take(bytes)?,
+        name: BinaryCodec::take(bytes)?,
+        default_retention_policy: BinaryCodec::take(bytes)?,
+        retention_policies: take_list(bytes, take_policy)?,
+        continuous_queries: BinaryCodec::take(bytes)?,
+    }))
 }
 
-impl From<Policy> for RetentionPolicyInfo {
-    fn from(policy: Policy) -> Self {
-        Self {
-            id: policy.id,
-            name: policy.name,
-            duration: policy.duration,
-            shard_group_duration: policy.shard_group_duration,
-            replica_n: policy.replica_n,
-            shard_groups: policy.shard_groups.into_iter().map(|group| Arc::new(group.into())).collect(),
-            subscriptions: policy.subscriptions,
-            write_limits: Default::default(),
-        }
-    }
+fn take_policy(bytes: &mut &[u8]) -> Result<Arc<RetentionPolicyInfo>, Malformed> {
+    Ok(Arc::new(RetentionPolicyInfo {
+        id: BinaryCodec::take(bytes)?,
+        name: BinaryCodec::take(bytes)?,
+        duration: BinaryCodec::take(bytes)?,
+        shard_group_duration: BinaryCodec::take(bytes)?,
+        replica_n: BinaryCodec::take(bytes)?,
+        shard_groups: take_list(bytes, take_group)?.into_iter().collect(),
+        subscriptions: BinaryCodec::take(bytes)?,
+        write_limits: Default::default(),
+    }))
 }
 
-impl From<Group> for ShardGroupInfo {
-    fn from(group: Group) -> Self {
-        let (ids, placement): (Vec<_>, Vec<_>) =
-            group.shards.into_iter().map(|shard| (shard.id, shard.owners)).unzip();
-        let type_authority = placement.iter().flatten().next().copied().unwrap_or_default();
-        let owners = assign_slots(group.id, placement);
-        let shards = ids.into_iter().zip(owners).map(|(id, owners)| ShardInfo { id, epoch: 0, owners });
-        Self {
-            id: group.id,
-            start: group.start,
-            end: group.end,
-            deleted_at: group.deleted_at,
-            type_authority,
-            shards: shards.collect(),
-            last_delete: (0, 0),
-        }
-    }
+fn take_group(bytes: &mut &[u8]) -> Result<Arc<ShardGroupInfo>, Malformed> {
+    let (id, start, end) = BinaryCodec::take(bytes)?;
+    let deleted_at = BinaryCodec::take(bytes)?;
+    let shards: Vec<(ShardId, Vec<NodeId>)> = BinaryCodec::take(bytes)?;
+    let (ids, placement): (Vec<_>, Vec<_>) = shards.into_iter().unzip();
+    let type_authority = placement.iter().flatten().next().copied().unwrap_or_default();
+    let owners = assign_slots(id, placement);
+    let shards = ids.into_iter().zip(owners).map(|(id, owners)| ShardInfo { id, epoch: 0, owners }).collect();
+    Ok(Arc::new(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards, last_delete: (0, 0) }))
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::TimeRange;
+    use tidemark_engine::model::{DatabaseId, TimeRange};
 
     use super::super::super::apply::apply;
     use super::super::tests::commands;

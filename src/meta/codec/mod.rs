@@ -83,7 +83,7 @@ pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
             binary::decode_exact::<(ClusterMeta, Additions)>(rest).map(|(meta, added)| added.add_to(meta))
         }
         FORMAT_WITHOUT_ADDITIONS => binary::decode_exact(rest),
-        FORMAT_WITHOUT_SLOTS => binary::decode_exact::<format_2::State>(rest).map(ClusterMeta::from),
+        FORMAT_WITHOUT_SLOTS => format_2::decode(rest),
         _ => Err(Malformed("unknown metadata format")),
     }
 }
