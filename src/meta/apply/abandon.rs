@@ -53,7 +53,7 @@ pub(super) fn abandon_node(
         }
     });
     meta.last_shard_id = last_id;
-    owners::remove_node(meta, node).map(|_| outcome)
+    owners::remove_node(meta, node).map(|()| outcome)
 }
 
 fn new_owner(group: &ShardGroupInfo, node: NodeId) -> ShardOwner {

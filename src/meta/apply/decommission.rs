@@ -8,7 +8,7 @@ use tidemark_engine::model::NodeId;
 
 use super::owners;
 use crate::data::NODES_MAX;
-use crate::{ClusterMeta, MetaError, NodeInfo, Outcome, PendingDelete};
+use crate::{ClusterMeta, MetaError, NodeInfo, PendingDelete};
 
 impl ClusterMeta {
     /// Fails unless a data node and a meta node remain after `node` and the other leaving nodes have gone.
@@ -46,26 +46,26 @@ impl ClusterMeta {
     }
 }
 
-pub(super) fn start(meta: &mut ClusterMeta, node: NodeId) -> Result<Outcome, MetaError> {
+pub(super) fn start(meta: &mut ClusterMeta, node: NodeId) -> Result<(), MetaError> {
     meta.check_decommission(node)?;
     if let Err(at) = meta.topology.decommissioning.binary_search(&node) {
         meta.topology.decommissioning.insert(at, node);
     }
-    Ok(Outcome::default())
+    Ok(())
 }
 
-pub(super) fn cancel(meta: &mut ClusterMeta, node: NodeId) -> Result<Outcome, MetaError> {
+pub(super) fn cancel(meta: &mut ClusterMeta, node: NodeId) -> Result<(), MetaError> {
     meta.node(node).ok_or(MetaError::NodeNotFound)?;
     meta.topology.end_decommission(node);
-    Ok(Outcome::default())
+    Ok(())
 }
 
-pub(super) fn drain(meta: &mut ClusterMeta, node: NodeId) -> Result<Outcome, MetaError> {
+pub(super) fn drain(meta: &mut ClusterMeta, node: NodeId) -> Result<(), MetaError> {
     if !meta.is_vacated(node) || meta.topology.drain_index(node).is_some() {
         return Err(MetaError::Conflict);
     }
     meta.topology.draining.push((node, meta.index));
-    Ok(Outcome::default())
+    Ok(())
 }
 
 pub(super) fn finish(
@@ -73,7 +73,7 @@ pub(super) fn finish(
     node: NodeId,
     drain_index: u64,
     incarnation: u64,
-) -> Result<Outcome, MetaError> {
+) -> Result<(), MetaError> {
     meta.check_decommission(node)?;
     if meta.topology.drain_index(node) != Some(drain_index)
         || meta.member(node).map_or(0, |member| member.incarnation) != incarnation

@@ -5,21 +5,13 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use tidemark_engine::model::{NodeId, ShardId};
 
-use crate::{
-    ClusterMeta, LossCause, LossReport, LostShard, MetaError, OPERATIONS_LEVEL, Outcome, OwnerState,
-};
+use crate::{ClusterMeta, LossCause, LossReport, LostShard, MetaError, OPERATIONS_LEVEL, OwnerState};
 
 /// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
 const LISTED_SHARDS_MAX: usize = 10_000;
 
 /// Reports those of `shards` that are live and that no report lists for the same node and cause.
-pub(super) fn report(
-    meta: &mut ClusterMeta,
-    node: NodeId,
-    cause: LossCause,
-    shards: &[ShardId],
-    now: i64,
-) -> Outcome {
+pub(super) fn report(meta: &mut ClusterMeta, node: NodeId, cause: LossCause, shards: &[ShardId], now: i64) {
     if cause == LossCause::RolledBack {
         super::type_resets::after_rollback(meta, node);
     }
@@ -46,7 +38,6 @@ pub(super) fn report(
         losses.last_id += 1;
         losses.reports.push(LossReport { id: losses.last_id, node, cause, detected_at: now, shards });
     }
-    Outcome::default()
 }
 
 /// Reports all shards of `node`. Also reports all others, because it may have had hints for them, and a hint
@@ -82,7 +73,7 @@ fn describe(meta: &ClusterMeta, ids: &HashSet<ShardId>) -> Vec<LostShard> {
 }
 
 /// Removes the report with this id, or all reports.
-pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Outcome, MetaError> {
+pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<(), MetaError> {
     if let Some(id) = id.filter(|id| meta.losses.reports.iter().all(|report| report.id != *id)) {
         return Err(MetaError::LossNotFound(id));
     }
@@ -97,7 +88,7 @@ pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Out
     if id.is_none() {
         losses.unlisted_shards = 0;
     }
-    Ok(Outcome::default())
+    Ok(())
 }
 
 /// Returns the reports that protect an unfinished copy. See [`crate::Losses::of_data_directory`].

@@ -46,13 +46,14 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
     Ok(outcome)
 }
 
+/// A command that yields an id or drops shards returns early. All others have an empty outcome.
 fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     match command {
         Command::Bootstrap { cluster_id } => {
             if meta.cluster_id == 0 {
                 meta.cluster_id = *cluster_id;
             }
-            Ok(Outcome { id: meta.cluster_id, ..Outcome::default() })
+            return Ok(Outcome { id: meta.cluster_id, ..Outcome::default() });
         }
         Command::SetNode { id, http_address, tcp_address, is_meta, is_data, cores } => {
             let node = NodeInfo {
@@ -69,62 +70,65 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             }
             meta.nodes.sort_by_key(|node| node.id);
             meta.last_id = meta.last_id.max(id.0);
-            Ok(Outcome { id: id.0, ..Outcome::default() })
+            return Ok(Outcome { id: id.0, ..Outcome::default() });
         }
         Command::Join { node, token, member, version } => {
-            membership::join(meta, node, *token, *member, version)
+            return membership::join(meta, node, *token, *member, version);
         }
         Command::Register { registration, replaces, now } => {
-            membership::register(meta, registration, *replaces, *now)
+            return membership::register(meta, registration, *replaces, *now);
         }
         Command::RaiseFeatureLevel { level } => {
             if *level <= meta.supported_feature_level() {
                 meta.feature_level = meta.feature_level.max(*level);
             }
-            Ok(Outcome::default())
         }
         Command::CreateDatabase { name, spec, autocreate } => {
-            create_database(meta, name, spec.as_ref(), *autocreate)
+            return create_database(meta, name, spec.as_ref(), *autocreate);
         }
         Command::Drop { target, .. } => match target {
-            DropTarget::Database { name } => Ok(drop_database(meta, name)),
-            DropTarget::RetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
-            DropTarget::Shard { id, now } => Ok(drop_shard(meta, *id, *now)),
+            DropTarget::Database { name } => return Ok(drop_database(meta, name)),
+            DropTarget::RetentionPolicy { database, name } => {
+                return drop_retention_policy(meta, database, name);
+            }
+            DropTarget::Shard { id, now } => return Ok(drop_shard(meta, *id, *now)),
         },
-        Command::DropDatabase { name } => Ok(drop_database(meta, name)),
+        Command::DropDatabase { name } => return Ok(drop_database(meta, name)),
         Command::CreateRetentionPolicy { database, spec, make_default } => {
-            create_retention_policy(meta, database, spec, *make_default)
+            create_retention_policy(meta, database, spec, *make_default)?
         }
         Command::AlterRetentionPolicy { database, name, change } => {
-            alter_retention_policy(meta, database, name, change)
+            alter_retention_policy(meta, database, name, change)?
         }
         Command::CreateDatabaseWithLimits { name, spec, limits } => {
             if write_limits::differ(meta, name, "", *limits) {
                 return Err(MetaError::RetentionPolicyConflict);
             }
             let outcome = create_database(meta, name, Some(spec), false)?;
-            write_limits::set(meta, name, "", *limits).and(Ok(outcome))
+            return write_limits::set(meta, name, "", *limits).and(Ok(outcome));
         }
         Command::CreatePolicyWithLimits { database, spec, make_default, limits } => {
             if write_limits::differ(meta, database, &spec.name, *limits) {
                 return Err(MetaError::RetentionPolicyExists);
             }
             create_retention_policy(meta, database, spec, *make_default)?;
-            write_limits::set(meta, database, &spec.name, *limits)
+            write_limits::set(meta, database, &spec.name, *limits)?;
         }
         Command::AlterPolicyWithLimits { database, name, change, limits } => {
             alter_retention_policy(meta, database, name, change)?;
-            write_limits::set(meta, database, name, *limits)
+            write_limits::set(meta, database, name, *limits)?;
         }
-        Command::Rename { plan } => check_name(&plan.to).and_then(|()| rename::rename(meta, plan)),
-        Command::DropRetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
+        Command::Rename { plan } => check_name(&plan.to).and_then(|()| rename::rename(meta, plan))?,
+        Command::DropRetentionPolicy { database, name } => {
+            return drop_retention_policy(meta, database, name);
+        }
         Command::CreateShardGroup { .. }
         | Command::CreateShardGroupWithRange { .. }
-        | Command::AddOwners { .. } => placement::plan_and_apply(meta, command),
+        | Command::AddOwners { .. } => return placement::plan_and_apply(meta, command),
         Command::PlaceShardGroup { database, retention_policy, timestamp, plan } => {
-            placement::place_shard_group(meta, database, retention_policy, *timestamp, plan.as_ref())
+            return placement::place_shard_group(meta, database, retention_policy, *timestamp, plan.as_ref());
         }
-        Command::PlaceOwners { owners } => Ok(owners::place_owners(meta, owners)),
+        Command::PlaceOwners { owners } => owners::place_owners(meta, owners),
         Command::MoveTypeAuthority { group, unreachable } => {
             if let Some(group) = live_group_mut(meta, *group)
                 && unreachable.contains(&group.type_authority)
@@ -132,66 +136,52 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             {
                 group.type_authority = next;
             }
-            Ok(Outcome::default())
         }
-        Command::StartDecommission { node } => decommission::start(meta, *node),
-        Command::CancelDecommission { node } => decommission::cancel(meta, *node),
-        Command::DrainNode { node } => decommission::drain(meta, *node),
+        Command::StartDecommission { node } => decommission::start(meta, *node)?,
+        Command::CancelDecommission { node } => decommission::cancel(meta, *node)?,
+        Command::DrainNode { node } => decommission::drain(meta, *node)?,
         Command::FinishDecommission { node, drain_index, incarnation } => {
-            decommission::finish(meta, *node, *drain_index, *incarnation)
+            decommission::finish(meta, *node, *drain_index, *incarnation)?
         }
         Command::RemoveNode { id } => {
             // Earlier releases did not count a leaving owner, and their logs must replay as they ran.
             let shards = meta.shards_on(*id).map(|(_, shard, _)| shard);
             let unserved = shards.filter(|shard| shard.serving_replicas().all(|owner| owner == *id));
             owners::refuse_only_replicas(*id, unserved.map(|shard| shard.id))?;
-            owners::remove_node(meta, *id)
+            owners::remove_node(meta, *id)?;
         }
         Command::RemoveUnreachableNode { id, now } => {
             close_deletes_before_last_removal(meta, *id)?;
             losses::report_node(meta, *id, crate::LossCause::RemovedNode, *now);
-            owners::remove_node(meta, *id)
+            owners::remove_node(meta, *id)?;
         }
         Command::AbandonNode { id, accepted_index, successors, now, .. } => {
             close_deletes_before_last_removal(meta, *id)?;
-            abandon::abandon_node(meta, *id, *accepted_index, successors, *now)
+            return abandon::abandon_node(meta, *id, *accepted_index, successors, *now);
         }
-        Command::FinishCopies { node, shards } => Ok(owner_changes::finish_copies(meta, *node, shards)),
-        Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
-        Command::DropReplica { group, shard, node } => {
-            Ok(rebalance::drop_replica(meta, *group, *shard, *node))
-        }
-        Command::ReassignEmptyShard { shard, epoch, to } => Ok(owners::reassign(meta, *shard, *epoch, *to)),
-        Command::MoveShards { moves } => Ok(rebalance::move_shards(meta, moves)),
-        Command::FinishMoves { owners } => Ok(rebalance::finish_moves(meta, owners)),
-        Command::Rebalance { .. } if meta.topology.is_rebalancing_paused => Ok(Outcome::default()),
+        Command::FinishCopies { node, shards } => owner_changes::finish_copies(meta, *node, shards),
+        Command::FinishCopy { group, shard, node } => owners::finish_copy(meta, *group, *shard, *node),
+        Command::DropReplica { group, shard, node } => rebalance::drop_replica(meta, *group, *shard, *node),
+        Command::ReassignEmptyShard { shard, epoch, to } => owners::reassign(meta, *shard, *epoch, *to),
+        Command::MoveShards { moves } => rebalance::move_shards(meta, moves),
+        Command::FinishMoves { owners } => rebalance::finish_moves(meta, owners),
+        Command::Rebalance { .. } if meta.topology.is_rebalancing_paused => {}
         Command::ChangeOwners { changes } | Command::Rebalance { changes } => {
-            Ok(owner_changes::change_owners(meta, changes))
+            owner_changes::change_owners(meta, changes)
         }
         Command::SetZone { node, zone } => {
             meta.node(*node).ok_or(MetaError::NodeNotFound)?;
             meta.topology.set_zone(*node, zone);
-            Ok(Outcome::default())
         }
-        Command::PauseRebalancing { is_paused } => {
-            meta.topology.is_rebalancing_paused = *is_paused;
-            Ok(Outcome::default())
-        }
-        Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(meta, *id, *now)),
-        Command::DropShard { id, now } => Ok(drop_shard(meta, *id, *now)),
-        Command::PruneShardGroups { before } => {
-            prune_shard_groups(meta, *before);
-            Ok(Outcome::default())
-        }
-        Command::CreateUser { name, hash, admin } => create_user(meta, name, hash, *admin),
-        Command::SetPassword { name, hash } => {
-            user_mut(meta, name)?.hash.clone_from(hash);
-            Ok(Outcome::default())
-        }
+        Command::PauseRebalancing { is_paused } => meta.topology.is_rebalancing_paused = *is_paused,
+        Command::DeleteShardGroup { id, now } => return Ok(delete_shard_group(meta, *id, *now)),
+        Command::DropShard { id, now } => return Ok(drop_shard(meta, *id, *now)),
+        Command::PruneShardGroups { before } => prune_shard_groups(meta, *before),
+        Command::CreateUser { name, hash, admin } => create_user(meta, name, hash, *admin)?,
+        Command::SetPassword { name, hash } => user_mut(meta, name)?.hash.clone_from(hash),
         Command::DropUser { name } => {
             user_mut(meta, name)?;
             meta.users.retain(|user| user.name != *name);
-            Ok(Outcome::default())
         }
         Command::SetPrivilege { user, database, privilege } => {
             if meta.database(database).is_none() {
@@ -203,33 +193,24 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 Some((_, existing)) => *existing = *privilege,
                 None => user.privileges.push((database.clone(), *privilege)),
             }
-            Ok(Outcome::default())
         }
-        Command::SetAdmin { user, admin } => {
-            user_mut(meta, user)?.admin = *admin;
-            Ok(Outcome::default())
-        }
+        Command::SetAdmin { user, admin } => user_mut(meta, user)?.admin = *admin,
         Command::CreateContinuousQueryAt { database, name, query, now } => {
-            create_continuous_query(database_mut(meta, database)?, name, query, Some(*now))
+            create_continuous_query(database_mut(meta, database)?, name, query, Some(*now))?
         }
         Command::CreateContinuousQuery { database, name, query } => {
-            create_continuous_query(database_mut(meta, database)?, name, query, None)
+            create_continuous_query(database_mut(meta, database)?, name, query, None)?
         }
         Command::DropContinuousQuery { database, name } => {
             let database = database_mut(meta, database)?;
             database.continuous_queries.retain(|existing| existing.name != *name);
             let id = database.id;
             meta.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
-            Ok(Outcome::default())
         }
         Command::RecordContinuousQueryProgress { runs } => {
-            record_continuous_query_runs(meta, runs.iter().map(|progress| &progress.0));
-            Ok(Outcome::default())
+            record_continuous_query_runs(meta, runs.iter().map(|progress| &progress.0))
         }
-        Command::RecordContinuousQueryRuns { runs } => {
-            record_continuous_query_runs(meta, runs.iter());
-            Ok(Outcome::default())
-        }
+        Command::RecordContinuousQueryRuns { runs } => record_continuous_query_runs(meta, runs.iter()),
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
             let policy = policy_mut(meta, database, retention_policy)?;
             if policy.subscriptions.iter().any(|existing| existing.name == *name) {
@@ -240,7 +221,6 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 mode: *mode,
                 destinations: destinations.clone(),
             });
-            Ok(Outcome::default())
         }
         Command::DropSubscription { database, retention_policy, name } => {
             let policy = policy_mut(meta, database, retention_policy)?;
@@ -249,26 +229,25 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             if policy.subscriptions.len() == before {
                 return Err(MetaError::SubscriptionNotFound);
             }
-            Ok(Outcome::default())
         }
         Command::StartDelete { coordinator, .. } | Command::StartNamedDelete { coordinator, .. }
             if meta.has_removed(*coordinator) =>
         {
-            Err(MetaError::NodeNotFound)
+            return Err(MetaError::NodeNotFound);
         }
         Command::StartDelete { version, coordinator, target } => {
             raise_last_delete(meta, *version, target);
-            Ok(start_delete(meta, *version, *coordinator, target))
+            return Ok(start_delete(meta, *version, *coordinator, target));
         }
         Command::StartNamedDelete { version, coordinator, target, name } => {
             rename::check_target(meta, name, target)?;
             raise_last_delete(meta, *version, target);
             let outcome = start_delete(meta, *version, *coordinator, target);
             type_resets::include_non_owners(meta);
-            Ok(outcome)
+            return Ok(outcome);
         }
         Command::LegacyStartDelete { version, coordinator, target } => {
-            Ok(start_delete(meta, *version, *coordinator, target))
+            return Ok(start_delete(meta, *version, *coordinator, target));
         }
         Command::AcknowledgeDelete { id, applied_by } => {
             type_resets::record_applied(meta, *id, applied_by);
@@ -277,9 +256,8 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 delete.is_acknowledged = true;
             }
             meta.pending_deletes.retain(|delete| !delete.remaining.is_empty());
-            Ok(Outcome::default())
         }
-        Command::ConfirmTypes { node, groups } => Ok(type_resets::confirm(meta, *node, groups)),
+        Command::ConfirmTypes { node, groups } => type_resets::confirm(meta, *node, groups),
         Command::FinishDelete { id } => {
             // No replica needs to have a delete that is discarded.
             let version =
@@ -288,17 +266,12 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 removals::discard_delete(meta, version);
             }
             meta.pending_deletes.retain(|delete| delete.id != *id);
-            Ok(Outcome::default())
         }
-        Command::ReportLoss { node, cause, shards, now } => {
-            Ok(losses::report(meta, *node, *cause, shards, *now))
-        }
-        Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id),
-        Command::RecordBackup { now } => {
-            meta.last_backup = meta.last_backup.max(*now);
-            Ok(Outcome::default())
-        }
+        Command::ReportLoss { node, cause, shards, now } => losses::report(meta, *node, *cause, shards, *now),
+        Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id)?,
+        Command::RecordBackup { now } => meta.last_backup = meta.last_backup.max(*now),
     }
+    Ok(Outcome::default())
 }
 
 fn create_database(
@@ -377,14 +350,14 @@ fn create_continuous_query(
     name: &str,
     query: &str,
     created_at: Option<i64>,
-) -> Result<Outcome, MetaError> {
+) -> Result<(), MetaError> {
     let queries = &mut database.continuous_queries;
     match queries.iter().find(|existing| existing.name == name) {
         Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
         Some(_) => return Err(MetaError::ContinuousQueryExists),
         None => queries.push(ContinuousQueryInfo { name: name.into(), query: query.into(), created_at }),
     }
-    Ok(Outcome::default())
+    Ok(())
 }
 
 fn record_continuous_query_runs<'a>(
@@ -414,7 +387,7 @@ fn create_retention_policy(
     database: &str,
     spec: &RetentionPolicySpec,
     make_default: bool,
-) -> Result<Outcome, MetaError> {
+) -> Result<(), MetaError> {
     check_policy_duration(spec.duration)?;
     check_name(&spec.name)?;
     let mut policy = new_policy(meta, spec);
@@ -434,7 +407,7 @@ fn create_retention_policy(
         if make_default && existing.default_retention_policy != policy.name {
             return Err(MetaError::RetentionPolicyConflict);
         }
-        return Ok(Outcome::default());
+        return Ok(());
     }
     policy.id = RetentionPolicyId(next_id(meta));
     let database = database_mut(meta, database)?;
@@ -442,7 +415,7 @@ fn create_retention_policy(
         database.default_retention_policy.clone_from(&policy.name);
     }
     database.retention_policies.push(Arc::new(policy));
-    Ok(Outcome::default())
+    Ok(())
 }
 
 fn alter_retention_policy(
@@ -450,7 +423,7 @@ fn alter_retention_policy(
     database: &str,
     name: &str,
     change: &RetentionPolicyChange,
-) -> Result<Outcome, MetaError> {
+) -> Result<(), MetaError> {
     check_policy_duration(change.duration)?;
     let policy = policy_mut(meta, database, name)?;
     let duration = change.duration.unwrap_or(policy.duration);
@@ -473,7 +446,7 @@ fn alter_retention_policy(
         let name = policy.name.clone();
         database_mut(meta, database)?.default_retention_policy = name;
     }
-    Ok(Outcome::default())
+    Ok(())
 }
 
 fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Result<Outcome, MetaError> {
@@ -534,7 +507,7 @@ fn prune_shard_groups(meta: &mut ClusterMeta, before: i64) {
     }
 }
 
-fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
+fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<(), MetaError> {
     if name.is_empty() {
         return Err(MetaError::UsernameRequired);
     }
@@ -542,7 +515,7 @@ fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> R
         return Err(MetaError::UserExists);
     }
     meta.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
-    Ok(Outcome::default())
+    Ok(())
 }
 
 /// A single node stores no versions, so a delete that it applied later would remove newer rows. If `removed`

@@ -4,11 +4,11 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::access::live_group_mut;
-use crate::command::{Outcome, OwnerChange};
+use crate::command::OwnerChange;
 use crate::data::{ClusterMeta, OwnerState, ShardOwner};
 use crate::shard_group;
 
-pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) -> Outcome {
+pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) {
     let (epoch, nodes) = (meta.index, meta.placement_nodes());
     for change in changes.iter().filter(|change| is_valid(change, &nodes)) {
         let Some(group) = live_group_mut(meta, change.group) else { continue };
@@ -21,15 +21,10 @@ pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) -> 
             group.type_authority = next;
         }
     }
-    Outcome::default()
 }
 
 /// A shard's epoch changes only if it has a leaving owner, which may stop serving at this point.
-pub(super) fn finish_copies(
-    meta: &mut ClusterMeta,
-    node: NodeId,
-    shards: &[(ShardGroupId, ShardId, u64)],
-) -> Outcome {
+pub(super) fn finish_copies(meta: &mut ClusterMeta, node: NodeId, shards: &[(ShardGroupId, ShardId, u64)]) {
     let index = meta.index;
     for &(group_id, id, epoch) in shards {
         let Some(group) = live_group_mut(meta, group_id) else { continue };
@@ -43,7 +38,6 @@ pub(super) fn finish_copies(
             shard.epoch = index;
         }
     }
-    Outcome::default()
 }
 
 /// A new owner must start as joining, on one of `nodes`. A serving owner must first become leaving, and the

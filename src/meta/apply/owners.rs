@@ -11,13 +11,13 @@ use std::sync::Arc;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_group_mut};
-use crate::command::{NewOwner, Outcome};
+use crate::command::NewOwner;
 use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
-pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
+pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), MetaError> {
     if meta.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
     }
@@ -50,7 +50,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
         delete.remaining.retain(|node| *node != id);
     }
     meta.pending_deletes.retain(|delete| !delete.is_acknowledged || !delete.remaining.is_empty());
-    Ok(Outcome::default())
+    Ok(())
 }
 
 /// Fails if there are any `shards`, of which `node` has the only replica.
@@ -134,7 +134,7 @@ pub(super) fn plan_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> Vec<New
 }
 
 /// Adds the planned owners whose nodes are still members and whose shards have not changed.
-pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) -> Outcome {
+pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) {
     let (epoch, mut by_shard) = (meta.index, BTreeMap::<(ShardId, u64), Vec<NewOwner>>::new());
     for owner in planned.iter().filter(|owner| meta.node(owner.node).is_some()) {
         by_shard.entry((owner.shard, owner.epoch)).or_default().push(*owner);
@@ -149,7 +149,6 @@ pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) -> Outc
             shard.epoch = epoch;
         }
     });
-    Outcome::default()
 }
 
 /// Returns whether any shard can be given another owner that it needs.
@@ -168,7 +167,7 @@ pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
 }
 
 /// Applies [`Command::ReassignEmptyShard`](crate::Command::ReassignEmptyShard).
-pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, to: ShardOwner) -> Outcome {
+pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, to: ShardOwner) {
     let (epoch, is_member) = (meta.index, meta.node(to.node).is_some());
     if is_member
         && let Some(group) = group_of_shard_mut(meta, id)
@@ -181,12 +180,11 @@ pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, 
             group.type_authority = to.node;
         }
     }
-    Outcome::default()
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if the shard has a leaving owner, which
 /// stops serving at this point.
-pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) {
     let epoch = meta.index;
     if let Some(group) = live_group_mut(meta, id)
         && let Some(shard) = group.shards.iter_mut().find(|candidate| candidate.id == shard)
@@ -198,7 +196,6 @@ pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: Shard
             shard.epoch = epoch;
         }
     }
-    Outcome::default()
 }
 
 fn is_under_replicated(group: &ShardGroupInfo, replicas: usize) -> bool {

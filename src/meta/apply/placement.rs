@@ -62,7 +62,8 @@ pub(crate) fn plan(meta: &ClusterMeta, request: &Command, groups_ahead: u64) -> 
 pub(super) fn plan_and_apply(meta: &mut ClusterMeta, request: &Command) -> Result<Outcome, MetaError> {
     if let Command::AddOwners { unreachable } = request {
         let planned = owners::plan_owners(meta, unreachable);
-        return Ok(owners::place_owners(meta, &planned));
+        owners::place_owners(meta, &planned);
+        return Ok(Outcome::default());
     }
     match plan(meta, request, 0) {
         Some(Command::PlaceShardGroup { database, retention_policy, timestamp, plan }) => {

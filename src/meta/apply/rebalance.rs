@@ -7,12 +7,12 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::access::live_group_mut;
-use crate::command::{Outcome, ShardMove};
+use crate::command::ShardMove;
 use crate::data::*;
 use crate::shard_group;
 
 /// Starts `moves`, skipping any that are no longer possible.
-pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) -> Outcome {
+pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) {
     let epoch = meta.index;
     for ShardMove { group, shard, from, to } in moves {
         if meta.node(*to).is_none_or(|node| !node.is_data) {
@@ -35,26 +35,18 @@ pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) -> Outcom
         shard.owners.sort_by_key(|owner| owner.node);
         shard.epoch = epoch;
     }
-    Outcome::default()
 }
 
-pub(crate) fn finish_moves(meta: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, NodeId)]) -> Outcome {
+pub(crate) fn finish_moves(meta: &mut ClusterMeta, owners: &[(ShardGroupId, ShardId, NodeId)]) {
     for (group, shard, node) in owners {
         remove_owner(meta, *group, *shard, *node, OwnerState::Leaving);
     }
-    Outcome::default()
 }
 
 /// Removes a replica that is corrupt or differs from the others, unless it is the only serving one. The
 /// leader later assigns a new owner to the shard.
-pub(crate) fn drop_replica(
-    meta: &mut ClusterMeta,
-    group: ShardGroupId,
-    shard: ShardId,
-    node: NodeId,
-) -> Outcome {
+pub(crate) fn drop_replica(meta: &mut ClusterMeta, group: ShardGroupId, shard: ShardId, node: NodeId) {
     remove_owner(meta, group, shard, node, OwnerState::Serving);
-    Outcome::default()
 }
 
 /// Removes an owner that is in `state` from a shard, provided that another owner has a complete replica.

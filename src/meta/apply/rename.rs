@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use super::access::{database_mut, policy_mut};
-use crate::command::Outcome;
 use crate::data::{ClusterMeta, DeleteTarget};
 use crate::error::MetaError;
 use crate::loss::LostShard;
 use crate::rename::{ContainerName, RenamePlan, hash_queries};
 
-pub(super) fn rename(meta: &mut ClusterMeta, plan: &RenamePlan) -> Result<Outcome, MetaError> {
+pub(super) fn rename(meta: &mut ClusterMeta, plan: &RenamePlan) -> Result<(), MetaError> {
     match &plan.from.retention_policy {
         None => rename_database(meta, &plan.from.database, &plan.to)?,
         Some(name) => rename_policy(meta, &plan.from.database, name, &plan.to)?,
@@ -25,7 +24,7 @@ pub(super) fn rename(meta: &mut ClusterMeta, plan: &RenamePlan) -> Result<Outcom
             }
         }
     }
-    Ok(Outcome::default())
+    Ok(())
 }
 
 fn rename_database(meta: &mut ClusterMeta, old: &str, new: &str) -> Result<(), MetaError> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId};
 
-use crate::{ClusterMeta, Outcome, SCHEMA_CHANGES_LEVEL};
+use crate::{ClusterMeta, SCHEMA_CHANGES_LEVEL};
 
 /// Extends the newest delete to all data nodes if it frees types, because any of them may cache those.
 pub(super) fn include_non_owners(meta: &mut ClusterMeta) {
@@ -39,10 +39,9 @@ pub(super) fn after_rollback(meta: &mut ClusterMeta, node: NodeId) {
     Arc::make_mut(&mut meta.unconfirmed_types).extend(groups.map(|group| (node, group.id)));
 }
 
-pub(super) fn confirm(meta: &mut ClusterMeta, node: NodeId, groups: &[ShardGroupId]) -> Outcome {
+pub(super) fn confirm(meta: &mut ClusterMeta, node: NodeId, groups: &[ShardGroupId]) {
     let unconfirmed = Arc::make_mut(&mut meta.unconfirmed_types);
     for group in groups {
         unconfirmed.remove(&(node, *group));
     }
-    Outcome::default()
 }

@@ -1,7 +1,6 @@
 //! Sets the write limits of a retention policy. An empty name selects the default policy.
 
 use super::access::policy_mut;
-use crate::command::Outcome;
 use crate::data::ClusterMeta;
 use crate::error::MetaError;
 use crate::write_limits::WriteLimitsChange;
@@ -11,10 +10,10 @@ pub(super) fn set(
     database: &str,
     name: &str,
     limits: WriteLimitsChange,
-) -> Result<Outcome, MetaError> {
+) -> Result<(), MetaError> {
     let policy = policy_mut(meta, database, name)?;
     policy.write_limits = policy.write_limits.with(limits);
-    Ok(Outcome::default())
+    Ok(())
 }
 
 /// Returns whether the policy exists with other limits.
