@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use tidemark_engine::model::{NodeId, ShardGroupId, TIME_MAX};
 
-use super::data::{OwnerState, ShardInfo, ShardOwner};
+use super::data::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner};
 use super::topology::Topology;
 
 const HOUR: i64 = 3_600 * 1_000_000_000;
@@ -143,6 +143,15 @@ pub(crate) fn choose_type_authority(
     }
     let position = group.0.checked_rem(owners.len() as u64)?;
     Some(owners[position as usize])
+}
+
+impl ShardGroupInfo {
+    /// Chooses the field type authority again, among the owners outside `avoided` if there are any.
+    pub(crate) fn move_type_authority(&mut self, avoided: &[NodeId]) {
+        if let Some(next) = choose_type_authority(self.id, &self.shards, avoided) {
+            self.type_authority = next;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -65,6 +65,16 @@ impl ShardGroupInfo {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
+    pub(crate) fn has_replica_on(&self, node: NodeId) -> bool {
+        self.shards.iter().any(|shard| shard.has_replica_on(node))
+    }
+
+    /// Returns the slot for another replica on `node`.
+    pub(crate) fn next_slot(&self, node: NodeId) -> u64 {
+        let next_slots = self.shards.iter().filter_map(|shard| Some(shard.owner(node)?.slot.wrapping_add(1)));
+        next_slots.fold(self.id.0, u64::max)
+    }
+
     /// Returns the shard for a series with the given placement hash.
     #[inline]
     pub fn shard_for(&self, hash: u64) -> &ShardInfo {

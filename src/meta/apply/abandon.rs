@@ -7,8 +7,8 @@ use tidemark_engine::model::{NodeId, ShardId};
 
 use super::access::{data_nodes, for_each_live_group};
 use super::{losses, owners};
-use crate::data::{ClusterMeta, OwnerState, ShardGroupInfo, ShardInfo, ShardOwner};
-use crate::{LossCause, MetaError, Outcome, shard_group};
+use crate::data::{ClusterMeta, OwnerState, ShardInfo, ShardOwner};
+use crate::{LossCause, MetaError, Outcome};
 
 /// Applies [`Command::AbandonNode`](crate::Command::AbandonNode).
 pub(super) fn abandon_node(
@@ -43,22 +43,17 @@ pub(super) fn abandon_node(
         }
         for at in positions {
             last_id += 1;
-            let owner = new_owner(group, successors[(last_id % successors.len() as u64) as usize]);
+            let successor = successors[(last_id % successors.len() as u64) as usize];
+            let owner =
+                ShardOwner { node: successor, slot: group.next_slot(successor), state: OwnerState::Serving };
             group.shards[at] = ShardInfo { id: ShardId(last_id), epoch, owners: vec![owner] };
         }
-        if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority))
-            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[node])
-        {
-            group.type_authority = next;
+        if !group.has_replica_on(group.type_authority) {
+            group.move_type_authority(&[node]);
         }
     });
     meta.last_shard_id = last_id;
     owners::remove_node(meta, node).map(|()| outcome)
-}
-
-fn new_owner(group: &ShardGroupInfo, node: NodeId) -> ShardOwner {
-    let next_slots = group.shards.iter().filter_map(|shard| Some(shard.owner(node)?.slot.wrapping_add(1)));
-    ShardOwner { node, slot: next_slots.fold(group.id.0, u64::max), state: OwnerState::Serving }
 }
 
 #[cfg(test)]

@@ -132,9 +132,8 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::MoveTypeAuthority { group, unreachable } => {
             if let Some(group) = live_group_mut(meta, *group)
                 && unreachable.contains(&group.type_authority)
-                && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, unreachable)
             {
-                group.type_authority = next;
+                group.move_type_authority(unreachable);
             }
         }
         Command::StartDecommission { node } => decommission::start(meta, *node)?,

@@ -6,7 +6,6 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use super::access::live_group_mut;
 use crate::command::OwnerChange;
 use crate::data::{ClusterMeta, OwnerState, ShardOwner};
-use crate::shard_group;
 
 pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) {
     let (epoch, nodes) = (meta.index, meta.placement_nodes());
@@ -15,10 +14,8 @@ pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) {
         let Some(shard) = group.shards.iter_mut().find(|shard| **shard == change.before) else { continue };
         (shard.owners, shard.epoch) = (change.owners.clone(), epoch);
         shard.owners.sort_by_key(|owner| owner.node);
-        if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority))
-            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[])
-        {
-            group.type_authority = next;
+        if !group.has_replica_on(group.type_authority) {
+            group.move_type_authority(&[]);
         }
     }
 }

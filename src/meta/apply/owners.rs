@@ -14,7 +14,6 @@ use super::access::{data_nodes, for_each_live_group, group_of_shard_mut, live_gr
 use crate::command::NewOwner;
 use crate::data::*;
 use crate::error::MetaError;
-use crate::shard_group;
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), MetaError> {
@@ -24,7 +23,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), Meta
     refuse_only_replicas(id, meta.only_replicas_on(id))?;
     let epoch = meta.index;
     for_each_live_group(meta, |_, group| {
-        if !group.shards.iter().any(|shard| shard.has_replica_on(id)) {
+        if !group.has_replica_on(id) {
             return;
         }
         let group = Arc::make_mut(group);
@@ -35,10 +34,8 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), Meta
             leaving.for_each(|owner| owner.state = OwnerState::Serving);
             shard.epoch = epoch;
         }
-        if group.type_authority == id
-            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[id])
-        {
-            group.type_authority = next;
+        if group.type_authority == id {
+            group.move_type_authority(&[id]);
         }
     });
     meta.nodes.retain(|node| node.id != id);
@@ -85,11 +82,8 @@ pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
             shard.epoch = epoch;
         }
         // The node has lost the group's field types too.
-        let is_owner = |id| group.shards.iter().any(|shard| shard.has_replica_on(id));
-        if (group.type_authority == node || !is_owner(group.type_authority))
-            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[node])
-        {
-            group.type_authority = next;
+        if group.type_authority == node || !group.has_replica_on(group.type_authority) {
+            group.move_type_authority(&[node]);
         }
     });
 }
@@ -176,7 +170,7 @@ pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, 
         for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
             (shard.owners, shard.epoch) = (vec![to], epoch);
         }
-        if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority)) {
+        if !group.has_replica_on(group.type_authority) {
             group.type_authority = to.node;
         }
     }

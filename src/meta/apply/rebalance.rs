@@ -9,7 +9,6 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use super::access::live_group_mut;
 use crate::command::ShardMove;
 use crate::data::*;
-use crate::shard_group;
 
 /// Starts `moves`, skipping any that are no longer possible.
 pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) {
@@ -19,9 +18,7 @@ pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) {
             continue;
         }
         let Some(group) = live_group_mut(meta, *group) else { continue };
-        let slots =
-            group.shards.iter().filter_map(|shard| shard.owner(*to)).map(|owner| owner.slot.wrapping_add(1));
-        let slot = slots.fold(group.id.0, u64::max);
+        let slot = group.next_slot(*to);
         let is_possible = |candidate: &&mut ShardInfo| {
             candidate.id == *shard
                 && !candidate.is_moving()
@@ -68,10 +65,8 @@ fn remove_owner(
     }
     shard.owners.retain(|owner| owner.node != node);
     shard.epoch = epoch;
-    if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority))
-        && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[])
-    {
-        group.type_authority = next;
+    if !group.has_replica_on(group.type_authority) {
+        group.move_type_authority(&[]);
     }
 }
 
