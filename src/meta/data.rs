@@ -328,10 +328,15 @@ impl ClusterMeta {
         self.users.iter().any(|user| user.admin)
     }
 
+    /// Returns the retention policies of all databases.
+    #[inline]
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &Arc<RetentionPolicyInfo>> {
+        self.databases.iter().flat_map(|database| &database.retention_policies)
+    }
+
     /// Returns every live shard with its group. A shard is live if its group has not been deleted.
     pub fn live_shards(&self) -> impl Iterator<Item = (&ShardGroupInfo, &ShardInfo)> {
-        let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
-        let groups = policies.flat_map(|policy| policy.live_groups());
+        let groups = self.policies().flat_map(|policy| policy.live_groups());
         groups.flat_map(|group| group.shards.iter().map(move |shard| (&**group, shard)))
     }
 
@@ -345,8 +350,7 @@ impl ClusterMeta {
 
     #[inline]
     pub fn live_group(&self, id: ShardGroupId) -> Option<&Arc<ShardGroupInfo>> {
-        let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
-        policies.filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
+        self.policies().filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
     }
 
     pub fn last_type_reset(&self, node: NodeId) -> u64 {
@@ -384,8 +388,7 @@ impl ClusterMeta {
 
     /// Returns the live shards that `node` owns and of which no other node has a copy.
     pub(crate) fn only_replicas_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
-        let shards = self.shards_on(node).map(|(_, shard, _)| shard);
-        shards.filter(move |shard| !shard.has_copy_besides(node)).map(|shard| shard.id)
+        self.live_shards().filter(move |(_, shard)| shard.is_only_on(node)).map(|(_, shard)| shard.id)
     }
 
     /// Like `only_replicas_on`, but without the server's own statistics. Those have

@@ -86,13 +86,13 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::CreateDatabase { name, spec, autocreate } => {
             return create_database(meta, name, spec.as_ref(), *autocreate);
         }
-        Command::Drop { target, .. } => match target {
-            DropTarget::Database { name } => return Ok(drop_database(meta, name)),
-            DropTarget::RetentionPolicy { database, name } => {
-                return drop_retention_policy(meta, database, name);
-            }
-            DropTarget::Shard { id, now } => return Ok(drop_shard(meta, *id, *now)),
-        },
+        Command::Drop { target, .. } => {
+            return Ok(match target {
+                DropTarget::Database { name } => drop_database(meta, name),
+                DropTarget::RetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
+                DropTarget::Shard { id, now } => drop_shard(meta, *id, *now),
+            });
+        }
         Command::DropDatabase { name } => return Ok(drop_database(meta, name)),
         Command::CreateRetentionPolicy { database, spec, make_default } => {
             create_retention_policy(meta, database, spec, *make_default)?
@@ -120,7 +120,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::Rename { plan } => check_name(&plan.to).and_then(|()| rename::rename(meta, plan))?,
         Command::DropRetentionPolicy { database, name } => {
-            return drop_retention_policy(meta, database, name);
+            return Ok(drop_retention_policy(meta, database, name));
         }
         Command::CreateShardGroup { .. }
         | Command::CreateShardGroupWithRange { .. }
@@ -282,29 +282,21 @@ fn create_database(
     check_name(name)?;
     if let Some(spec) = spec {
         check_policy_duration(spec.duration)?;
-        check_name_or_empty(&spec.name)?;
         let policy = new_policy(meta, spec);
+        check_name(&policy.name)?;
         check_policy(&policy)?;
         if let Some(database) = meta.database(name)
             && !database.retention_policies.is_empty()
         {
-            let is_same = database
-                .retention_policies
-                .iter()
-                .find(|existing| existing.name == policy.name)
-                .is_some_and(|existing| spec_matches(spec, existing));
+            let is_same = database.retention_policy(&policy.name).is_some_and(|it| spec_matches(spec, it));
             if !is_same || database.default_retention_policy != policy.name {
                 return Err(MetaError::RetentionPolicyConflict);
             }
             return Ok(Outcome { id: database.id.0, ..Outcome::default() });
         }
     }
-    if let Some(database) = meta.database(name)
-        && spec.is_none()
-    {
-        return Ok(Outcome { id: database.id.0, ..Outcome::default() });
-    }
     let id = match meta.database(name) {
+        Some(database) if spec.is_none() => return Ok(Outcome { id: database.id.0, ..Outcome::default() }),
         Some(database) => database.id,
         None => {
             let id = DatabaseId(next_id(meta));
@@ -370,13 +362,10 @@ fn record_continuous_query_runs<'a>(
         if !exists {
             continue;
         }
-        let existing = meta.continuous_query_runs.iter_mut();
-        match existing
-            .into_iter()
-            .find(|existing| existing.database == run.database && existing.name == run.name)
-        {
+        let recorded = &mut meta.continuous_query_runs;
+        match recorded.iter_mut().find(|it| it.database == run.database && it.name == run.name) {
             Some(existing) => existing.clone_from(run),
-            None => meta.continuous_query_runs.push(run.clone()),
+            None => recorded.push(run.clone()),
         }
     }
 }
@@ -394,9 +383,7 @@ fn create_retention_policy(
     let Some(existing) = meta.database(database) else {
         return Err(MetaError::DatabaseNotFound(database.to_owned()));
     };
-    if let Some(existing_policy) =
-        existing.retention_policies.iter().find(|existing| existing.name == policy.name)
-    {
+    if let Some(existing_policy) = existing.retention_policy(&policy.name) {
         if existing_policy.replica_n != policy.replica_n
             || existing_policy.duration != policy.duration
             || existing_policy.shard_group_duration != policy.shard_group_duration
@@ -448,19 +435,16 @@ fn alter_retention_policy(
     Ok(())
 }
 
-fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Result<Outcome, MetaError> {
-    if meta.database(database).is_none() {
-        return Ok(Outcome::default());
-    }
-    let database = database_mut(meta, database)?;
+fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Outcome {
+    let Ok(database) = database_mut(meta, database) else { return Outcome::default() };
     let Some(at) = database.retention_policies.iter().position(|policy| policy.name == name) else {
-        return Ok(Outcome::default());
+        return Outcome::default();
     };
     let policy = database.retention_policies.remove(at);
     if database.default_retention_policy == name {
         database.default_retention_policy.clear();
     }
-    Ok(Outcome { id: policy.id.0, dropped_shards: live_shard_ids(&policy) })
+    Outcome { id: policy.id.0, dropped_shards: live_shard_ids(&policy) }
 }
 
 fn delete_shard_group(meta: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
@@ -623,15 +607,11 @@ fn check_policy(policy: &RetentionPolicyInfo) -> Result<(), MetaError> {
 }
 
 fn check_name(name: &str) -> Result<(), MetaError> {
-    if name.is_empty() { Err(MetaError::InvalidName) } else { check_name_or_empty(name) }
-}
-
-fn check_name_or_empty(name: &str) -> Result<(), MetaError> {
     if name.len() > NAME_BYTES_MAX {
         return Err(MetaError::NameTooLong);
     }
     let printable = name.chars().all(|c| !c.is_control() && (c == ' ' || !c.is_whitespace()));
-    if !printable || name == "." || name == ".." || name.contains(['/', '\\']) {
+    if !printable || matches!(name, "" | "." | "..") || name.contains(['/', '\\']) {
         return Err(MetaError::InvalidName);
     }
     Ok(())

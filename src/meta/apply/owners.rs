@@ -17,9 +17,7 @@ use crate::error::MetaError;
 
 /// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), MetaError> {
-    if meta.node(id).is_none() {
-        return Err(MetaError::NodeNotFound);
-    }
+    meta.node(id).ok_or(MetaError::NodeNotFound)?;
     refuse_only_replicas(id, meta.only_replicas_on(id))?;
     let epoch = meta.index;
     for_each_live_group(meta, |_, group| {
@@ -92,7 +90,7 @@ pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
 /// lowest id.
 pub(super) fn plan_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> Vec<NewOwner> {
     let (nodes, mut planned) = (data_nodes(meta), Vec::new());
-    for policy in meta.databases.iter().flat_map(|database| &database.retention_policies) {
+    for policy in meta.policies() {
         let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
         for group in policy.live_groups().filter(|group| is_under_replicated(group, replicas)) {
             let mut count_and_next_slot: BTreeMap<NodeId, (usize, u64)> =
@@ -148,14 +146,11 @@ pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) {
 /// Returns whether any shard can be given another owner that it needs.
 pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
     let nodes = data_nodes(meta);
-    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-    policies.into_iter().any(|policy| {
+    meta.policies().any(|policy| {
         let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
-        policy.live_groups().filter(|group| is_under_replicated(group, replicas)).any(|group| {
-            let under_replicated = group.shards.iter().filter(|shard| shard.owners.len() < replicas);
-            under_replicated.into_iter().any(|shard| {
-                nodes.iter().any(|node| !unreachable.contains(node) && !shard.has_replica_on(*node))
-            })
+        policy.live_groups().flat_map(|group| &group.shards).any(|shard| {
+            shard.owners.len() < replicas
+                && nodes.iter().any(|node| !unreachable.contains(node) && !shard.has_replica_on(*node))
         })
     })
 }

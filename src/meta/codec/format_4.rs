@@ -126,8 +126,7 @@ impl BinaryCodec for RunProgress {
 }
 
 fn write_limits(meta: &ClusterMeta) -> Vec<(RetentionPolicyId, WriteLimits)> {
-    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-    policies.map(|policy| (policy.id, policy.write_limits)).filter(|(_, limits)| limits.is_set()).collect()
+    meta.policies().filter(|it| it.write_limits.is_set()).map(|it| (it.id, it.write_limits)).collect()
 }
 
 impl Additions {
@@ -139,8 +138,7 @@ impl Additions {
     }
 
     pub(super) fn of(meta: &ClusterMeta) -> Self {
-        let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
-        let groups = policies.flat_map(|policy| policy.shard_groups.iter());
+        let groups = meta.policies().flat_map(|policy| policy.shard_groups.iter());
         let last_deletes = groups.map(|group| (group.id, group.last_delete));
         let queries = meta.databases.iter().flat_map(|database| &database.continuous_queries);
         Self {
