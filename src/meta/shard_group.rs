@@ -127,6 +127,15 @@ pub(crate) fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> 
     placement.into_iter().map(|nodes| nodes.into_iter().map(&mut owner).collect()).collect()
 }
 
+/// Returns the nodes that own any of `shards`, sorted by id.
+pub(crate) fn owner_nodes<'a>(shards: impl Iterator<Item = &'a ShardInfo>) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes.shrink_to_fit();
+    nodes
+}
+
 /// Chooses a group's field type authority, the node that assigns the types of new fields. The role rotates
 /// among the owners by group id, preferring reachable ones.
 pub(crate) fn choose_type_authority(
@@ -134,10 +143,7 @@ pub(crate) fn choose_type_authority(
     shards: &[ShardInfo],
     unreachable: &[NodeId],
 ) -> Option<NodeId> {
-    let mut owners: Vec<NodeId> =
-        shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
-    owners.sort_unstable();
-    owners.dedup();
+    let mut owners = owner_nodes(shards.iter());
     if owners.iter().any(|owner| !unreachable.contains(owner)) {
         owners.retain(|owner| !unreachable.contains(owner));
     }

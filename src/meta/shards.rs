@@ -89,6 +89,10 @@ impl ShardInfo {
         (owners > 1).then(|| self.owners[(self.id.0 % owners) as usize].node)
     }
 
+    pub(crate) fn sort_owners(&mut self) {
+        self.owners.sort_by_key(|owner| owner.node);
+    }
+
     /// Returns the owner entry of `node`, if it owns the shard.
     #[inline]
     pub fn owner(&self, node: NodeId) -> Option<&ShardOwner> {

@@ -42,8 +42,10 @@ impl Topology {
 
     pub(crate) fn set_zone(&mut self, node: NodeId, zone: &str) {
         self.zones.retain(|(other, _)| *other != node);
-        self.zones.extend((!zone.is_empty()).then(|| (node, zone.to_owned())));
-        self.zones.sort();
+        if !zone.is_empty() {
+            let at = self.zones.partition_point(|(other, _)| *other < node);
+            self.zones.insert(at, (node, zone.to_owned()));
+        }
     }
 
     pub(crate) fn remove_node(&mut self, node: NodeId) {

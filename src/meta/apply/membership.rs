@@ -12,6 +12,14 @@ use crate::loss::LossCause;
 /// How many superseded incarnations are kept for each node. An older process still fences itself.
 const SUPERSEDED_MAX: usize = 8;
 
+/// Adds `node`, or replaces the one with its id.
+pub(super) fn set_node(meta: &mut ClusterMeta, node: NodeInfo) {
+    meta.last_id = meta.last_id.max(node.id.0);
+    meta.nodes.retain(|existing| existing.id != node.id);
+    meta.nodes.push(node);
+    meta.nodes.sort_by_key(|node| node.id);
+}
+
 /// Adds a node or updates an existing one, and returns its id. `token` identifies the node across retries and
 /// restarts, `member` is its Raft member id, and `version` is the release that it runs.
 pub(super) fn join(
@@ -33,10 +41,7 @@ pub(super) fn join(
         None if is_id_in_use || meta.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
         None => node.id,
     };
-    meta.last_id = meta.last_id.max(id.0);
-    meta.nodes.retain(|existing| existing.id != id);
-    meta.nodes.push(NodeInfo { id, ..node.clone() });
-    meta.nodes.sort_by_key(|node| node.id);
+    set_node(meta, NodeInfo { id, ..node.clone() });
     meta.members.retain(|info| info.node != id);
     meta.members.push(MemberInfo {
         node: id,

@@ -18,9 +18,9 @@ mod rename;
 mod type_resets;
 mod write_limits;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_influxql::NAME_BYTES_MAX;
 
@@ -64,12 +64,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 is_data: *is_data,
                 cores: *cores,
             };
-            match meta.nodes.iter_mut().find(|existing| existing.id == *id) {
-                Some(existing) => *existing = node,
-                None => meta.nodes.push(node),
-            }
-            meta.nodes.sort_by_key(|node| node.id);
-            meta.last_id = meta.last_id.max(id.0);
+            membership::set_node(meta, node);
             return Ok(Outcome { id: id.0, ..Outcome::default() });
         }
         Command::Join { node, token, member, version } => {
@@ -545,9 +540,10 @@ fn raise_last_delete(meta: &mut ClusterMeta, version: Version, target: &DeleteTa
     if meta.nodes.len() < 2 || !target.removes_rows() {
         return;
     }
-    let overlapped: BTreeSet<ShardGroupId> = target.groups(meta).map(|(_, group)| group.id).collect();
+    let behind = target.groups(meta).filter(|(_, group)| group.last_delete < version);
+    let behind: HashSet<ShardGroupId> = behind.map(|(_, group)| group.id).collect();
     for_each_live_group(meta, |_, group| {
-        if overlapped.contains(&group.id) && group.last_delete < version {
+        if behind.contains(&group.id) {
             Arc::make_mut(group).last_delete = version;
         }
     });
@@ -555,9 +551,7 @@ fn raise_last_delete(meta: &mut ClusterMeta, version: Version, target: &DeleteTa
 
 /// Returns the nodes that own a shard that the delete may affect.
 fn affected_nodes(meta: &ClusterMeta, target: &DeleteTarget) -> Vec<NodeId> {
-    let shards = target.groups(meta).flat_map(|(_, group)| &group.shards);
-    let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
-    nodes.into_iter().collect()
+    shard_group::owner_nodes(target.groups(meta).flat_map(|(_, group)| &group.shards))
 }
 
 /// Builds a retention policy from `spec`. The caller assigns its id.

@@ -13,7 +13,7 @@ pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) {
         let Some(group) = live_group_mut(meta, change.group) else { continue };
         let Some(shard) = group.shards.iter_mut().find(|shard| **shard == change.before) else { continue };
         (shard.owners, shard.epoch) = (change.owners.clone(), epoch);
-        shard.owners.sort_by_key(|owner| owner.node);
+        shard.sort_owners();
         if !group.has_replica_on(group.type_authority) {
             group.move_type_authority(&[]);
         }

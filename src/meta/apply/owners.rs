@@ -93,8 +93,8 @@ pub(super) fn plan_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> Vec<New
     for policy in meta.policies() {
         let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
         for group in policy.live_groups().filter(|group| is_under_replicated(group, replicas)) {
-            let mut count_and_next_slot: BTreeMap<NodeId, (usize, u64)> =
-                nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
+            let mut count_and_next_slot = BTreeMap::<NodeId, (usize, u64)>::new();
+            count_and_next_slot.extend(nodes.iter().map(|node| (*node, (0, group.id.0))));
             for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
                 let (count, next_slot) = count_and_next_slot.entry(owner.node).or_default();
                 *count += 1;
@@ -137,7 +137,7 @@ pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) {
             let shard = &mut Arc::make_mut(group).shards[at];
             let state = OwnerState::Joining;
             shard.owners.extend(added.iter().map(|new| ShardOwner { node: new.node, slot: new.slot, state }));
-            shard.owners.sort_by_key(|owner| owner.node);
+            shard.sort_owners();
             shard.epoch = epoch;
         }
     });

@@ -29,7 +29,7 @@ pub(crate) fn move_shards(meta: &mut ClusterMeta, moves: &[ShardMove]) {
         let leaving = shard.owners.iter_mut().filter(|owner| owner.node == *from);
         leaving.for_each(|owner| owner.state = OwnerState::Leaving);
         shard.owners.push(ShardOwner { node: *to, slot, state: OwnerState::Joining });
-        shard.owners.sort_by_key(|owner| owner.node);
+        shard.sort_owners();
         shard.epoch = epoch;
     }
 }

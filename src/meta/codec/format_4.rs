@@ -1,8 +1,8 @@
 //! The section that format 4 appends to the metadata of format 3, and the arguments of its commands.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hashbrown::HashMap;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
@@ -168,8 +168,8 @@ impl Additions {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
         meta.recoveries = Arc::new(self.tail.recoveries);
-        meta.unconfirmed_types = Arc::new(self.tail.unconfirmed_types.into_iter().collect());
-        meta.last_type_resets = self.tail.last_type_resets.into_iter().collect();
+        Arc::make_mut(&mut meta.unconfirmed_types).extend(self.tail.unconfirmed_types);
+        meta.last_type_resets.extend(self.tail.last_type_resets);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }
@@ -180,10 +180,10 @@ impl Additions {
         for (query, created_at) in queries.zip(self.tail.creation_times) {
             query.created_at = created_at;
         }
-        let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
+        let last_deletes: HashMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
         let policies =
             meta.databases.iter_mut().flat_map(|database| &mut Arc::make_mut(database).retention_policies);
-        let write_limits = BTreeMap::from_iter(self.tail.write_limits);
+        let write_limits: HashMap<_, _> = self.tail.write_limits.into_iter().collect();
         for policy in policies.map(Arc::make_mut) {
             policy.write_limits = write_limits.get(&policy.id).copied().unwrap_or_default();
             let groups = &mut policy.shard_groups;

@@ -6,8 +6,7 @@
 mod format_2;
 mod format_4;
 
-use std::collections::BTreeSet;
-
+use hashbrown::HashSet;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec, take_byte};
 use tidemark_engine::{binary_enum, binary_struct};
@@ -48,7 +47,7 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     }
     // This format has no creation times, so a query that has not run gets its starting point as progress.
     let runs = &mut meta.continuous_query_runs;
-    let recorded = BTreeSet::from_iter(runs.iter().map(|run| (run.database, run.name.clone())));
+    let recorded: HashSet<_> = runs.iter().map(|run| (run.database, run.name.clone())).collect();
     for database in &meta.databases {
         let starts = database.continuous_queries.iter().filter_map(|query| {
             Some(ContinuousQueryRun {
