@@ -29,7 +29,7 @@ pub(super) fn abandon_node(
     losses::report_node(meta, node, LossCause::RemovedNode, now);
 
     let (epoch, mut last_id, mut outcome) = (meta.index, meta.last_shard_id, Outcome::default());
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         let positions =
             Vec::from_iter((0..group.shards.len()).filter(|at| group.shards[*at].is_only_on(node)));
         if positions.is_empty() {

@@ -57,17 +57,14 @@ pub(super) fn group_of_shard_mut(meta: &mut ClusterMeta, shard: ShardId) -> Opti
     live_group_mut(meta, id)
 }
 
-/// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
-pub(super) fn for_each_live_group(
-    meta: &mut ClusterMeta,
-    mut visit: impl FnMut(u32, &mut Arc<ShardGroupInfo>),
-) {
+/// Calls `visit` with each live shard group. Copies only the policies that change.
+pub(super) fn for_each_live_group(meta: &mut ClusterMeta, mut visit: impl FnMut(&mut Arc<ShardGroupInfo>)) {
     for database in &mut meta.databases {
         for at in 0..database.retention_policies.len() {
             let policy = Arc::clone(&database.retention_policies[at]);
             for before in policy.live_groups() {
                 let mut group = Arc::clone(before);
-                visit(policy.replica_n, &mut group);
+                visit(&mut group);
                 if !Arc::ptr_eq(&group, before) {
                     let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
                     policy.shard_groups.insert(group);

@@ -542,7 +542,7 @@ fn raise_last_delete(meta: &mut ClusterMeta, version: Version, target: &DeleteTa
     }
     let behind = target.groups(meta).filter(|(_, group)| group.last_delete < version);
     let behind: HashSet<ShardGroupId> = behind.map(|(_, group)| group.id).collect();
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         if behind.contains(&group.id) {
             Arc::make_mut(group).last_delete = version;
         }

@@ -20,7 +20,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<(), Meta
     meta.node(id).ok_or(MetaError::NodeNotFound)?;
     refuse_only_replicas(id, meta.only_replicas_on(id))?;
     let epoch = meta.index;
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         if !group.has_replica_on(id) {
             return;
         }
@@ -65,7 +65,7 @@ pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     // replay as they ran, and at level 0 they removed such an owner.
     let removes_leaving_owner = meta.feature_level < OPERATIONS_LEVEL;
     let can_copy = |shard: &ShardInfo| shard.has_replica_on(node) && shard.has_copy_besides(node);
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         if !group.shards.iter().any(can_copy) {
             return;
         }
@@ -131,7 +131,7 @@ pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) {
     for owner in planned.iter().filter(|owner| meta.node(owner.node).is_some()) {
         by_shard.entry((owner.shard, owner.epoch)).or_default().push(*owner);
     }
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         for at in 0..group.shards.len() {
             let Some(added) = by_shard.get(&(group.shards[at].id, group.shards[at].epoch)) else { continue };
             let shard = &mut Arc::make_mut(group).shards[at];
@@ -274,7 +274,7 @@ pub(crate) mod tests {
         use OwnerState::{Joining, Leaving, Serving};
 
         let mut meta = cluster(2);
-        for_each_live_group(&mut meta, |_, group| {
+        for_each_live_group(&mut meta, |group| {
             Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.owners[0].state = Leaving);
         });
         let mut emptied = meta.clone();
@@ -291,7 +291,7 @@ pub(crate) mod tests {
         let check = |level: u32, expected: &[(u64, OwnerState)]| {
             let mut meta = cluster(2);
             meta.feature_level = level;
-            for_each_live_group(&mut meta, |_, group| {
+            for_each_live_group(&mut meta, |group| {
                 Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.owners[0].state = Leaving);
             });
             restart_copies(&mut meta, NodeId(1));

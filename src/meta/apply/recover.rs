@@ -82,7 +82,7 @@ fn report_lost_shards(meta: &mut ClusterMeta, staying: &[NodeId], now: i64) {
 
 /// Lets the joining owners of lost shards serve. They have the latest writes, and may have a complete copy.
 fn promote_partial_replicas(meta: &mut ClusterMeta, staying: &[NodeId]) {
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         for shard in Arc::make_mut(group).shards.iter_mut().filter(|shard| is_lost(shard, staying)) {
             let owners = shard.owners.iter_mut().filter(|owner| staying.contains(&owner.node));
             owners.for_each(|owner| owner.state = OwnerState::Serving);

@@ -81,7 +81,7 @@ pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
     let database =
         meta.removals.iter().find(|removal| removal.version == version).map(|it| it.database.clone());
     let (before, database) = (meta.clone(), database.unwrap_or_default());
-    for_each_live_group(meta, |_, group| {
+    for_each_live_group(meta, |group| {
         if group.last_delete == version {
             let previous =
                 before.removals.iter().rfind(|removal| removal.is_delete_in(&before, &database, group));
