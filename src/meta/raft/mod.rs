@@ -239,9 +239,7 @@ impl MetaStore {
     /// Stops acting as `member` because its log was rolled back, unless that is known already. The node must
     /// then register its [`successor`](Self::successor).
     pub async fn report_rollback(&self, member: u64) {
-        let (reply, done) = flume::bounded(1);
-        let _ = self.inbox.send(Input::RolledBack { member, reply });
-        let _ = done.recv_async().await;
+        self.request(|reply| Input::RolledBack { member, reply }).await;
     }
 
     /// Returns the member id that replaces a rolled-back one once it is registered.
@@ -293,8 +291,7 @@ impl MetaStore {
     /// that places shards is planned here, and logged with its result.
     pub async fn propose(&self, command: Command) -> ProposalResult {
         if command.feature_level() > self.current().feature_level {
-            let error = MetaError::UpgradeIncomplete;
-            return ProposalResult { outcome: Err(error.clone()), ..ProposalResult::unavailable(error) };
+            return ProposalResult { outcome: Err(MetaError::UpgradeIncomplete), index: 0 };
         }
         for _ in 0..=REPLANS_MAX {
             let groups_ahead = Rc::strong_count(&self.shared.placements) as u64 - 1;
@@ -311,10 +308,16 @@ impl MetaStore {
     }
 
     async fn commit(&self, command: Command) -> ProposalResult {
-        let (reply, result) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Propose { command, reply });
+        let result = self.request(|reply| Input::Propose { command, reply }).await;
         // The driver always replies unless it has stopped.
-        result.recv_async().await.unwrap_or_else(|_| ProposalResult::unavailable("closed"))
+        result.unwrap_or_else(|| ProposalResult::unavailable("closed"))
+    }
+
+    /// Sends a request to the driver. Returns its reply, or `None` if it drops the request.
+    async fn request<T>(&self, input: impl FnOnce(flume::Sender<T>) -> Input) -> Option<T> {
+        let (reply, result) = flume::bounded(1);
+        let _ = self.inbox.send(input(reply));
+        result.recv_async().await.ok()
     }
 
     /// Waits briefly until the other nodes have applied `index`. `applied_index` is an earlier index that all
@@ -358,9 +361,7 @@ impl MetaStore {
         if self.leader() != Leader::Local {
             return None;
         }
-        let (reply, index) = flume::bounded(1);
-        let _ = self.inbox.send(Input::ReadIndex(reply));
-        self.shared.runtime.timeout(CONFIRM_TIMEOUT, index.recv_async()).await?.ok()
+        self.shared.runtime.timeout(CONFIRM_TIMEOUT, self.request(Input::ReadIndex)).await?
     }
 
     /// Handles an RPC from another member and returns the response body.
@@ -383,9 +384,8 @@ impl MetaStore {
             RaftRpc::LeaseReport => binary::encode(&self.lease_report()),
             RaftRpc::Survey => {
                 let Ok(last_applied) = binary::decode_prefix(&body) else { return Vec::new() };
-                let (reply, status) = flume::bounded(1);
-                let _ = self.inbox.send(Input::Survey { last_applied, reply });
-                status.recv_async().await.map_or(Vec::new(), |status| binary::encode(&status))
+                let status = self.request(|reply| Input::Survey { last_applied, reply }).await;
+                status.map_or(Vec::new(), |status| binary::encode(&status))
             }
             RaftRpc::ReadIndex => {
                 self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))
@@ -410,9 +410,7 @@ impl MetaStore {
 
     /// Transfers leadership if this node is the leader, then stops the driver.
     pub async fn close(&self) -> Result<()> {
-        let (reply, result) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Stop(reply));
-        result.recv_async().await.unwrap_or(Ok(()))
+        self.request(Input::Stop).await.unwrap_or(Ok(()))
     }
 }
 

@@ -38,9 +38,8 @@ impl MetaStore {
     /// If no peer responds and the node was about to promote others, they may have become voters since. It
     /// then keeps asking in the background, and does not elect itself until one responds.
     pub async fn is_only_voter_behind_peer(&self, timeout: Duration) -> bool {
-        let (reply, local) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Survey { last_applied: NO_ENTRIES, reply });
-        let Ok(local) = local.recv_async().await else { return false };
+        let local = self.request(|reply| Input::Survey { last_applied: NO_ENTRIES, reply }).await;
+        let Some(local) = local else { return false };
         let [voters] = &local.quorums[..] else { return false };
         let [(member, node)] = voters[..] else { return false };
         if member != local.member || local.is_leader {
