@@ -73,14 +73,11 @@ pub(crate) fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed>
 }
 
 pub(crate) fn encode_hard_state(out: &mut Vec<u8>, state: &HardState) {
-    state.term.put(out);
-    state.vote.put(out);
-    state.commit.put(out);
+    (state.term, state.vote, state.commit).put(out);
 }
 
 pub(crate) fn decode_hard_state(bytes: &mut &[u8]) -> Result<HardState, Malformed> {
-    let (term, vote, commit) =
-        (BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?);
+    let (term, vote, commit) = BinaryCodec::take(bytes)?;
     Ok(HardState { term, vote, commit, ..HardState::default() })
 }
 

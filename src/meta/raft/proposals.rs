@@ -113,14 +113,11 @@ impl Proposals {
     /// Fails the proposals that have timed out.
     pub(crate) fn expire(&mut self, now_ns: u64) {
         let oldest_ns = now_ns.saturating_sub(PROPOSAL_TIMEOUT.as_nanos() as u64);
-        self.pending.retain(|_, pending| {
-            if pending.since_ns < oldest_ns {
-                let reason = "timed out waiting for the Raft leader; the command may still be applied. If a \
-                              majority of the voters is lost for good, see `tidemarkd cluster recover`";
-                let _ = pending.reply.send(ProposalResult::unavailable(reason));
-            }
-            pending.since_ns >= oldest_ns
-        });
+        for (_, pending) in self.pending.extract_if(.., |_, pending| pending.since_ns < oldest_ns) {
+            let reason = "timed out waiting for the Raft leader; the command may still be applied. If a \
+                          majority of the voters is lost for good, see `tidemarkd cluster recover`";
+            let _ = pending.reply.send(ProposalResult::unavailable(reason));
+        }
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error) {

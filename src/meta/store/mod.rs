@@ -8,11 +8,11 @@ pub mod offline;
 pub mod recover;
 
 use ::raft::eraftpb::{ConfState, Entry, EntryType, HardState};
+use tidemark_engine::Error;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::{Error, binary_struct};
 
 use super::apply::apply;
 use super::codec;
@@ -94,18 +94,6 @@ impl SnapshotState {
     }
 }
 
-/// The header of a snapshot record.
-struct SnapshotHeader {
-    raft_id: u64,
-    index: u64,
-    term: u64,
-    /// Index and term of the entry before the first retained log entry.
-    prev_log_index: u64,
-    prev_log_term: u64,
-}
-
-binary_struct!(SnapshotHeader { raft_id, index, term, prev_log_index, prev_log_term });
-
 /// How to initialize a meta store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartMode {
@@ -176,10 +164,9 @@ impl<D: Disk> Store<D> {
         hard_state: &HardState,
         entries: &[Entry],
     ) -> Result<(), Error> {
-        let SnapshotState { raft_id, index, term, .. } = *state;
         let mut record = vec![KIND_SNAPSHOT];
-        SnapshotHeader { raft_id, index, term, prev_log_index: log_base.0, prev_log_term: log_base.1 }
-            .put(&mut record);
+        (state.raft_id, state.index, state.term).put(&mut record);
+        log_base.put(&mut record);
         encode_configuration(&mut record, &state.conf_state);
         record.extend_from_slice(&state.state_machine.to_bytes());
         self.journal.rewrite(&[&record, &entries_record(hard_state, entries)]).await?;
@@ -229,8 +216,8 @@ impl ReplayState {
             }
             (KIND_META, false) => self.legacy_meta = codec::decode_meta(rest)?,
             (KIND_SNAPSHOT, _) => {
-                let SnapshotHeader { raft_id, index, term, prev_log_index, prev_log_term } =
-                    BinaryCodec::take(&mut rest)?;
+                let (raft_id, index, term) = BinaryCodec::take(&mut rest)?;
+                let (prev_log_index, prev_log_term) = BinaryCodec::take(&mut rest)?;
                 let conf_state = decode_configuration(&mut rest)?;
                 let state_machine = StateMachine::from_bytes(rest)?;
                 self.log = Log::after(prev_log_index, prev_log_term, conf_state.clone());

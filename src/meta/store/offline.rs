@@ -10,6 +10,7 @@ use tidemark_engine::model::binary::{self, Malformed};
 
 use super::{ReplayState, SnapshotState};
 use crate::ClusterMeta;
+use crate::raft::log::Log;
 use crate::raft::state_machine::Proposal;
 
 /// The readable contents of a metadata journal.
@@ -33,10 +34,12 @@ pub async fn read_up_to<D: Disk>(disk: D, dir: &str, last_index: u64) -> Offline
     result.error = replay_journal(disk, dir, &mut replayed, &mut result.report).await.err();
     result.meta = match replayed.state.take() {
         None => Arc::new(replayed.legacy_meta),
-        Some(state) => apply_committed(state, &replayed, last_index).unwrap_or_else(|(meta, malformed)| {
-            result.error.get_or_insert(corrupted(dir, malformed));
-            meta
-        }),
+        Some(mut state) => {
+            if let Err(malformed) = apply_committed(&mut state, &replayed.log, last_index) {
+                result.error.get_or_insert(corrupted(dir, malformed));
+            }
+            state.state_machine.meta
+        }
     };
     result
 }
@@ -59,26 +62,14 @@ pub(super) async fn replay_journal<D: Disk>(
     Ok(())
 }
 
-/// Applies the committed entries. If one is malformed, the error includes the state just before it.
-fn apply_committed(
-    mut state: SnapshotState,
-    replayed: &ReplayState,
-    last_index: u64,
-) -> Result<Arc<ClusterMeta>, (Arc<ClusterMeta>, Malformed)> {
-    let commit_index = state.known_commit_index(&replayed.log).min(last_index);
-    let entries = replayed
-        .log
-        .all_entries()
-        .iter()
-        .filter(|entry| (state.index + 1..=commit_index).contains(&entry.index));
-    for entry in entries {
-        if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
-            continue;
-        }
-        match binary::decode_exact::<Proposal>(&entry.data) {
-            Ok(proposal) => _ = state.state_machine.apply_proposal(entry.index, &proposal),
-            Err(malformed) => return Err((state.state_machine.meta, malformed)),
+/// Applies the committed entries. If one is malformed, `state` is left as it was just before it.
+fn apply_committed(state: &mut SnapshotState, log: &Log, last_index: u64) -> Result<(), Malformed> {
+    let committed = state.index + 1..=state.known_commit_index(log).min(last_index);
+    for entry in log.all_entries().iter().filter(|entry| committed.contains(&entry.index)) {
+        if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+            let proposal: Proposal = binary::decode_exact(&entry.data)?;
+            state.state_machine.apply_proposal(entry.index, &proposal);
         }
     }
-    Ok(state.state_machine.meta)
+    Ok(())
 }
