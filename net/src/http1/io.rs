@@ -9,7 +9,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -129,14 +128,14 @@ impl<S: Stream> HyperIo<S> {
 
     /// Returns how many of the next `length` output bytes to skip, because they were already sent as probes
     /// or the client has disconnected. Returns `None` if they must be written normally.
-    fn skip_output(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
+    fn skip_output(&mut self, length: usize) -> Option<usize> {
         if self.is_disconnected() {
-            return Some(length());
+            return Some(length);
         }
         if self.probe_bytes_sent == 0 {
             return None;
         }
-        let count = self.probe_bytes_sent.min(length());
+        let count = self.probe_bytes_sent.min(length);
         self.probe_bytes_sent -= count;
         Some(count)
     }
@@ -218,40 +217,22 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
     }
 }
 
-impl<S: Stream> HyperIo<S> {
-    fn on_write(&self, written: Poll<std::io::Result<usize>>) -> Poll<std::io::Result<usize>> {
-        match (&self.connection, &written) {
-            (Some(connection), Poll::Ready(Ok(count))) => connection.record_write(*count),
-            (Some(connection), Poll::Pending) => connection.record_write_blocked(),
-            (_, Poll::Ready(Err(_))) | (None, _) => {}
-        }
-        written
-    }
-}
-
 impl<S: Stream> hyper::rt::Write for HyperIo<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        let written = match self.skip_output(|| buffer.len()) {
+        let written = match self.skip_output(buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
         };
-        self.on_write(written)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffers: &[IoSlice<'_>],
-    ) -> Poll<std::io::Result<usize>> {
-        let written = match self.skip_output(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
-            Some(count) => Poll::Ready(Ok(count)),
-            None => Pin::new(&mut self.stream).poll_write_vectored(cx, buffers),
-        };
-        self.on_write(written)
+        match (&self.connection, &written) {
+            (Some(connection), Poll::Ready(Ok(count))) => connection.record_write(*count),
+            (Some(connection), Poll::Pending) => connection.record_write_blocked(),
+            (_, Poll::Ready(Err(_))) | (None, _) => {}
+        }
+        written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -285,14 +266,6 @@ impl<S: Stream> hyper::rt::Read for SharedIo<'_, S> {
 impl<S: Stream> hyper::rt::Write for SharedIo<'_, S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut *self.0.borrow_mut()).poll_write(cx, buffer)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffers: &[IoSlice<'_>],
-    ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut *self.0.borrow_mut()).poll_write_vectored(cx, buffers)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {

@@ -4,7 +4,7 @@
 //! connection and the next write fails, while complete requests are still in the receive buffer. Closing the
 //! connection on that error would lose them.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -25,11 +25,11 @@ impl<S: Stream> DrainingStream<S> {
     }
 
     /// Runs a write, flush or close. If it fails, or an earlier one did, reports success with the value of
-    /// `discarded()`.
+    /// `discarded`.
     fn poll_output<T>(
         &mut self,
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
-        discarded: impl FnOnce() -> T,
+        discarded: T,
     ) -> Poll<io::Result<T>> {
         if !self.has_failed {
             match ready!(operation(Pin::new(&mut self.stream))) {
@@ -37,7 +37,7 @@ impl<S: Stream> DrainingStream<S> {
                 Err(_) => self.has_failed = true,
             }
         }
-        Poll::Ready(Ok(discarded()))
+        Poll::Ready(Ok(discarded))
     }
 }
 
@@ -71,23 +71,14 @@ impl<S: Stream> AsyncRead for DrainingStream<S> {
 
 impl<S: Stream> AsyncWrite for DrainingStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_output(|stream| stream.poll_write(cx, buffer), || buffer.len())
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffers: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let length = || buffers.iter().map(|buffer| buffer.len()).sum();
-        self.poll_output(|stream| stream.poll_write_vectored(cx, buffers), length)
+        self.poll_output(|stream| stream.poll_write(cx, buffer), buffer.len())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_output(|stream| stream.poll_flush(cx), || ())
+        self.poll_output(|stream| stream.poll_flush(cx), ())
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_output(|stream| stream.poll_close(cx), || ())
+        self.poll_output(|stream| stream.poll_close(cx), ())
     }
 }
