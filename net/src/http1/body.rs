@@ -127,22 +127,11 @@ impl RequestBody {
         self.connection.is_reading_body.set(true);
         let result = match encoding {
             Encoding::Identity => self.copy_into(&mut buffer).await,
-            Encoding::Gzip => {
-                let mut decoder = MultiGzDecoder::new(buffer);
-                let result = self.inflate_into(&mut decoder).await;
-                let finished = match result {
-                    Ok(is_empty) if is_empty => Ok(()),
-                    Ok(_) => decoder.try_finish().map_err(|error| gzip_error(decoder.get_mut(), error)),
-                    Err(error) => Err(error),
-                };
-                // The buffer is complete only if `finished` is `Ok`.
-                buffer = std::mem::replace(decoder.get_mut(), Buffer::placeholder());
-                finished
-            }
+            Encoding::Gzip => self.inflate_into(&mut buffer).await,
         };
         self.connection.is_reading_body.set(false);
         result?;
-        buffer.into_body()
+        Ok(Body { bytes: buffer.bytes, reservation: buffer.budget.reservation })
     }
 
     async fn next_data(&mut self) -> Result<Option<bytes::Bytes>> {
@@ -169,8 +158,9 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Decompresses the body into the decoder's buffer. Returns whether the body was empty.
-    async fn inflate_into(&mut self, decoder: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
+    /// Decompresses the body into `buffer`. An empty body is valid.
+    async fn inflate_into(&mut self, buffer: &mut Buffer) -> Result<()> {
+        let mut decoder = MultiGzDecoder::new(buffer);
         let mut is_empty = true;
         while let Some(data) = self.next_data().await? {
             for chunk in data.chunks(INFLATE_STEP_BYTES) {
@@ -180,7 +170,10 @@ impl RequestBody {
                 futures_lite::future::yield_now().await;
             }
         }
-        Ok(is_empty)
+        if is_empty {
+            return Ok(());
+        }
+        decoder.try_finish().map_err(|error| gzip_error(decoder.get_mut(), error))
     }
 }
 
@@ -247,8 +240,7 @@ impl BodyBudget {
 /// A buffer that grows only into reserved memory.
 struct Buffer {
     bytes: Vec<u8>,
-    /// `None` in a placeholder buffer.
-    budget: Option<BodyBudget>,
+    budget: BodyBudget,
     /// Why the last `write` failed, kept because the gzip decoder returns only an `io::Error`.
     push_error: Option<Error>,
 }
@@ -256,28 +248,16 @@ struct Buffer {
 impl Buffer {
     fn new(bytes_max: u64, reservation: Reservation) -> Self {
         let bytes = Vec::with_capacity(reservation.bytes() as usize);
-        Self { bytes, budget: Some(BodyBudget { bytes: 0, bytes_max, reservation }), push_error: None }
-    }
-
-    /// Returns an empty buffer to leave in the gzip decoder when the real buffer is moved out.
-    fn placeholder() -> Self {
-        Self { bytes: Vec::new(), budget: None, push_error: None }
+        Self { bytes, budget: BodyBudget { bytes: 0, bytes_max, reservation }, push_error: None }
     }
 
     fn push(&mut self, data: &[u8]) -> Result<()> {
-        let requested = (self.bytes.len() + data.len()) as u64;
-        let budget = self.budget.as_mut().ok_or(Error::PoolFull { requested, limit: 0 })?;
-        budget.charge(data.len())?;
-        if self.bytes.capacity() < requested as usize {
-            self.bytes.reserve_exact(budget.reservation.bytes() as usize - self.bytes.len());
+        self.budget.charge(data.len())?;
+        if self.bytes.capacity() < self.bytes.len() + data.len() {
+            self.bytes.reserve_exact(self.budget.reservation.bytes() as usize - self.bytes.len());
         }
         self.bytes.extend_from_slice(data);
         Ok(())
-    }
-
-    fn into_body(self) -> Result<Body> {
-        let budget = self.budget.ok_or(Error::PoolFull { requested: 0, limit: 0 })?;
-        Ok(Body { bytes: self.bytes, reservation: budget.reservation })
     }
 }
 
