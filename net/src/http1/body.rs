@@ -15,7 +15,7 @@ use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use hyper::body::{Body as _, Incoming};
 
 use super::Cancellation;
-use super::connection::{Connection, UnreadBody};
+use super::connection::Connection;
 use crate::error::{Error, Result};
 use crate::limits::{BODY_STEP_BYTES, INFLATE_STEP_BYTES};
 use crate::pool::Reservation;
@@ -60,7 +60,7 @@ pub struct RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let unread = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
-        self.connection.unread_body.set(unread.map(|incoming| UnreadBody { incoming }));
+        self.connection.unread_body.set(unread);
     }
 }
 

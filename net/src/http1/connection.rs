@@ -46,8 +46,8 @@ pub(super) struct Connection {
     pub head_since_ms: Cell<Option<u64>>,
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
-    /// The part of the last request's body that its handler did not read.
-    pub unread_body: Cell<Option<UnreadBody>>,
+    /// The part of the last request's body that its handler did not read. It precedes the next request.
+    pub unread_body: Cell<Option<Incoming>>,
     /// The handler polled the body, so a client that expects `100 Continue` will send it.
     pub was_body_polled: Cell<bool>,
     /// When the server began to drain (read and discard) a body that the handler did not read. Setting this
@@ -104,8 +104,7 @@ impl Connection {
     }
 
     pub(crate) fn wake(&self) {
-        let waker = self.waker.borrow_mut().take();
-        if let Some(waker) = waker {
+        if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
@@ -120,11 +119,37 @@ impl Connection {
     pub(crate) async fn drain_unread_body(&self, expects_continue: bool) -> bool {
         let Some(rest) = self.unread_body.take() else { return true };
         let is_body_expected = !expects_continue || self.was_body_polled.get();
-        if is_body_expected && rest.drain(self).await {
+        if is_body_expected && self.drain(rest).await {
             return true;
         }
         self.lingering_since_ms.set(Some(self.now_ms()));
         false
+    }
+
+    /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
+    /// remain, or if the client stalls, possibly to wait for the response.
+    async fn drain(&self, mut body: Incoming) -> bool {
+        if body.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
+            return false;
+        }
+        self.draining_since_ms.set(Some(self.now_ms()));
+        let mut bytes = 0;
+        let reached_end = loop {
+            let next = poll_fn(|cx| match self.draining_since_ms.get() {
+                None => Poll::Ready(Err(())),
+                Some(_) => Pin::new(&mut body).poll_frame(cx).map(Ok),
+            });
+            match next.await {
+                Ok(None) => break true,
+                Ok(Some(Ok(frame))) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
+                Ok(Some(Err(_))) | Err(()) => break false,
+            }
+            if bytes > BODY_DRAIN_BYTES_MAX {
+                break false;
+            }
+        };
+        self.draining_since_ms.set(None);
+        reached_end
     }
 
     /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
@@ -178,7 +203,7 @@ impl Connection {
     pub(crate) fn record_read(&self, count: usize) {
         let now_ms = self.now_ms();
         self.last_read_ms.set(now_ms);
-        if self.requests_active.get() == 0 && count > 0 && self.head_since_ms.get().is_none() {
+        if count > 0 && self.awaits_request() {
             self.head_since_ms.set(Some(now_ms));
         }
         self.table.update_stats(|stats| stats.bytes_read += count as u64);
@@ -261,38 +286,5 @@ impl Drop for ActiveRequest {
         self.0.requests_active.set(self.0.requests_active.get() - 1);
         self.0.last_read_ms.set(self.0.now_ms());
         self.0.disconnect_detector.request_ended();
-    }
-}
-
-/// The part of a body that the handler did not read. It must be discarded to reach the next request.
-pub(super) struct UnreadBody {
-    pub incoming: Incoming,
-}
-
-impl UnreadBody {
-    /// Discards the body and returns whether its end was reached. Stops if more than [`BODY_DRAIN_BYTES_MAX`]
-    /// remain, or if the client stalls, possibly to wait for the response.
-    pub(crate) async fn drain(mut self, connection: &Connection) -> bool {
-        if self.incoming.size_hint().lower() > BODY_DRAIN_BYTES_MAX {
-            return false;
-        }
-        connection.draining_since_ms.set(Some(connection.now_ms()));
-        let mut bytes = 0;
-        let reached_end = loop {
-            let next = poll_fn(|cx| match connection.draining_since_ms.get() {
-                None => Poll::Ready(Err(())),
-                Some(_) => Pin::new(&mut self.incoming).poll_frame(cx).map(Ok),
-            });
-            match next.await {
-                Ok(None) => break true,
-                Ok(Some(Ok(frame))) => bytes += frame.data_ref().map_or(0, |data| data.len() as u64),
-                Ok(Some(Err(_))) | Err(()) => break false,
-            }
-            if bytes > BODY_DRAIN_BYTES_MAX {
-                break false;
-            }
-        };
-        connection.draining_since_ms.set(None);
-        reached_end
     }
 }

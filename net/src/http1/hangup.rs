@@ -41,7 +41,7 @@ impl Cancellation {
         if hangup.request_number.get() == self.request_number && hangup.cancellable.get().is_none() {
             hangup.cancellable.set(Some(CancellableRequest {
                 since_ms: self.connection.now_ms(),
-                input: InputState::Unknown,
+                input: InputState::Open,
             }));
             self.connection.wake();
         }
@@ -85,14 +85,11 @@ struct CancellableRequest {
 /// State of the input since the request became cancellable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum InputState {
-    Unknown,
-    /// A read is pending, and wakes the connection when the input ends.
+    /// A pending read wakes the connection when the input ends.
     Open,
     /// The input has ended or the next request has begun, so a read can no longer detect a disconnect. The
     /// socket is instead checked after each call to `DisconnectDetector::tick`, about once per second.
-    Exhausted {
-        is_check_due: bool,
-    },
+    Exhausted { is_check_due: bool },
 }
 
 /// The next step in detecting whether the client has disconnected.
@@ -163,7 +160,7 @@ impl DisconnectDetector {
             return Step::Wait;
         };
         match cancellable.input {
-            InputState::Unknown | InputState::Open => Step::Read,
+            InputState::Open => Step::Read,
             InputState::Exhausted { is_check_due: false } => Step::Wait,
             InputState::Exhausted { is_check_due: true } => {
                 self.set_input(InputState::Exhausted { is_check_due: false });
@@ -178,10 +175,6 @@ impl DisconnectDetector {
                 })
             }
         }
-    }
-
-    pub(crate) fn mark_input_open(&self) {
-        self.set_input(InputState::Open);
     }
 
     /// Records that the current request's input has ended, whether or not another request follows.

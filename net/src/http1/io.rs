@@ -73,7 +73,7 @@ impl<S: Stream> HyperIo<S> {
             match hangup.next_step(|| connection.now_ms()) {
                 Step::Wait => return,
                 Step::Read => match self.peek(cx) {
-                    Poll::Pending => return hangup.mark_input_open(),
+                    Poll::Pending => return,
                     Poll::Ready(()) => {
                         hangup.input_ended();
                         // Poll again, because hyper may be waiting for the peeked byte, and a streamed

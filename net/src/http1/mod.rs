@@ -54,15 +54,9 @@ impl Connections {
     /// Creates an empty set. `clock` returns the time in milliseconds. Memory for long URLs is reserved from
     /// `pool`.
     pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
-        let (next, open, stats, is_stopping) = Default::default();
-        Self(Rc::new(ConnectionTable {
-            clock: Box::new(clock),
-            pool,
-            next_id: next,
-            open_connections: open,
-            stats,
-            is_stopping,
-        }))
+        let (next_id, open_connections, stats, is_stopping) = Default::default();
+        let clock = Box::new(clock);
+        Self(Rc::new(ConnectionTable { clock, pool, next_id, open_connections, stats, is_stopping }))
     }
 
     pub fn open_count(&self) -> usize {

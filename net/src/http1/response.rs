@@ -66,8 +66,8 @@ impl ResponseBody {
             }
             Kind::Full(Some(bytes)) => {
                 let slices = (0..bytes.len()).step_by(GZIP_STEP_BYTES);
-                let slices: Vec<_> =
-                    slices.map(|at| Ok(bytes.slice(at..(at + GZIP_STEP_BYTES).min(bytes.len())))).collect();
+                let slices =
+                    slices.map(move |at| Ok(bytes.slice(at..(at + GZIP_STEP_BYTES).min(bytes.len()))));
                 Kind::Chunks(Box::pin(Gzip::new(Box::pin(futures_lite::stream::iter(slices)), false)))
             }
             Kind::Chunks(chunks) => Kind::Chunks(Box::pin(Gzip::new(chunks, true))),
@@ -109,10 +109,7 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.kind {
-            Kind::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
-            Kind::Chunks(_) => SizeHint::default(),
-        }
+        response_length(self).map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
 
