@@ -227,7 +227,7 @@ impl ClientState {
                     self.wire.write_frame(Header::new(Kind::Credit, stream, total), [&[]; 2]);
                 }
                 Some(ControlFrame::Reset) => {
-                    let canceled = ResetCode::Canceled.number();
+                    let canceled = ResetCode::Canceled as u32;
                     self.wire.write_frame(Header::new(Kind::Reset, stream, canceled), [&[]; 2]);
                 }
                 None => {}

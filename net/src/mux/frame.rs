@@ -21,40 +21,27 @@ pub const HEADER_BYTES: usize = 24;
 /// Small enough that urgent frames do not wait long, and large enough that header overhead is negligible.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// The frame type.
+/// The frame type, with its number on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Opens a stream. The argument is the client's timeout in milliseconds, or 0 for none.
-    Call,
+    Call = 1,
     /// Carries request or response bytes.
-    Data,
+    Data = 2,
     /// Grants response credit. The argument is the cumulative number of bytes allowed, modulo 2^32.
-    Credit,
+    Credit = 3,
     /// Cancels (client) or rejects (server) a call. The argument is the reset code.
-    Reset,
+    Reset = 4,
     /// Requests a PONG that echoes the argument.
-    Ping,
-    Pong,
+    Ping = 5,
+    Pong = 6,
     /// Asks the peer to start no new calls. The argument is the reason.
-    Goaway,
+    Goaway = 7,
     /// An optional frame type from a later protocol version, which is safe to ignore.
-    Ignorable,
+    Ignorable = 0x80,
 }
 
 impl Kind {
-    fn number(self) -> u8 {
-        match self {
-            Self::Call => 1,
-            Self::Data => 2,
-            Self::Credit => 3,
-            Self::Reset => 4,
-            Self::Ping => 5,
-            Self::Pong => 6,
-            Self::Goaway => 7,
-            Self::Ignorable => 0x80,
-        }
-    }
-
     fn from_number(number: u8) -> Option<Self> {
         Some(match number {
             1 => Self::Call,
@@ -105,7 +92,7 @@ impl Header {
         let checksum = payload.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part));
         let start = out.len();
         out.extend_from_slice(&(length as u32).to_le_bytes());
-        out.extend_from_slice(&[self.kind.number(), self.flags]);
+        out.extend_from_slice(&[self.kind as u8, self.flags]);
         out.extend_from_slice(&self.method.to_le_bytes());
         out.extend_from_slice(&self.stream.to_le_bytes());
         out.extend_from_slice(&self.argument.to_le_bytes());

@@ -82,36 +82,26 @@ impl fmt::Display for CloseReason {
 
 impl std::error::Error for CloseReason {}
 
-/// The reason that a call ended without a complete response.
+/// The reason that a call ended without a complete response, with its number on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResetCode {
     /// The client canceled the call, or its deadline passed.
-    Canceled,
+    Canceled = 1,
     /// The server has no memory for the request right now. The call was not started.
-    Busy,
+    Busy = 2,
     /// The server does not know the method. The call was not started.
-    Unsupported,
+    Unsupported = 3,
     /// The server started the call but did not complete the response.
-    Aborted,
+    Aborted = 4,
     /// The request is larger than the server's entire memory pool, so a retry cannot succeed. The call was
     /// not started.
-    TooLarge,
+    TooLarge = 5,
 }
 
 impl ResetCode {
-    pub(crate) fn number(self) -> u32 {
-        match self {
-            Self::Canceled => 1,
-            Self::Busy => 2,
-            Self::Unsupported => 3,
-            Self::Aborted => 4,
-            Self::TooLarge => 5,
-        }
-    }
-
     /// Decodes a reset code. Unknown codes from later protocol versions map to `Aborted`.
     pub(crate) fn from_number(number: u32) -> Self {
         let codes = [Self::Canceled, Self::Busy, Self::Unsupported, Self::TooLarge];
-        codes.into_iter().find(|code| code.number() == number).unwrap_or(Self::Aborted)
+        codes.into_iter().find(|code| *code as u32 == number).unwrap_or(Self::Aborted)
     }
 }

@@ -251,7 +251,7 @@ impl ServerState {
         call.is_scheduled = false;
         let is_ended = match (call.chunks.front(), call.completion) {
             (_, Some(Completion::Reset(code))) => {
-                self.wire.write_frame(Header::new(Kind::Reset, stream, code.number()), [&[]; 2]);
+                self.wire.write_frame(Header::new(Kind::Reset, stream, code as u32), [&[]; 2]);
                 true
             }
             (Some(chunk), end) => {
