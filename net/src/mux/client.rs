@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::connection::FramedConnection;
-use super::flow::{RequestWindow, ResponseWindow, SendQueue, is_urgent};
+use super::flow::{RequestWindow, ResponseWindow, SendQueue, flow_class};
 use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
 use super::{CloseReason, ResetCode};
@@ -83,11 +83,6 @@ pub struct ClientState {
     send_queue: SendQueue,
     /// Streams with a pending control frame.
     pending_control: Vec<u32>,
-}
-
-/// Returns the flow control class of a stream: 0 if it is urgent, 1 otherwise.
-fn flow_class(stream: u32) -> usize {
-    usize::from(!is_urgent(stream))
 }
 
 impl ClientState {

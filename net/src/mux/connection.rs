@@ -110,10 +110,6 @@ impl FramedConnection {
 
     /// Appends a frame to the output. Its payload is the concatenation of the two slices.
     pub(crate) fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
-        if self.sent == self.output.len() {
-            self.output.clear();
-            self.sent = 0;
-        }
         header.encode(payload, &mut self.output);
     }
 

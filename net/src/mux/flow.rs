@@ -47,7 +47,7 @@ impl RequestWindow {
 }
 
 /// Flow control window of one response. Both counters are cumulative byte counts modulo 2^32.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ResponseWindow {
     granted: u32,
     used: u32,
@@ -90,25 +90,22 @@ impl ResponseWindow {
     }
 }
 
-/// Returns whether a stream is urgent. Urgent streams have even IDs.
-pub(crate) fn is_urgent(stream: u32) -> bool {
-    stream.is_multiple_of(2)
+/// Returns the class of a stream: 0 if it is urgent, 1 otherwise. Urgent streams have even IDs.
+pub(crate) fn flow_class(stream: u32) -> usize {
+    stream as usize % 2
 }
 
 /// Round-robin queue of streams with data to send. Urgent streams go first.
 #[derive(Debug, Default)]
-pub(crate) struct SendQueue {
-    urgent: VecDeque<u32>,
-    normal: VecDeque<u32>,
-}
+pub(crate) struct SendQueue([VecDeque<u32>; 2]);
 
 impl SendQueue {
     pub(crate) fn push(&mut self, stream: u32) {
-        if is_urgent(stream) { self.urgent.push_back(stream) } else { self.normal.push_back(stream) }
+        self.0[flow_class(stream)].push_back(stream);
     }
 
     pub(crate) fn pop(&mut self) -> Option<u32> {
-        self.urgent.pop_front().or_else(|| self.normal.pop_front())
+        self.0.iter_mut().find_map(VecDeque::pop_front)
     }
 }
 

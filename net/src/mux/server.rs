@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::client::CALL_HEAD_BYTES;
 use super::connection::FramedConnection;
-use super::flow::{RequestWindow, ResponseWindow, SendQueue, is_urgent};
+use super::flow::{RequestWindow, ResponseWindow, SendQueue, flow_class};
 use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
 use super::{CloseReason, ResetCode};
@@ -22,7 +22,7 @@ pub enum ServerEvent {
     GoAway(CloseReason),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Call {
     size: u32,
     /// Number of request bytes not yet received.
@@ -62,11 +62,6 @@ pub struct ServerState {
     now_ms: u64,
     /// Offset of the request bytes in the last payload. It skips the prefix of a CALL frame.
     payload_offset: usize,
-}
-
-/// Returns the index into `last_stream` and `request_windows`: 0 for an urgent stream, 1 otherwise.
-fn flow_class(stream: u32) -> usize {
-    usize::from(!is_urgent(stream))
 }
 
 impl ServerState {
@@ -144,18 +139,7 @@ impl ServerState {
         }
         let deadline_ms = (argument > 0).then(|| self.now_ms + u64::from(argument));
         let response_window = ResponseWindow::new(window);
-        let (chunks, sent, end, is_scheduled, is_canceled) = Default::default();
-        let call = Call {
-            size,
-            remaining,
-            deadline_ms,
-            chunks,
-            framed_bytes: sent,
-            response_window,
-            completion: end,
-            is_scheduled,
-            is_canceled,
-        };
+        let call = Call { size, remaining, deadline_ms, response_window, ..Call::default() };
         self.calls.insert(stream, call);
         self.payload_offset = CALL_HEAD_BYTES;
         Ok(ServerEvent::Call { stream, method, size })

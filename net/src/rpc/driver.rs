@@ -47,14 +47,9 @@ pub struct Shared<S: ConnectionSide> {
 
 impl<S: ConnectionSide> Shared<S> {
     pub(crate) fn new(side: S, clock: Clock) -> Rc<Self> {
-        let (driver, keepalive_error) = Default::default();
-        Rc::new(Self {
-            side: RefCell::new(side),
-            clock,
-            driver_waker: driver,
-            keepalive_error,
-            is_flushed: Cell::new(true),
-        })
+        let (side, is_flushed) = (RefCell::new(side), Cell::new(true));
+        let (driver_waker, keepalive_error) = Default::default();
+        Rc::new(Self { side, clock, driver_waker, keepalive_error, is_flushed })
     }
 
     pub(crate) fn now_ms(&self) -> u64 {
@@ -75,8 +70,7 @@ impl<S: ConnectionSide> Shared<S> {
     }
 
     fn wake(&self) {
-        let driver = self.driver_waker.borrow_mut().take();
-        if let Some(driver) = driver {
+        if let Some(driver) = self.driver_waker.take() {
             driver.wake();
         }
     }

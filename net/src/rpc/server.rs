@@ -82,15 +82,12 @@ impl ConnectionSide for ServerSide {
                             .end(stream, Some(if can_fit { ResetCode::Busy } else { ResetCode::TooLarge }));
                         continue;
                     };
-                    let mut body = Vec::with_capacity(size);
-                    body.extend_from_slice(self.mux.payload());
-                    self.receiving.insert(stream, IncomingRequest { method, size, body, memory });
-                    self.dispatch_if_complete(stream);
+                    let body = Vec::with_capacity(size);
+                    self.receive(stream, IncomingRequest { method, size, body, memory });
                 }
                 ServerEvent::RequestData { stream } => {
-                    if let Some(request) = self.receiving.get_mut(&stream) {
-                        request.body.extend_from_slice(self.mux.payload());
-                        self.dispatch_if_complete(stream);
+                    if let Some(request) = self.receiving.remove(&stream) {
+                        self.receive(stream, request);
                     }
                 }
                 ServerEvent::Canceled { stream } => self.cancel(stream),
@@ -122,14 +119,14 @@ impl ConnectionSide for ServerSide {
 }
 
 impl ServerSide {
-    fn dispatch_if_complete(&mut self, stream: u32) {
-        if let Some(request) = self.receiving.remove(&stream) {
-            if request.body.len() < request.size {
-                self.receiving.insert(stream, request);
-            } else {
-                self.handlers.insert(stream, HandlerState::default());
-                self.ready.push((stream, request));
-            }
+    /// Adds the last payload to `request`, and dispatches it if it is complete.
+    fn receive(&mut self, stream: u32, mut request: IncomingRequest) {
+        request.body.extend_from_slice(self.mux.payload());
+        if request.body.len() < request.size {
+            self.receiving.insert(stream, request);
+        } else {
+            self.handlers.insert(stream, HandlerState::default());
+            self.ready.push((stream, request));
         }
     }
 
@@ -172,14 +169,9 @@ impl Server {
         let driver_shared = Rc::clone(&shared);
         let driver = drive_connection(Rc::clone(&shared), stream, move || {
             for (stream, request) in driver_shared.with(|side| std::mem::take(&mut side.ready)) {
-                let responder =
-                    Responder { sender: ChunkSender { shared: Rc::clone(&driver_shared), stream } };
-                serve(Request {
-                    method: request.method,
-                    body: request.body,
-                    responder,
-                    memory: request.memory,
-                });
+                let IncomingRequest { method, body, memory, .. } = request;
+                let sender = ChunkSender { shared: Rc::clone(&driver_shared), stream };
+                serve(Request { method, body, responder: Responder { sender }, memory });
             }
         });
         (Self(shared), driver)
