@@ -21,16 +21,12 @@ const PLAIN_HTTP: &[u8] =
 const PEEK_BYTES: usize = 4 << 10;
 
 /// A TLS stream.
-pub struct Tls {
-    stream: TlsStream<BoxStream>,
-    peer: Peer,
-}
+pub struct Tls(TlsStream<BoxStream>);
 
 impl Tls {
     /// Performs the server handshake. A plain HTTP client gets a 400 response. The caller must apply a
     /// timeout.
     pub async fn accept(stream: BoxStream, config: Arc<rustls::ServerConfig>) -> io::Result<Self> {
-        let peer = stream.peer();
         let mut stream = PeekedStream::peek(stream, PEEK_BYTES).await?;
         // An HTTP method starts with a letter, and a TLS handshake does not.
         if stream.peeked().first().is_some_and(u8::is_ascii_uppercase) {
@@ -41,7 +37,7 @@ impl Tls {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "client sent plain HTTP to a TLS port"));
         }
         let stream = TlsAcceptor::from(config).accept(Box::new(stream) as BoxStream).await?;
-        Ok(Self { stream: stream.into(), peer })
+        Ok(Self(stream.into()))
     }
 
     /// Performs the client handshake with the server `name`. The caller must apply a timeout.
@@ -50,21 +46,20 @@ impl Tls {
         config: Arc<rustls::ClientConfig>,
         name: &str,
     ) -> io::Result<Self> {
-        let peer = stream.peer();
         let name = ServerName::try_from(name.to_owned())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let stream = TlsConnector::from(config).connect(name, stream).await?;
-        Ok(Self { stream: stream.into(), peer })
+        Ok(Self(stream.into()))
     }
 }
 
 impl Stream for Tls {
     fn peer(&self) -> Peer {
-        self.peer
+        self.0.get_ref().0.peer()
     }
 
     fn is_broken(&self) -> bool {
-        self.stream.get_ref().0.is_broken()
+        self.0.get_ref().0.is_broken()
     }
 }
 
@@ -74,21 +69,21 @@ impl AsyncRead for Tls {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Tls {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buffer)
+        Pin::new(&mut self.0).poll_write(cx, buffer)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        Pin::new(&mut self.0).poll_flush(cx)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_close(cx)
+        Pin::new(&mut self.0).poll_close(cx)
     }
 }
 
