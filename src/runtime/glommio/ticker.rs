@@ -51,53 +51,37 @@ pub(crate) struct Ticker {
     /// True while the one-shot timer that follows a fully used time slice is pending.
     is_post_slice_timer_armed: Cell<bool>,
     yielder: CpuYielder,
-    /// Whether to yield the CPU even if this core has no disk write in flight.
-    always_yields: bool,
 }
 
 impl Ticker {
     /// Creates the ticker for queries, linked to the ticker for other work.
     pub(crate) fn for_queries(queue: TaskQueueHandle, other_work_ticker: &Rc<Self>) -> Rc<Self> {
-        let linked = Some(Rc::clone(other_work_ticker));
-        let ticker = Self::new(
-            queue,
-            &other_work_ticker.heartbeat,
-            QUERY_TICK,
-            QUERY_TICK_IDLE_MAX,
-            QUERY_YIELD_BACKOFF,
-        );
-        Rc::new(Self { linked, always_yields: true, ..ticker })
+        Self::new(queue, &other_work_ticker.heartbeat, Some(Rc::clone(other_work_ticker)))
     }
 
     /// Creates the ticker for non-query work.
     pub(crate) fn for_other_work(queue: TaskQueueHandle, heartbeat: &Rc<Heartbeat>) -> Rc<Self> {
-        Rc::new(Self::new(queue, heartbeat, TICK, TICK_IDLE_MAX, YIELD_BACKOFF))
+        Self::new(queue, heartbeat, None)
     }
 
-    fn new(
-        queue: TaskQueueHandle,
-        heartbeat: &Rc<Heartbeat>,
-        interval: Duration,
-        idle_max: Duration,
-        backoff: u32,
-    ) -> Self {
-        let (idle, tasks, is_active, generation, is_post_slice_timer_armed) = Default::default();
-        let yielder = CpuYielder::new(backoff);
-        let (linked, heartbeat, always_yields) = (None, Rc::clone(heartbeat), false);
-        Self {
+    fn new(queue: TaskQueueHandle, heartbeat: &Rc<Heartbeat>, linked: Option<Rc<Self>>) -> Rc<Self> {
+        let (interval, idle_max, backoff) = match linked {
+            Some(_) => (QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_YIELD_BACKOFF),
+            None => (TICK, TICK_IDLE_MAX, YIELD_BACKOFF),
+        };
+        Rc::new(Self {
             queue,
             interval,
             idle_max,
-            idle,
-            tasks,
-            is_active,
+            idle: Cell::default(),
+            tasks: Cell::new(0),
+            is_active: Cell::new(false),
             linked,
-            generation,
-            heartbeat,
-            is_post_slice_timer_armed,
-            yielder,
-            always_yields,
-        }
+            generation: Cell::new(0),
+            heartbeat: Rc::clone(heartbeat),
+            is_post_slice_timer_armed: Cell::new(false),
+            yielder: CpuYielder::new(backoff),
+        })
     }
 
     /// Records activity and starts the timer if needed. This runs before every poll, so it avoids reading the
@@ -148,7 +132,8 @@ impl Ticker {
         }
         // Without a yield, the kernel thread that makes a write durable can wait up to 4 ms for this CPU.
         // During a long query, a local client with a batch to send can wait just as long.
-        if self.always_yields || is_writing() {
+        let is_for_queries = self.linked.is_some();
+        if is_for_queries || is_writing() {
             self.yielder.maybe_yield();
         }
         if self.is_post_slice_timer_armed.replace(true) {
