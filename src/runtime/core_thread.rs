@@ -2,7 +2,7 @@
 
 /// A core's thread.
 pub struct CoreThread<T> {
-    pub(crate) join: Box<dyn FnOnce() -> std::io::Result<T>>,
+    pub(crate) handle: std::thread::JoinHandle<std::io::Result<T>>,
     /// Receives one message once the executor runs.
     pub(crate) started: flume::Receiver<()>,
 }
@@ -13,16 +13,13 @@ impl<T> CoreThread<T> {
     pub fn wait_until_started(self) -> std::io::Result<Self> {
         match self.started.recv() {
             Ok(()) => Ok(self),
-            Err(_) => match self.join() {
-                Ok(_) => Err(std::io::Error::other("the thread exited immediately")),
-                Err(error) => Err(error),
-            },
+            Err(_) => self.join().and(Err(std::io::Error::other("the thread exited immediately"))),
         }
     }
 
     /// Waits for the core to exit.
     pub fn join(self) -> std::io::Result<T> {
-        (self.join)()
+        self.handle.join().map_err(|_| std::io::Error::other("the thread panicked"))?
     }
 }
 

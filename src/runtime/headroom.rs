@@ -3,14 +3,13 @@
 //!
 //! The checks briefly acquire the resources, because several limits apply and other processes share them.
 
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::RwLock;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use crate::helper;
-use crate::host::FILES_FREE_MIN;
+use crate::host::{FILES_FREE_MIN, probe_descriptors};
 
 /// The core and four I/O threads on epoll. On io_uring, one blocking thread and the kernel's workers.
 const THREADS_PER_CORE: usize = 5;
@@ -66,19 +65,10 @@ fn available_threads(wanted: usize) -> usize {
 /// Checks that `cores` cores can open their descriptors. Call it after the listeners are bound.
 pub fn check_descriptors(cores: usize) -> Result<(), String> {
     let needed = cores * DESCRIPTORS_PER_CORE + FILES_FREE_MIN;
-    let mut opened = Vec::with_capacity(needed);
-    for available in 0..needed {
-        // SAFETY: `eventfd` takes no pointers.
-        let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-        if descriptor < 0 {
-            let error = io::Error::last_os_error();
-            return Err(format!(
-                "the server needs {needed} more file descriptors, but can open only {available}: {error}; \
-                 raise the limit with ulimit -n or LimitNOFILE, or reduce [engine] cores from {cores}"
-            ));
-        }
-        // SAFETY: the descriptor is new and has no other owner.
-        opened.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
-    }
-    Ok(())
+    probe_descriptors(needed).map_err(|(available, error)| {
+        format!(
+            "the server needs {needed} more file descriptors, but can open only {available}: {error}; \
+             raise the limit with ulimit -n or LimitNOFILE, or reduce [engine] cores from {cores}"
+        )
+    })
 }

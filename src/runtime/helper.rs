@@ -8,25 +8,22 @@ const HELPER_QUEUE_MAX: usize = 1024;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// Returns the queue of the process's helper thread, starting the thread on first use.
-fn helper() -> &'static flume::Sender<Work> {
-    static HELPER: std::sync::OnceLock<flume::Sender<Work>> = std::sync::OnceLock::new();
-    HELPER.get_or_init(|| {
-        let (sender, receiver) = flume::bounded::<Work>(HELPER_QUEUE_MAX);
-        std::thread::Builder::new()
-            .name("helper".to_owned())
-            .spawn(move || {
-                deprioritize_thread();
-                for work in receiver {
-                    work();
-                }
-            })
-            .expect("failed to spawn the helper thread");
-        sender
-    })
-}
+/// The queue of the process's helper thread, which starts on first use.
+static HELPER: std::sync::LazyLock<flume::Sender<Work>> = std::sync::LazyLock::new(|| {
+    let (sender, receiver) = flume::bounded::<Work>(HELPER_QUEUE_MAX);
+    std::thread::Builder::new()
+        .name("helper".to_owned())
+        .spawn(move || {
+            deprioritize_thread();
+            for work in receiver {
+                work();
+            }
+        })
+        .expect("failed to spawn the helper thread");
+    sender
+});
 
 /// Queues `work` for the helper thread, or drops it if the queue is full.
 pub(crate) fn offload(work: Work) {
-    let _ = helper().try_send(work);
+    let _ = HELPER.try_send(work);
 }

@@ -1,6 +1,7 @@
 //! Detects the resources available to the process at startup: CPUs, memory, resource limits and io_uring.
 
 use std::fs;
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::PathBuf;
 
 use crate::locked_memory;
@@ -43,16 +44,23 @@ pub(crate) const FILES_FREE_MIN: usize = 8;
 
 /// Returns an error message if the process has almost run out of file descriptors.
 pub fn descriptor_shortage() -> Option<String> {
-    // SAFETY: `eventfd` takes no pointers. It returns a new descriptor, which is closed below, or a negative
-    // number.
-    let opened: Vec<i32> =
-        (0..FILES_FREE_MIN).map(|_| unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).collect();
-    let is_exhausted = opened.iter().any(|descriptor| *descriptor < 0);
-    for descriptor in opened.into_iter().filter(|descriptor| *descriptor >= 0) {
-        // SAFETY: the descriptor was opened above and is not shared.
-        unsafe { libc::close(descriptor) };
-    }
+    let is_exhausted = probe_descriptors(FILES_FREE_MIN).is_err();
     is_exhausted.then(|| "too many open files and connections: raise the limit with ulimit -n".to_owned())
+}
+
+/// Briefly opens `count` file descriptors. The error includes how many could be opened.
+pub(crate) fn probe_descriptors(count: usize) -> Result<(), (usize, std::io::Error)> {
+    let mut opened = Vec::with_capacity(count);
+    while opened.len() < count {
+        // SAFETY: `eventfd` takes no pointers.
+        let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
+        if descriptor < 0 {
+            return Err((opened.len(), std::io::Error::last_os_error()));
+        }
+        // SAFETY: the descriptor is new and has no other owner.
+        opened.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
+    }
+    Ok(())
 }
 
 /// Disables transparent huge pages. Request bodies and batches are short-lived, and zeroing 2 MB for each

@@ -334,11 +334,7 @@ impl Runtime {
 /// Advances a splitmix64 generator and returns its next number.
 fn next_random(state: &Cell<u64>) -> u64 {
     state.set(state.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
-    mix(state.get())
-}
-
-/// The mixing step of splitmix64.
-fn mix(state: u64) -> u64 {
+    let state = state.get();
     let z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)

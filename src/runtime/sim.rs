@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::{LocalFuture, Priority, Runtime, RuntimeBackend, mix};
+use super::{LocalFuture, Priority, Runtime, RuntimeBackend, next_random};
 
 /// If this many polls happen without time advancing, the tasks are assumed to be busy-waiting forever.
 const POLLS_MAX: u64 = 2_000_000;
@@ -177,9 +177,7 @@ impl RuntimeBackend for Simulation {
     }
 
     fn random(&self) -> u64 {
-        let state = self.0.rng_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        self.0.rng_state.set(state);
-        mix(state)
+        next_random(&self.0.rng_state)
     }
 
     fn offload(&self, work: Box<dyn FnOnce() + Send>) {

@@ -197,6 +197,5 @@ where
         executor.spawn(Priority::Control, Rc::clone(&core.heartbeat).run(|_| (), || false));
         Ok(executor.run(Box::pin(main(Runtime::new(Rc::new(core))))))
     })?;
-    let join = Box::new(move || handle.join().map_err(|_| io::Error::other("the thread panicked"))?);
-    Ok(CoreThread { join, started })
+    Ok(CoreThread { handle, started })
 }

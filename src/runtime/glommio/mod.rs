@@ -279,8 +279,7 @@ where
             outcome
         }))
     })?;
-    let join = Box::new(move || handle.join().map_err(|_| std::io::Error::other("the thread panicked"))?);
-    Ok(CoreThread { join, started })
+    Ok(CoreThread { handle, started })
 }
 
 #[cfg(test)]
