@@ -308,68 +308,36 @@ pub(crate) fn put_float(out: &mut Vec<u8>, value: f64) {
     put_go_float(out, value, exponential);
 }
 
-/// Appends the shortest representation of a finite float, with or without an exponent.
+/// Appends the shortest representation of a finite float. A magnitude below 1e-5 or of at least 1e16 gets an
+/// exponent if `exponential` is set.
 pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
     // In the usual case, the text has no exponent and needs no reformatting.
-    if !exponential && ((1e-3..1e15).contains(&value.abs()) || !text.contains('e')) {
-        out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
-        return;
-    }
-    let (negative, text) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text),
+    let scientific = if (1e-3..1e15).contains(&value.abs()) { None } else { text.split_once('e') };
+    let Some((mantissa, exponent)) = scientific else {
+        return out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
     };
-    let (mantissa, exponent) = match text.split_once(['e', 'E']) {
-        Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().unwrap_or(0)),
-        None => (text, 0),
-    };
-    let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let mut digits: Vec<u8> = Vec::with_capacity(24);
-    digits.extend_from_slice(integer_part.as_bytes());
-    digits.extend_from_slice(fraction.as_bytes());
-    // The decimal point follows the first `point` digits.
-    let mut point = integer_part.len() as i32 + exponent;
-    let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
-    digits.drain(..zeros);
-    point -= zeros as i32;
-    while digits.last() == Some(&b'0') {
-        digits.pop();
+    let exponent: i64 = exponent.parse().unwrap_or(0);
+    if exponential {
+        out.extend_from_slice(mantissa.as_bytes());
+        out.extend_from_slice(if exponent < 0 { b"e-" } else { b"e+" });
+        return put_integer(out, exponent.abs());
     }
-    if negative {
+    if value < 0.0 {
         out.push(b'-');
     }
-    if digits.is_empty() {
-        out.push(b'0');
-        return;
-    }
-    if exponential {
-        out.push(digits[0]);
-        if digits.len() > 1 {
-            out.push(b'.');
-            out.extend_from_slice(&digits[1..]);
-        }
-        let exponent = point - 1;
-        out.extend_from_slice(if exponent < 0 { b"e-" } else { b"e+" });
-        put_integer(out, i64::from(exponent.abs()));
-        return;
-    }
-    if point <= 0 {
+    let (digits, places) = (mantissa.bytes().filter(u8::is_ascii_digit), exponent.unsigned_abs() as usize);
+    if exponent < 0 {
         out.extend_from_slice(b"0.");
-        out.resize(out.len() + point.unsigned_abs() as usize, b'0');
-        out.extend_from_slice(&digits);
-        return;
+        out.resize(out.len() + places - 1, b'0');
+        out.extend(digits);
+    } else {
+        // There are at most 17 digits, so all of them precede the decimal point.
+        let end = out.len() + places + 1;
+        out.extend(digits);
+        out.resize(end, b'0');
     }
-    let point = point as usize;
-    if digits.len() <= point {
-        out.extend_from_slice(&digits);
-        out.resize(out.len() + point - digits.len(), b'0');
-        return;
-    }
-    out.extend_from_slice(&digits[..point]);
-    out.push(b'.');
-    out.extend_from_slice(&digits[point..]);
 }
 
 /// Appends a string, escaped as in Go: control characters, quotes, HTML characters, line separators and
