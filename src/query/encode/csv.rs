@@ -13,7 +13,7 @@ use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
 use super::encoded_rows::EncodedRows;
-use super::json::put_go_float;
+use super::json::{put_go_float, put_integer, put_unsigned};
 use super::time::{put_local_time, put_rfc3339};
 use crate::result::{Cell, Cells, Series};
 
@@ -92,12 +92,7 @@ pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zon
         out.push(b',');
         match cells {
             Cells::Times(times) => put_time(out, options, times[row], zone),
-            Cells::Typed(column) => match &column.data {
-                ColumnData::String(values) if column.is_present(row) => {
-                    put_text(out, &escape_for_spreadsheet(options, values.get(row)));
-                }
-                _ => put_value(out, column, row),
-            },
+            Cells::Typed(column) => put_value(out, options, column, row),
             Cells::Mixed(cells) => put_cell(out, options, &cells[row], zone),
         }
     }
@@ -112,8 +107,7 @@ fn put_time(out: &mut Vec<u8>, options: Options, time: i64, zone: Option<Zone>) 
         put_local_time(out, time, zone, b' ');
         return;
     }
-    let time = options.epoch.map_or(time, |epoch| time / epoch.unit_ns);
-    out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
+    put_integer(out, options.epoch.map_or(time, |epoch| time / epoch.unit_ns));
 }
 
 fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>) {
@@ -122,8 +116,8 @@ fn put_cell(out: &mut Vec<u8>, options: Options, cell: &Cell, zone: Option<Zone>
         Cell::Time(time) => put_time(out, options, *time, zone),
         Cell::Float(value) if value.is_finite() => put_go_float(out, *value, false),
         Cell::Float(_) => {}
-        Cell::Integer(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
-        Cell::Unsigned(value) => out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),
+        Cell::Integer(value) => put_integer(out, *value),
+        Cell::Unsigned(value) => put_unsigned(out, *value),
         Cell::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),
         Cell::String(text) => put_text(out, &escape_for_spreadsheet(options, text)),
     }
@@ -152,22 +146,17 @@ fn looks_numeric(text: &[u8]) -> bool {
         && text.iter().all(|byte| byte.is_ascii_digit() || b" .,:/-+%eE".contains(byte))
 }
 
-fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
+fn put_value(out: &mut Vec<u8>, options: Options, column: &Column, row: usize) {
     if !column.is_present(row) {
         return;
     }
     match &column.data {
         ColumnData::Float(values) if !values[row].is_finite() => {}
         ColumnData::Float(values) => put_go_float(out, values[row], false),
-        ColumnData::Integer(values) => {
-            out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
-        }
-        ColumnData::Unsigned(values) => {
-            out.extend_from_slice(itoa::Buffer::new().format(values[row]).as_bytes())
-        }
+        ColumnData::Integer(values) => put_integer(out, values[row]),
+        ColumnData::Unsigned(values) => put_unsigned(out, values[row]),
         ColumnData::Boolean(values) => out.extend_from_slice(if values[row] { b"true" } else { b"false" }),
-        // The caller writes strings, because their escaping depends on the options.
-        ColumnData::String(_) => {}
+        ColumnData::String(values) => put_text(out, &escape_for_spreadsheet(options, values.get(row))),
     }
 }
 

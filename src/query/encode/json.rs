@@ -130,22 +130,18 @@ impl JsonEncoder {
         if self.current_series.is_none() {
             self.open_series(series);
         }
+        let chunk_size = self.options.chunk_size.filter(|_| series.split == ChunkSplit::Rows);
+        let chunk_rows = chunk_size.map_or(usize::MAX, |size| size.max(1));
         while at < rows {
             let rows_written = self.current_series.as_ref().map_or(0, |open| open.rows);
-            let chunk_size = self.options.chunk_size.filter(|_| series.split == ChunkSplit::Rows);
-            if let Some(size) = chunk_size
-                && rows_written >= size.max(1)
-            {
+            if rows_written >= chunk_rows {
                 self.close_series(true);
                 self.end_result(true, None);
                 self.begin_result(id);
                 self.open_series(series);
                 continue;
             }
-            let mut row_count = rows - at;
-            if let Some(size) = chunk_size {
-                row_count = row_count.min(size.max(1) - rows_written);
-            }
+            let row_count = (rows - at).min(chunk_rows - rows_written);
             self.out.extend_from_slice(if rows_written > 0 { b"," } else { b",\"values\":[" });
             match encoded {
                 Some(encoded) => self.out.extend_from_slice(encoded.get(at..at + row_count)),
@@ -197,7 +193,8 @@ impl JsonEncoder {
         if !series.columns.is_empty() {
             comma(&mut self.out);
             if !Rc::ptr_eq(&self.columns.0, &series.columns) {
-                self.columns = (series.columns.clone(), encode_columns(&series.columns));
+                self.columns = (series.columns.clone(), b"\"columns\":".to_vec());
+                put_strings(&mut self.columns.1, &series.columns);
             }
             self.out.extend_from_slice(&self.columns.1);
         }
@@ -239,13 +236,8 @@ impl JsonEncoder {
     }
 
     pub(crate) fn finish(&mut self) {
-        if self.is_chunked() {
-            return;
-        }
-        if self.results_written == 0 {
-            self.out.extend_from_slice(b"{}\n");
-        } else {
-            self.out.extend_from_slice(b"]}\n");
+        if !self.is_chunked() {
+            self.out.extend_from_slice(if self.results_written == 0 { b"{}\n" } else { b"]}\n" });
         }
     }
 
@@ -260,14 +252,16 @@ impl JsonEncoder {
     }
 }
 
-fn encode_columns(names: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = b"\"columns\":".to_vec();
-    for (at, name) in names.iter().enumerate() {
-        out.push(if at == 0 { b'[' } else { b',' });
-        put_string(&mut out, name);
+/// Appends an array of strings.
+pub(super) fn put_strings(out: &mut Vec<u8>, items: &[Vec<u8>]) {
+    out.push(b'[');
+    for (at, item) in items.iter().enumerate() {
+        if at > 0 {
+            out.push(b',');
+        }
+        put_string(out, item);
     }
     out.push(b']');
-    out
 }
 
 #[inline]
@@ -407,14 +401,10 @@ fn put_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
                 b'\n' => out.extend_from_slice(b"\\n"),
                 b'\r' => out.extend_from_slice(b"\\r"),
                 b'\t' => out.extend_from_slice(b"\\t"),
-                _ => out.extend_from_slice(&[
-                    b'\\',
-                    b'u',
-                    b'0',
-                    b'0',
-                    HEX[(byte >> 4) as usize],
-                    HEX[(byte & 15) as usize],
-                ]),
+                _ => {
+                    out.extend_from_slice(b"\\u00");
+                    out.extend_from_slice(&[HEX[(byte >> 4) as usize], HEX[(byte & 15) as usize]]);
+                }
             }
         }
         out.extend_from_slice(&text[start..]);

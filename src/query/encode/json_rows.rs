@@ -6,7 +6,7 @@ use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData, StringColumn};
 
 use super::Epoch;
-use super::json::{is_plain, put_float, put_integer, put_string, put_unsigned};
+use super::json::{is_plain, put_float, put_integer, put_string, put_strings, put_unsigned};
 use super::time::TimeFormatter;
 use crate::result::{Cell, Cells};
 
@@ -105,16 +105,7 @@ impl RowWriter {
             Cell::Unsigned(value) => put_unsigned(out, *value),
             Cell::Boolean(value) => out.extend_from_slice(if *value { b"true" } else { b"false" }),
             Cell::String(text) => put_string(out, text),
-            Cell::List(items) => {
-                out.push(b'[');
-                for (at, item) in items.iter().enumerate() {
-                    if at > 0 {
-                        out.push(b',');
-                    }
-                    put_string(out, item);
-                }
-                out.push(b']');
-            }
+            Cell::List(items) => put_strings(out, items),
         }
     }
 }

@@ -128,7 +128,7 @@ impl Encoder {
         match &self.writer {
             Writer::Json(encoder) => encoder.out.len(),
             Writer::Csv(encoder) => encoder.out.len(),
-            Writer::MessagePack(encoder) => encoder.ready_bytes(),
+            Writer::MessagePack(encoder) => encoder.out.len(),
         }
     }
 
@@ -137,7 +137,7 @@ impl Encoder {
     pub fn pending_bytes(&self) -> u64 {
         match &self.writer {
             Writer::Json(_) | Writer::Csv(_) => 0,
-            Writer::MessagePack(encoder) => encoder.pending_bytes(),
+            Writer::MessagePack(encoder) => encoder.pending_bytes,
         }
     }
 
@@ -146,7 +146,7 @@ impl Encoder {
         match &mut self.writer {
             Writer::Json(encoder) => encoder.take(),
             Writer::Csv(encoder) => std::mem::take(&mut encoder.out),
-            Writer::MessagePack(encoder) => encoder.take(),
+            Writer::MessagePack(encoder) => std::mem::take(&mut encoder.out),
         }
     }
 

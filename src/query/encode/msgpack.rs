@@ -8,23 +8,23 @@
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData};
 
-use super::Options;
 use super::encoded_rows::EncodedRows;
 use super::time::put_rfc3339;
+use super::{Format, Options, error_body};
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// The MessagePack implementation of [`super::Encoder`].
 #[derive(Debug)]
 pub struct MessagePackEncoder {
     options: Options,
-    out: Vec<u8>,
+    pub(super) out: Vec<u8>,
     /// The encoded results of the incomplete document.
     results: Vec<Vec<u8>>,
     statement_id: u64,
     series: Vec<PendingSeries>,
     messages: Vec<(String, String)>,
     /// Approximate size of the incomplete document.
-    pending_bytes: u64,
+    pub(super) pending_bytes: u64,
 }
 
 /// A buffered series of the current result, with its encoded rows.
@@ -47,18 +47,6 @@ impl MessagePackEncoder {
             messages: Vec::new(),
             pending_bytes: 0,
         }
-    }
-
-    pub(crate) fn pending_bytes(&self) -> u64 {
-        self.pending_bytes
-    }
-
-    pub(crate) fn ready_bytes(&self) -> usize {
-        self.out.len()
-    }
-
-    pub fn take(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.out)
     }
 
     pub(crate) fn begin_statement(&mut self, id: u64) {
@@ -139,14 +127,10 @@ impl MessagePackEncoder {
     fn end_result(&mut self, partial: bool, error: Option<&str>) {
         let series = std::mem::take(&mut self.series);
         let messages = std::mem::take(&mut self.messages);
-        let mut out = Vec::new();
         if let Some(error) = error {
-            out.push(0x81);
-            put_str(&mut out, b"error");
-            put_str(&mut out, error.as_bytes());
-            self.results.push(out);
-            return;
+            return self.results.push(error_body(Format::MessagePack, error));
         }
+        let mut out = Vec::new();
         let members = 2 + u8::from(!messages.is_empty()) + u8::from(partial);
         out.push(0x80 | members);
         put_str(&mut out, b"statement_id");
@@ -244,18 +228,19 @@ fn put_array(out: &mut Vec<u8>, length: u32) {
     put_length(out, length, [0x90, 0xdc, 0xdd]);
 }
 
+/// Appends a marker byte and the big-endian number that it announces.
+#[inline]
+fn put_marked<const N: usize>(out: &mut Vec<u8>, marker: u8, number: [u8; N]) {
+    out.push(marker);
+    out.extend_from_slice(&number);
+}
+
 /// Appends a length in its shortest form: in the marker byte, or in the two or four bytes after it.
 fn put_length(out: &mut Vec<u8>, length: u32, [fix_marker, marker16, marker32]: [u8; 3]) {
     match length {
         0..=15 => out.push(fix_marker | length as u8),
-        16..=0xffff => {
-            out.push(marker16);
-            out.extend_from_slice(&(length as u16).to_be_bytes());
-        }
-        _ => {
-            out.push(marker32);
-            out.extend_from_slice(&length.to_be_bytes());
-        }
+        16..=0xffff => put_marked(out, marker16, (length as u16).to_be_bytes()),
+        _ => put_marked(out, marker32, length.to_be_bytes()),
     }
 }
 
@@ -263,35 +248,19 @@ pub(super) fn put_str(out: &mut Vec<u8>, text: &[u8]) {
     match text.len() {
         length @ 0..=31 => out.push(0xa0 | length as u8),
         length @ 32..=255 => out.extend_from_slice(&[0xd9, length as u8]),
-        length @ 256..=0xffff => {
-            out.push(0xda);
-            out.extend_from_slice(&(length as u16).to_be_bytes());
-        }
-        length => {
-            out.push(0xdb);
-            out.extend_from_slice(&(length as u32).to_be_bytes());
-        }
+        length @ 256..=0xffff => put_marked(out, 0xda, (length as u16).to_be_bytes()),
+        length => put_marked(out, 0xdb, (length as u32).to_be_bytes()),
     }
     out.extend_from_slice(text);
 }
 
 fn put_integer(out: &mut Vec<u8>, value: i64) {
     match value {
-        0..=127 => out.push(value as u8),
-        -32..=-1 => out.push(value as u8),
+        -32..=127 => out.push(value as u8),
         -0x80..=-33 => out.extend_from_slice(&[0xd0, value as u8]),
-        -0x8000..=0x7fff => {
-            out.push(0xd1);
-            out.extend_from_slice(&(value as i16).to_be_bytes());
-        }
-        -0x8000_0000..=0x7fff_ffff => {
-            out.push(0xd2);
-            out.extend_from_slice(&(value as i32).to_be_bytes());
-        }
-        _ => {
-            out.push(0xd3);
-            out.extend_from_slice(&value.to_be_bytes());
-        }
+        -0x8000..=0x7fff => put_marked(out, 0xd1, (value as i16).to_be_bytes()),
+        -0x8000_0000..=0x7fff_ffff => put_marked(out, 0xd2, (value as i32).to_be_bytes()),
+        _ => put_marked(out, 0xd3, value.to_be_bytes()),
     }
 }
 
@@ -299,28 +268,14 @@ fn put_unsigned(out: &mut Vec<u8>, value: u64) {
     match value {
         0..=0x7f => out.push(value as u8),
         0x80..=0xff => out.extend_from_slice(&[0xcc, value as u8]),
-        0x100..=0xffff => {
-            out.push(0xcd);
-            out.extend_from_slice(&(value as u16).to_be_bytes());
-        }
-        0x1_0000..=0xffff_ffff => {
-            out.push(0xce);
-            out.extend_from_slice(&(value as u32).to_be_bytes());
-        }
-        _ => {
-            out.push(0xcf);
-            out.extend_from_slice(&value.to_be_bytes());
-        }
+        0x100..=0xffff => put_marked(out, 0xcd, (value as u16).to_be_bytes()),
+        0x1_0000..=0xffff_ffff => put_marked(out, 0xce, (value as u32).to_be_bytes()),
+        _ => put_marked(out, 0xcf, value.to_be_bytes()),
     }
 }
 
 fn put_float(out: &mut Vec<u8>, value: f64) {
-    if value.is_nan() {
-        out.push(0xc0);
-        return;
-    }
-    out.push(0xcb);
-    out.extend_from_slice(&value.to_bits().to_be_bytes());
+    if value.is_nan() { out.push(0xc0) } else { put_marked(out, 0xcb, value.to_be_bytes()) }
 }
 
 fn put_time(out: &mut Vec<u8>, time: i64, options: Options, zone: Option<Zone>) {
