@@ -47,7 +47,7 @@ pub struct QueryContext {
     inner: Rc<Inner>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     cancel_reason: Cell<Option<CancelReason>>,
     limits: Limits,
@@ -116,19 +116,7 @@ pub enum CancelReason {
 
 impl QueryContext {
     pub fn new(limits: Limits) -> Self {
-        Self {
-            inner: Rc::new(Inner {
-                cancel_reason: Cell::new(None),
-                limits,
-                points: Cell::new(0),
-                used_bytes: Cell::new(0),
-                peak_bytes: Cell::new(0),
-                scans_peak_bytes: Cell::new(0),
-                yield_budget: YieldBudget::new(),
-                waker: RefCell::default(),
-                active_cleanups: Cell::new(0),
-            }),
-        }
+        Self { inner: Rc::new(Inner { limits, ..Inner::default() }) }
     }
 
     #[inline]

@@ -11,7 +11,7 @@ use super::json_rows::RowWriter;
 use crate::result::{ChunkSplit, Series};
 
 /// The JSON implementation of [`super::Encoder`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct JsonEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
@@ -42,19 +42,8 @@ struct OpenSeries {
 
 impl JsonEncoder {
     pub(crate) fn new(options: Options, pretty: bool) -> Self {
-        Self {
-            options,
-            out: Vec::new(),
-            indenter: pretty.then(Indenter::default),
-            rows: RowWriter::new(options.epoch),
-            columns: Default::default(),
-            statement_id: None,
-            results_written: 0,
-            statement_offset: None,
-            current_series: None,
-            series_written: 0,
-            messages: Vec::new(),
-        }
+        let indenter = pretty.then(Indenter::default);
+        Self { options, indenter, rows: RowWriter::new(options.epoch), ..Self::default() }
     }
 
     fn is_chunked(&self) -> bool {

@@ -40,7 +40,7 @@ impl<'a> ColumnView<'a> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RowWriter {
     epoch: Option<Epoch>,
     times: TimeFormatter,

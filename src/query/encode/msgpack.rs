@@ -14,7 +14,7 @@ use super::{Format, Options, error_body};
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// The MessagePack implementation of [`super::Encoder`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MessagePackEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
@@ -38,15 +38,7 @@ struct PendingSeries {
 
 impl MessagePackEncoder {
     pub(crate) fn new(options: Options) -> Self {
-        Self {
-            options,
-            out: Vec::new(),
-            results: Vec::new(),
-            statement_id: 0,
-            series: Vec::new(),
-            messages: Vec::new(),
-            pending_bytes: 0,
-        }
+        Self { options, ..Self::default() }
     }
 
     pub(crate) fn begin_statement(&mut self, id: u64) {

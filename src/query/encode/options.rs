@@ -8,6 +8,12 @@ pub enum Format {
     MessagePack,
 }
 
+impl Default for Format {
+    fn default() -> Self {
+        Self::Json { pretty: false }
+    }
+}
+
 impl Format {
     /// Returns the first supported format in an `Accept` header, or JSON if there is none.
     pub fn from_accept(accept: &str) -> Self {
@@ -55,7 +61,7 @@ impl Epoch {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
     pub format: Format,
     pub epoch: Option<Epoch>,
@@ -67,18 +73,4 @@ pub struct Options {
     pub row_max: usize,
     /// Adapts CSV output for spreadsheet applications. See [`super::csv`].
     pub is_for_spreadsheet: bool,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        let format = Format::Json { pretty: false };
-        Self {
-            format,
-            epoch: None,
-            has_string_times: false,
-            chunk_size: None,
-            row_max: 0,
-            is_for_spreadsheet: false,
-        }
-    }
 }

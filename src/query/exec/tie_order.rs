@@ -35,7 +35,7 @@ pub(crate) const TIED_SERIES_MAX: u64 = 1000;
 const CHUNK_ROWS: usize = 1024;
 
 /// The parameters that determine the order of ties.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct TieOrder {
     /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
     pub tie_columns: Vec<usize>,
@@ -147,6 +147,7 @@ struct Series {
 }
 
 /// Merges the rows of one tag set.
+#[derive(Default)]
 pub(crate) struct TieMerger {
     order: TieOrder,
     series: Vec<Series>,
@@ -180,19 +181,8 @@ pub(crate) enum MergeStep {
 
 impl TieMerger {
     pub(crate) fn new(order: TieOrder, streams: usize) -> Self {
-        Self {
-            order,
-            series: Vec::new(),
-            series_indexes: HashMap::new(),
-            cursors: (0..streams).map(|_| None).collect(),
-            ended: vec![false; streams],
-            heap: Vec::new(),
-            heap_rows: HeapRows::default(),
-            shard_group: 0,
-            later_shard_groups: BTreeMap::new(),
-            has_begun: false,
-            output: Vec::new(),
-        }
+        let cursors = (0..streams).map(|_| None).collect();
+        Self { order, cursors, ended: vec![false; streams], ..Self::default() }
     }
 
     #[inline]

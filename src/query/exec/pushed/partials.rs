@@ -15,6 +15,7 @@ use crate::plan::Plan;
 const WINDOW_NS: u64 = 100;
 
 /// The partial aggregates of a tag set, with one row per non-empty window.
+#[derive(Default)]
 pub(crate) struct MergedPartials {
     /// The start times, in the query's direction.
     pub windows: Vec<i64>,
@@ -59,14 +60,7 @@ impl MergedPartials {
                 merge_parts(plan, calls, &parts).await
             }
         };
-        let mut merged = Self {
-            windows,
-            columns,
-            moments: Vec::new(),
-            values: Vec::new(),
-            sketches: Vec::new(),
-            segments: BTreeMap::new(),
-        };
+        let mut merged = Self { windows, columns, ..Self::default() };
         // If the windows are irregular: those of the cores, and the query's window for each of them.
         let mut subdivision = None;
         if plan.windows.is_irregular() && plan.windows.interval.is_some() {
