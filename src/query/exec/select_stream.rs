@@ -67,7 +67,6 @@ struct SeriesState<'a> {
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
     pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: QueryContext, seed: u64) -> Self {
-        let input_type = |at: &usize| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float);
         let streams = CallStreams::new(plan, storage, &context, seed);
         Self {
             plan,
@@ -75,7 +74,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             seed,
             streams,
             current_series: None,
-            aux_types: plan.aux.iter().map(input_type).collect(),
+            aux_types: plan.aux.iter().map(|at| plan.input_type(*at)).collect(),
             spare_calls: Vec::new(),
             spare_results: Vec::new(),
             output: OutputQueue::default(),

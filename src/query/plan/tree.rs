@@ -119,6 +119,11 @@ impl Plan {
         matches!(self.operator, Operator::Select)
     }
 
+    /// Returns the type of an input's column, which is float if it is unknown.
+    pub(crate) fn input_type(&self, input: usize) -> FieldType {
+        self.inputs[input].kind.field_type().unwrap_or(FieldType::Float)
+    }
+
     /// Returns whether the plan's windows or rows come from a feature that InfluxDB lacks.
     pub(crate) fn is_extension(&self) -> bool {
         !self.is_select() || self.windows.calendar().is_some() || self.subqueries().any(Self::is_extension)

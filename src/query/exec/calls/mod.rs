@@ -37,24 +37,17 @@ pub(crate) struct CallState<'a> {
     stage: Stage<'a>,
 }
 
-/// The computation behind a call. `column` is the index of the input column, or `None` if the argument is
-/// another call.
+/// The computation behind a call.
 enum Stage<'a> {
     /// An aggregate or selector, which reduces the points of each window.
     Reduce {
-        column: Option<usize>,
         reducer: Reducer,
         /// For `top` and `bottom` with tag arguments, the stage before `reducer`.
         best_per_tags: Option<Box<BestPerTags<'a>>>,
     },
     /// A function of consecutive points, such as `derivative`.
-    Transform {
-        column: Option<usize>,
-        transformer: Transformer,
-    },
-    HoltWinters {
-        options: HoltWinters,
-    },
+    Transform(Transformer),
+    HoltWinters(HoltWinters),
     /// An inner call, and the outer function that consumes its results.
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
     /// Results that the cores computed as partial aggregates, and their [holes](Reducer::holes).
@@ -63,25 +56,24 @@ enum Stage<'a> {
 
 impl<'a> CallState<'a> {
     pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
-        let (stage, call_input) = match &call.node {
-            CallNode::Reduce { function, input: call_input, windows, uses_window_time, group_by, .. } => {
-                let (column, input) = (input_column(call_input), input_type(call_input, plan));
-                let (aux, seed) = if column.is_some() { (aux_types, seed) } else { (&[][..], 1) };
-                let reducer = Reducer::new(function.clone(), *windows, *uses_window_time, input, aux, seed);
+        let (input, aux, own_seed) = match call.node.input() {
+            CallInput::Column(column) => (plan.input_type(*column), aux_types, seed),
+            CallInput::Call(inner) => (inner.output, &[][..], 1),
+        };
+        let stage = match &call.node {
+            CallNode::Reduce { function, windows, uses_window_time, group_by, .. } => {
+                let reducer =
+                    Reducer::new(function.clone(), *windows, *uses_window_time, input, aux, own_seed);
                 let best_per_tags = (!group_by.is_empty())
                     .then(|| Box::new(BestPerTags::new(function, group_by, *windows, input, aux)));
-                (Stage::Reduce { column, reducer, best_per_tags }, call_input)
+                Stage::Reduce { reducer, best_per_tags }
             }
-            CallNode::Transform { transform, input: call_input, windows } => {
-                let input = input_type(call_input, plan);
-                let transformer = Transformer::new(transform.clone(), *windows, plan.ascending, input);
-                (Stage::Transform { column: input_column(call_input), transformer }, call_input)
+            CallNode::Transform { transform, windows, .. } => {
+                Stage::Transform(Transformer::new(transform.clone(), *windows, plan.ascending, input))
             }
-            CallNode::HoltWinters { params, input: call_input } => {
-                (Stage::HoltWinters { options: *params }, call_input)
-            }
+            CallNode::HoltWinters { params, .. } => Stage::HoltWinters(*params),
         };
-        let stage = match call_input {
+        let stage = match call.node.input() {
             CallInput::Column(_) => stage,
             CallInput::Call(inner) => {
                 Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
@@ -102,16 +94,19 @@ impl<'a> CallState<'a> {
         while let Stage::Nested(inner, _) = stage {
             (call, stage) = (inner.call, &mut inner.stage);
         }
+        let CallInput::Column(column) = call.node.input() else { return Ok(()) };
         // Rows outside this call's time range occur only if another call, such as `derivative`, needs an
         // extra window.
-        let rows = match node_windows(&call.node) {
-            Some(windows) if (windows.start, windows.end) != plan.read_range => {
+        let rows = match &call.node {
+            CallNode::Reduce { windows, .. } | CallNode::Transform { windows, .. }
+                if (windows.start, windows.end) != plan.read_range =>
+            {
                 rows_in_range(times, windows, self.ascending)
             }
             _ => 0..times.len(),
         };
         match stage {
-            Stage::Reduce { column: Some(column), reducer, best_per_tags } => {
+            Stage::Reduce { reducer, best_per_tags } => {
                 let aux: Vec<&Column> = plan.aux.iter().map(|at| &columns[*at]).collect();
                 let values = &columns[*column];
                 match best_per_tags {
@@ -119,7 +114,7 @@ impl<'a> CallState<'a> {
                     None => reducer.push(times, values, &aux, rows, context).await,
                 }
             }
-            Stage::Transform { column: Some(column), transformer } => {
+            Stage::Transform(transformer) => {
                 transform_rows(transformer, times, &columns[*column], rows, context).await
             }
             _ => Ok(()),
@@ -152,7 +147,7 @@ impl<'a> CallState<'a> {
     /// any.
     pub(crate) fn take_ready(&mut self) -> Option<Points> {
         match &mut self.stage {
-            Stage::Transform { column: Some(_), transformer } if !transformer.out.times.is_empty() => {
+            Stage::Transform(transformer) if !transformer.out.times.is_empty() => {
                 Some(transformer.out.drain())
             }
             _ => None,
@@ -164,7 +159,7 @@ impl<'a> CallState<'a> {
     #[inline]
     pub(crate) fn has_enough_results(&self, plan: &Plan) -> bool {
         let results = match (&self.stage, &self.call.node) {
-            (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
+            (Stage::Transform(transformer), _) => Some(&transformer.out),
             // In InfluxDB, windows with too few points for a percentile can cut off the next series, so all
             // windows must be read; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) if !plan.has_one_series() => None,
@@ -180,9 +175,9 @@ impl<'a> CallState<'a> {
         match &self.stage {
             Stage::Reduce { best_per_tags: Some(best), .. } => best.bytes,
             Stage::Reduce { reducer, .. } => reducer.bytes(),
-            Stage::Transform { transformer, .. } => transformer.out.bytes(),
+            Stage::Transform(transformer) => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
-            Stage::HoltWinters { .. } => 0,
+            Stage::HoltWinters(_) => 0,
             Stage::Precomputed(points, _) => points.bytes(),
         }
     }
@@ -264,21 +259,21 @@ impl<'a> CallState<'a> {
         let (call, ascending) = (self.call, self.ascending);
         let (mut points, holes) = match &mut self.stage {
             Stage::Precomputed(points, holes) => (points.drain(), std::mem::take(holes)),
-            Stage::Reduce { reducer, best_per_tags, .. } => {
+            Stage::Reduce { reducer, best_per_tags } => {
                 if let Some(best) = best_per_tags.take() {
                     Box::pin(best.finish(reducer, ascending, context)).await?;
                 }
                 reducer.close_window(context).await?;
                 (reducer.out.drain(), std::mem::take(&mut reducer.holes))
             }
-            Stage::Transform { transformer, .. } => {
+            Stage::Transform(transformer) => {
                 transformer.finish();
                 (transformer.out.drain(), Vec::new())
             }
-            Stage::HoltWinters { .. } => (Points::empty(FieldType::Float, &[]), Vec::new()),
+            Stage::HoltWinters(_) => (Points::empty(FieldType::Float, &[]), Vec::new()),
             Stage::Nested(inner, outer) => {
                 let points = match &mut **outer {
-                    Stage::Transform { transformer, .. } => {
+                    Stage::Transform(transformer) => {
                         Box::pin(transform_call(
                             inner,
                             transformer,
@@ -336,27 +331,6 @@ async fn transform_rows(
     Ok(())
 }
 
-fn input_column(input: &CallInput) -> Option<usize> {
-    match input {
-        CallInput::Column(column) => Some(*column),
-        CallInput::Call(_) => None,
-    }
-}
-
-fn input_type(input: &CallInput, plan: &Plan) -> FieldType {
-    match input {
-        CallInput::Column(column) => plan.inputs[*column].kind.field_type().unwrap_or(FieldType::Float),
-        CallInput::Call(inner) => inner.output,
-    }
-}
-
-fn node_windows(node: &CallNode) -> Option<&Windows> {
-    match node {
-        CallNode::Reduce { windows, .. } | CallNode::Transform { windows, .. } => Some(windows),
-        CallNode::HoltWinters { .. } => None,
-    }
-}
-
 /// Returns the indexes of the sorted `times` that lie in the time range of `windows`.
 fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usize> {
     if ascending {
@@ -379,7 +353,7 @@ async fn reduce_call(
     let mut filler = argument.finish_argument(u64::MAX, windows_max, termination, context).await?;
     let points = filler.next(u64::MAX, context).await?;
     match outer {
-        Stage::HoltWinters { options } => {
+        Stage::HoltWinters(options) => {
             let point = |row: usize| Some((points.times[row], float_at(&points.values, row)?));
             let mut input = (Vec::new(), Vec::new());
             in_steps(points.times.len(), POINT_NS, context, |rows| input.extend(rows.filter_map(point)))
@@ -414,9 +388,9 @@ async fn transform_call(
 ) -> Result<Points> {
     // The transformations between `argument` and `outermost`, innermost first.
     let mut pipeline = Vec::new();
-    while matches!(&argument.stage, Stage::Nested(_, outer) if matches!(**outer, Stage::Transform { .. })) {
+    while matches!(&argument.stage, Stage::Nested(_, outer) if matches!(**outer, Stage::Transform(_))) {
         let Stage::Nested(inner, outer) = &mut argument.stage else { unreachable!("the stage is nested") };
-        if let Stage::Transform { transformer, .. } = &mut **outer {
+        if let Stage::Transform(transformer) = &mut **outer {
             pipeline.insert(0, transformer);
         }
         argument = inner;

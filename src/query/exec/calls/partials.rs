@@ -41,7 +41,7 @@ pub(super) async fn from_partials(
     }
     if needs_values {
         let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
-        let input = plan.inputs[column].kind.field_type().unwrap_or(FieldType::Float);
+        let input = plan.input_type(column);
         return from_values(function, input, windows, values.map_or(&[], Vec::as_slice), context).await;
     }
     let points = if *function == Reduce::Stddev {
