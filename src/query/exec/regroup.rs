@@ -137,13 +137,8 @@ impl Regrouper {
         self.bytes
     }
 
-    /// Returns the rows of the outer series. Fails if a fill would produce more than `rows_max` rows.
-    pub(crate) async fn finish(
-        self,
-        plan: &Plan,
-        rows_max: u64,
-        context: &QueryContext,
-    ) -> Result<Option<RegroupedRows>> {
+    /// Returns the rows of the outer series. Fails if a fill exceeds the query's limit on windows.
+    pub(crate) async fn finish(self, plan: &Plan, context: &QueryContext) -> Result<Option<RegroupedRows>> {
         let Some(first) = self.batches.first() else { return Ok(None) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
@@ -152,7 +147,7 @@ impl Regrouper {
         let mut sequence = self.sorted_rows(plan, context).await?;
         if !plan.calls.is_empty() {
             if let Some(fill) = deferred_fill(plan) {
-                sequence = self.fill_windows(sequence, plan, fill, rows_max, context).await?;
+                sequence = self.fill_windows(sequence, plan, fill, context).await?;
             }
             sequence = self.apply_limit(sequence, plan, context).await?;
             sequence.truncate(usize::try_from(plan.merged_rows_max).unwrap_or(usize::MAX));
@@ -282,7 +277,6 @@ impl Regrouper {
         sequence: Vec<MergedRow>,
         plan: &Plan,
         fill: Fill,
-        rows_max: u64,
         context: &QueryContext,
     ) -> Result<Vec<MergedRow>> {
         let (windows, ascending) = (&plan.windows, plan.ascending);
@@ -306,6 +300,7 @@ impl Regrouper {
         let mut previous: Option<(i64, Option<Value>)> = None;
         let mut at = 0;
         let mut iterations = 0;
+        let rows_max = context.limits().windows_max();
         let mut copies = StringCopies::default();
         // OFFSET and LIMIT apply to each run of rows from one inner series.
         let run_rows_max = if plan.limit == 0 { u64::MAX } else { plan.limit.saturating_add(plan.offset) };

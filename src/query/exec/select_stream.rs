@@ -15,7 +15,7 @@ use super::calls::{CallState, EarlyTermination, join};
 use super::input_batch::InputBatch;
 use super::output_queue::{CELL_NS, OutputQueue};
 use super::regroup::{self, Regrouper};
-use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
+use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
 use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
@@ -151,13 +151,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.context.count_points(windows)?;
             }
             InputBatch::Truncated { windows, .. } => {
-                let limits = self.context.limits();
-                let max = limits.windows_max();
-                return Err(window_limit_error(
-                    QueryError::TooManyBuckets { requested: windows, max },
-                    max,
-                    &limits,
-                ));
+                let max = self.context.limits().windows_max();
+                let error = QueryError::TooManyBuckets { requested: windows, max };
+                return Err(window_limit_error(error, &self.context));
             }
             InputBatch::Rows(batch) => {
                 self.context.count_points(batch.times.len() as u64)?;
@@ -262,15 +258,13 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.current_series = None;
             return Ok(());
         }
-        let limits = self.context.limits();
-        let windows_max = limits.windows_max();
         let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
         let mut call_results = std::mem::take(&mut self.spare_results);
         let mut result_bytes = 0;
         for (call, termination) in calls.iter_mut().zip(&mut self.terminations) {
-            let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.context).await;
-            let points = result.map_err(|error| window_limit_error(error, windows_max, &limits))?;
+            let result = call.finish(apply_fill, rows_needed, termination, &self.context).await;
+            let points = result.map_err(|error| window_limit_error(error, &self.context))?;
             // `windows_max` bounds only one call. The values replace the state that is already counted, and
             // the join keeps only one list of timestamps.
             result_bytes += rows::column_bytes(&points.values);
@@ -372,11 +366,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let regrouper = std::mem::take(&mut self.regrouper);
         let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);
         self.context.track_memory(sort_bytes)?;
-        let limits = self.context.limits();
-        let rows_max = limits.windows_max();
-        let finished = Box::pin(regrouper.finish(self.plan, rows_max, &self.context)).await;
+        let finished = Box::pin(regrouper.finish(self.plan, &self.context)).await;
         self.context.track_memory(-buffered_bytes - sort_bytes)?;
-        if let Some(rows) = finished.map_err(|error| window_limit_error(error, rows_max, &limits))? {
+        if let Some(rows) = finished.map_err(|error| window_limit_error(error, &self.context))? {
             self.output.push_regrouped(rows);
         }
         Ok(())
@@ -385,7 +377,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
 /// Converts a "too many windows" error to a memory error if `windows_max` comes from the memory budget rather
 /// than from `max-select-buckets`.
-pub(super) fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
+pub(super) fn window_limit_error(error: QueryError, context: &QueryContext) -> QueryError {
+    let limits = context.limits();
+    let windows_max = limits.windows_max();
     match error {
         QueryError::TooManyBuckets { requested, max } if max == windows_max && max != limits.buckets_max => {
             QueryError::MemoryLimitExceeded {

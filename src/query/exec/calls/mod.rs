@@ -203,21 +203,21 @@ impl<'a> CallState<'a> {
     }
 
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
-    /// `rows_needed` rows. Fails if the fill needs more than `windows_max` windows. Updates `termination` if
+    /// `rows_needed` rows. Fails if the fill exceeds the query's limit on windows. Updates `termination` if
     /// the call must produce no results for later series.
     pub(crate) async fn finish(
         &mut self,
         apply_fill: bool,
         rows_needed: u64,
-        windows_max: u64,
         termination: &mut EarlyTermination,
         context: &QueryContext,
     ) -> Result<Points> {
-        let points = self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, context).await?;
+        let points = self.finish_unfilled(apply_fill, rows_needed, termination, context).await?;
         match &self.call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. }
                 if apply_fill && windows.interval.is_some() =>
             {
+                let windows_max = context.limits().windows_max();
                 let mut filler =
                     WindowFiller::new(points, *fill, *windows, self.ascending, windows_max, rows_needed)?;
                 filler.next(rows_needed, context).await
@@ -231,15 +231,15 @@ impl<'a> CallState<'a> {
     async fn finish_argument(
         &mut self,
         rows_needed: u64,
-        windows_max: u64,
         termination: &mut EarlyTermination,
         context: &QueryContext,
     ) -> Result<WindowFiller> {
         let (call, ascending) = (self.call, self.ascending);
         termination.is_argument = true;
-        let points = self.finish_unfilled(true, u64::MAX, windows_max, termination, context).await?;
+        let points = self.finish_unfilled(true, u64::MAX, termination, context).await?;
         match &call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
+                let windows_max = context.limits().windows_max();
                 WindowFiller::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
             }
             _ => Ok(WindowFiller::unfilled(points)),
@@ -252,7 +252,6 @@ impl<'a> CallState<'a> {
         &mut self,
         apply_fill: bool,
         rows_needed: u64,
-        windows_max: u64,
         termination: &mut EarlyTermination,
         context: &QueryContext,
     ) -> Result<Points> {
@@ -274,17 +273,9 @@ impl<'a> CallState<'a> {
             Stage::Nested(inner, outer) => {
                 let points = match &mut **outer {
                     Stage::Transform(transformer) => {
-                        Box::pin(transform_call(
-                            inner,
-                            transformer,
-                            rows_needed,
-                            windows_max,
-                            termination,
-                            context,
-                        ))
-                        .await
+                        Box::pin(transform_call(inner, transformer, rows_needed, termination, context)).await
                     }
-                    outer => Box::pin(reduce_call(inner, outer, windows_max, termination, context)).await,
+                    outer => Box::pin(reduce_call(inner, outer, termination, context)).await,
                 };
                 (points?, Vec::new())
             }
@@ -346,11 +337,10 @@ fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usi
 async fn reduce_call(
     argument: &mut CallState<'_>,
     outer: &mut Stage<'_>,
-    windows_max: u64,
     termination: &mut EarlyTermination,
     context: &QueryContext,
 ) -> Result<Points> {
-    let mut filler = argument.finish_argument(u64::MAX, windows_max, termination, context).await?;
+    let mut filler = argument.finish_argument(u64::MAX, termination, context).await?;
     let points = filler.next(u64::MAX, context).await?;
     match outer {
         Stage::HoltWinters(options) => {
@@ -382,7 +372,6 @@ async fn transform_call(
     mut argument: &mut CallState<'_>,
     outermost: &mut Transformer,
     rows_needed: u64,
-    windows_max: u64,
     termination: &mut EarlyTermination,
     context: &QueryContext,
 ) -> Result<Points> {
@@ -395,7 +384,7 @@ async fn transform_call(
         }
         argument = inner;
     }
-    let mut filler = argument.finish_argument(rows_needed, windows_max, termination, context).await?;
+    let mut filler = argument.finish_argument(rows_needed, termination, context).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
         let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), context).await?;
         let is_end = points.times.is_empty();

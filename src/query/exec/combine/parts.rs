@@ -194,6 +194,6 @@ impl PartReader<'_> {
         let filler =
             WindowFiller::new(points, fill, plan.windows, plan.ascending, limits.windows_max(), u64::MAX);
         let filled = async { filler?.next(u64::MAX, self.context).await };
-        filled.await.map_err(|error| window_limit_error(error, limits.windows_max(), &limits))
+        filled.await.map_err(|error| window_limit_error(error, self.context))
     }
 }
