@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
+pub(crate) use tidemark_engine::scan::filter::take_rows as take;
 
 /// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,13 +25,21 @@ pub(crate) struct RowBatch {
 impl RowBatch {
     /// Retains only the given range of rows.
     pub(crate) fn retain_range(&mut self, rows: Range<usize>) {
-        if rows == (0..self.times.len()) {
-            return;
+        if rows != (0..self.times.len()) {
+            *self = self.slice(rows);
         }
-        self.times = self.times[rows.clone()].to_vec();
-        for column in &mut self.columns {
-            *column = slice(column, rows.clone());
-        }
+    }
+
+    /// Copies a range of rows.
+    pub(crate) fn slice(&self, rows: Range<usize>) -> Self {
+        let columns = self.columns.iter().map(|column| slice(column, rows.clone())).collect();
+        Self { series: self.series.clone(), times: self.times[rows].to_vec(), columns }
+    }
+
+    /// Retains only the rows at the given indexes.
+    pub(crate) fn retain_rows(&mut self, rows: &[usize]) {
+        self.times = rows.iter().map(|row| self.times[*row]).collect();
+        self.columns = self.columns.iter().map(|column| take(column, rows)).collect();
     }
 }
 
@@ -112,17 +121,6 @@ pub(crate) fn text(column: &Column, row: usize) -> Option<&[u8]> {
         ColumnData::String(values) if column.is_present(row) => Some(values.get(row)),
         _ => None,
     }
-}
-
-/// Appends a null.
-#[inline]
-pub(crate) fn push_absent(to: &mut Column) {
-    to.push(None);
-}
-
-/// Copies the rows at the given indexes, in that order.
-pub fn take(column: &Column, rows: &[usize]) -> Column {
-    tidemark_engine::scan::filter::take_rows(column, rows)
 }
 
 /// Returns a column of nulls. The type defaults to float.

@@ -10,7 +10,7 @@ use super::regroup::RegroupedRows;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::Plan;
-use crate::rows::{self, RowBatch};
+use crate::rows::RowBatch;
 
 /// Estimated cost of emitting one cell, in nanoseconds.
 pub(super) const CELL_NS: u64 = 10;
@@ -47,11 +47,7 @@ impl OutputQueue {
                 Some(Pending::Rows { batch, .. }) if batch.times.len() <= chunk_rows(plan) => break batch,
                 Some(Pending::Rows { batch, next_row }) => {
                     let end = batch.times.len().min(next_row + chunk_rows(plan));
-                    let chunk = RowBatch {
-                        series: batch.series.clone(),
-                        times: batch.times[next_row..end].to_vec(),
-                        columns: batch.columns.iter().map(|from| rows::slice(from, next_row..end)).collect(),
-                    };
+                    let chunk = batch.slice(next_row..end);
                     if end < batch.times.len() {
                         self.0.push_front(Pending::Rows { batch, next_row: end });
                     }

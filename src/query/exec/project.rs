@@ -3,7 +3,7 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
-use tidemark_engine::model::{Column, ColumnData, FieldType};
+use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn};
 
 use crate::plan::{Output, Plan};
 use crate::rows;
@@ -17,13 +17,11 @@ pub(crate) fn chunk_rows(plan: &Plan) -> usize {
     (CHUNK_CELLS / (plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS)
 }
 
-/// Returns a string column with nulls replaced by empty strings.
-fn nulls_to_empty_strings(column: &Column) -> Column {
-    let mut out = Column::empty(FieldType::String);
-    if let ColumnData::String(values) = &mut out.data {
-        (0..column.len()).for_each(|row| values.push(rows::text(column, row).unwrap_or_default()));
-    }
-    out
+/// Returns a column without nulls that holds `text(row)` for each of `length` rows.
+fn string_column<'a>(length: usize, text: impl Fn(usize) -> &'a [u8]) -> Column {
+    let mut values = StringColumn::default();
+    (0..length).for_each(|row| values.push(text(row)));
+    Column { data: ColumnData::String(values), present: None }
 }
 
 /// Builds the output columns. `columns` holds one column per function call, followed by the auxiliary
@@ -46,14 +44,11 @@ pub(crate) fn project<'a>(
     let placeholder = || Column::empty(FieldType::Float);
     let compute = |output: &Output| match output {
         Output::Computed(expr) => expr.evaluate(times, &columns),
-        Output::Dimension(at) => {
-            let mut column = Column::empty(FieldType::String);
-            if let ColumnData::String(values) = &mut column.data {
-                (0..times.len()).for_each(|row| values.push(tag(*at, row)));
-            }
-            column
+        Output::Dimension(at) => string_column(times.len(), |row| tag(*at, row)),
+        Output::Tag(at) => {
+            let tags = &columns[call_count + *at];
+            string_column(tags.len(), |row| rows::text(tags, row).unwrap_or_default())
         }
-        Output::Tag(at) => nulls_to_empty_strings(&columns[call_count + *at]),
         _ if position(output).is_some_and(|from| from < columns.len()) => placeholder(),
         Output::Absent | Output::Call(_) | Output::Aux(_) => rows::absent(None, times.len()),
     };

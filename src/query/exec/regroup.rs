@@ -37,25 +37,12 @@ const MERGE_ROW_NS: u64 = 60;
 /// Estimated cost of ranking or freeing one batch, in nanoseconds.
 const BATCH_NS: u64 = 200;
 
-/// A batch of rows of one inner series (a series of the subquery). The call results precede the auxiliary
-/// columns.
-struct InnerBatch {
-    series: Rc<SeriesId>,
-    times: Vec<i64>,
-    columns: Vec<Column>,
-}
-
-impl InnerBatch {
-    fn bytes(&self) -> u64 {
-        self.times.len() as u64 * 8 + self.columns.iter().map(rows::column_bytes).sum::<u64>()
-    }
-}
-
 /// Buffers the rows of one outer series, which combines all inner series that agree on the outer query's
 /// GROUP BY tags.
 #[derive(Default)]
 pub(crate) struct Regrouper {
-    batches: Vec<InnerBatch>,
+    /// Non-empty batches of the inner series. The call results precede the auxiliary columns.
+    batches: Vec<RowBatch>,
     /// The total size of `batches`.
     bytes: u64,
 }
@@ -122,12 +109,8 @@ impl Regrouper {
     }
 
     /// Buffers rows and returns their size in bytes.
-    pub(crate) fn push(&mut self, series: &Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> u64 {
-        if times.is_empty() {
-            return 0;
-        }
-        let batch = InnerBatch { series: series.clone(), times, columns };
-        let bytes = batch.bytes();
+    pub(crate) fn push(&mut self, batch: RowBatch) -> u64 {
+        let bytes = batch.times.len() as u64 * 8 + batch.columns.iter().map(rows::column_bytes).sum::<u64>();
         self.bytes += bytes;
         self.batches.push(batch);
         bytes

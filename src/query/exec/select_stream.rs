@@ -172,8 +172,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                             // A subquery's window may begin before the time range. InfluxDB ends the call's
                             // output there.
                             termination.is_ended = true;
-                            let mut before = batch.clone();
-                            before.retain_range(0..row);
+                            let before = batch.slice(0..row);
                             call.push(plan, &before.times, &before.columns, &self.context).await?;
                         }
                     }
@@ -354,7 +353,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             if !self.regrouper.is_same_outer_series(self.plan, &series) {
                 self.flush_regrouped().await?;
             }
-            let bytes = self.regrouper.push(&series, times, columns);
+            let bytes = self.regrouper.push(RowBatch { series, times, columns });
             return self.context.track_memory(bytes as i64);
         }
         self.output.push(RowBatch { series, times, columns });

@@ -230,8 +230,7 @@ impl TopInputLimit {
             }
         }
         if retained.len() < batch.times.len() {
-            batch.times = retained.iter().map(|row| batch.times[*row]).collect();
-            batch.columns = batch.columns.iter().map(|column| crate::rows::take(column, &retained)).collect();
+            batch.retain_rows(&retained);
         }
     }
 }

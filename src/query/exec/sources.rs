@@ -171,9 +171,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 context.consume_cpu_budget(MERGE_ROW_NS * (rows - first) as u64).await?;
                 let mut head = stream.head.take();
                 stream.next_row = 0;
-                if let Some(InputBatch::Rows(batch)) = &mut head
-                    && first > 0
-                {
+                if let Some(InputBatch::Rows(batch)) = &mut head {
                     batch.retain_range(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
@@ -192,11 +190,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 let (stream, end) = (&streams[current], streams[current].next_row);
                 context.consume_cpu_budget(MERGE_ROW_NS * (end - first) as u64).await?;
                 let Some(InputBatch::Rows(batch)) = &stream.head else { return Ok(None) };
-                return Ok(Some(InputBatch::Rows(RowBatch {
-                    series: batch.series.clone(),
-                    times: batch.times[first..end].to_vec(),
-                    columns: batch.columns.iter().map(|column| rows::slice(column, first..end)).collect(),
-                })));
+                return Ok(Some(InputBatch::Rows(batch.slice(first..end))));
             }
             pop(heap, streams);
         }
@@ -373,9 +367,7 @@ fn subquery_rows_to_input(subquery: &SubquerySource, plan: &Plan, mut batch: Row
     if let Some(filter) = &subquery.filter {
         let selected = filter.select(&batch.times, &batch.columns);
         if selected.count() < batch.times.len() {
-            let order = selected_rows(&selected);
-            batch.times = order.iter().map(|row| batch.times[*row]).collect();
-            batch.columns = batch.columns.iter().map(|column| rows::take(column, &order)).collect();
+            batch.retain_rows(&selected_rows(&selected));
         }
     }
     if batch.times.is_empty() {

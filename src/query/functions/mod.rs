@@ -63,7 +63,7 @@ impl Points {
     pub(crate) fn push(&mut self, time: i64, value: Option<Value>) {
         self.times.push(time);
         self.values.push(value.as_ref());
-        self.aux.iter_mut().for_each(rows::push_absent);
+        self.aux.iter_mut().for_each(|column| column.push(None));
     }
 
     /// Appends row `row` of `values` and `aux` with the timestamp `time`.

@@ -17,7 +17,7 @@ use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::Plan;
 use crate::plan::operators::{Arrangement, SortKey};
-use crate::rows::{self, RowBatch, SeriesId};
+use crate::rows::{RowBatch, SeriesId};
 
 pub(crate) struct ArrangeStream<'a> {
     plan: &'a Plan,
@@ -106,8 +106,7 @@ impl<'a> ArrangeStream<'a> {
         let Some(mut batch) = next.await? else { return Ok(None) };
         if let Some(having) = &self.steps.having {
             let selected = selected_rows(&having.select(&batch.times, &batch.columns));
-            batch.times = selected.iter().map(|row| batch.times[*row]).collect();
-            batch.columns = batch.columns.iter().map(|column| rows::take(column, &selected)).collect();
+            batch.retain_rows(&selected);
             self.context.yield_if_due().await?;
         }
         Ok(Some(batch))
