@@ -24,7 +24,7 @@ use super::pushed::Pushed;
 use super::read_mode::shares_a_tag_set;
 use super::scan::{scan_request, start_scan};
 use super::tie_order::TIED_SERIES_MAX;
-use crate::context::QueryContext;
+use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::functions::reduce::Reduce;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
@@ -79,14 +79,8 @@ pub(super) struct BySeriesSource<'a, D: DataSource> {
     /// Set if equal timestamps must be in InfluxDB's order.
     shard_groups: Option<Vec<TimeRange>>,
     current: Option<(Rc<SeriesId>, Interleaver)>,
-    /// The rows that remain in `current`.
-    held_rows: i64,
-}
-
-impl<D: DataSource> Drop for BySeriesSource<'_, D> {
-    fn drop(&mut self) {
-        let _ = self.hold_rows(-self.held_rows);
-    }
+    /// The memory of the rows that remain in `current`.
+    memory: Reservation,
 }
 
 impl<'a, D: DataSource> BySeriesSource<'a, D> {
@@ -119,15 +113,8 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
         };
         let shard_groups = (keys.len() as u64 <= TIED_SERIES_MAX)
             .then(|| storage.group_ranges(&scan.measurement.policy, request.time));
-        Ok(Some(Self {
-            plan,
-            scan,
-            context: context.clone(),
-            merged,
-            shard_groups,
-            current: None,
-            held_rows: 0,
-        }))
+        let memory = Reservation::new(context);
+        Ok(Some(Self { plan, scan, context: context.clone(), merged, shard_groups, current: None, memory }))
     }
 
     pub(super) async fn next(&mut self) -> Result<Pushed> {
@@ -139,7 +126,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
                 self.context.consume_cpu_budget(ROW_NS * times.len() as u64).await?;
                 let columns = vec![from_bits(values, self.scan.columns[0].field_type())];
                 let series = series.clone();
-                self.hold_rows(-(times.len() as i64))?;
+                self.memory.shrink((times.len() * ROW_BYTES / 2) as u64);
                 return Ok(Pushed::Batch(InputBatch::Rows(RowBatch { series, times, columns })));
             }
             let mut loaded = LoadedSeries::default();
@@ -155,7 +142,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
                     result => result.map(|_| Pushed::End),
                 };
             };
-            self.hold_rows(loaded.rows as i64)?;
+            self.memory.grow((loaded.rows * ROW_BYTES / 2) as u64)?;
             let mut interleaver = Interleaver::new(self.shard_groups.clone(), loaded.by_key.len());
             for series in loaded.by_key.into_values().flatten() {
                 interleaver.add(series);
@@ -163,12 +150,6 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
             }
             self.current = Some((series_id(self.scan, group.clone()), interleaver));
         }
-    }
-
-    /// Counts a change in the number of rows in `current` against the query's budget.
-    fn hold_rows(&mut self, rows: i64) -> Result<()> {
-        self.held_rows += rows;
-        self.context.track_memory(rows * (ROW_BYTES / 2) as i64)
     }
 
     /// Reads all groups of the scan that belong to the query's next tag set, and returns that tag set.
