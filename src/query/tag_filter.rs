@@ -70,12 +70,10 @@ pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
         (name, value) => TagFilter::Equal { name, value },
     };
     let mut parts: Vec<TagFilter> = literals.into_iter().map(literal_filter).collect();
-    match parts.pop() {
-        Some(part) if parts.is_empty() => part,
-        part => {
-            parts.extend(part);
-            if negated { TagFilter::And(parts) } else { TagFilter::Or(parts) }
-        }
+    match parts.len() {
+        1 => parts.remove(0),
+        _ if negated => TagFilter::And(parts),
+        _ => TagFilter::Or(parts),
     }
 }
 

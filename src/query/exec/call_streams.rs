@@ -5,7 +5,6 @@
 //! A call is a function call in the select list, such as `mean(v)`. A source is a measurement or subquery in
 //! the FROM clause.
 
-use std::cmp::Ordering;
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -235,14 +234,9 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
                 stream.ended = stream.head.is_none();
             }
         }
-        let mut earliest: Option<(usize, &SeriesId)> = None;
-        for (at, stream) in self.streams.iter().enumerate() {
-            let Some(series) = stream.head.as_ref().map(|head| &**head.series()) else { continue };
-            let earlier = if self.plan.ascending { Ordering::Less } else { Ordering::Greater };
-            if earliest.is_none_or(|(_, earliest)| series.cmp(earliest) == earlier) {
-                earliest = Some((at, series));
-            }
-        }
+        let streams = self.streams.iter().enumerate();
+        let heads = streams.filter_map(|(at, stream)| Some((at, stream.head.as_ref()?.series())));
+        let earliest = heads.min_by(|(_, a), (_, b)| if self.plan.ascending { a.cmp(b) } else { b.cmp(a) });
         let Some((at, _)) = earliest else { return Ok(None) };
         let stream = &mut self.streams[at];
         Ok(stream.head.take().map(|batch| (stream.calls.clone(), batch)))

@@ -161,12 +161,8 @@ impl<S: ChunkStream> MergedScan<S> {
             self.tie_merger = Some((group, TieMerger::new(order.clone(), self.cursors.len())));
             return self.next_rows_in_tie_order().await;
         }
-        let mut group_cursors = Vec::new();
-        for (at, cursor) in self.cursors.iter().enumerate() {
-            if cursor.group() == Some(&group) {
-                group_cursors.push(at);
-            }
-        }
+        let is_in_group = |at: &usize| self.cursors[*at].group() == Some(&group);
+        let group_cursors: Vec<usize> = (0..self.cursors.len()).filter(is_in_group).collect();
         Ok(Some(self.merge_group_rows(group, &group_cursors)))
     }
 
@@ -314,12 +310,7 @@ fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
         return ScanChunk::Rows { group, times, columns, series, series_keys };
     }
     let mut order: Vec<usize> = (0..times.len()).collect();
-    let mut at = 0;
-    while at < times.len() {
-        let end = at + times[at..].iter().take_while(|time| **time == times[at]).count();
-        order[at..end].reverse();
-        at = end;
-    }
+    order.chunk_by_mut(|a, b| times[*a] == times[*b]).for_each(|run| run.reverse());
     let columns = columns.iter().map(|column| rows::take(column, &order)).collect();
     let series = order.iter().filter_map(|row| series.get(*row).copied()).collect();
     ScanChunk::Rows { group, times, columns, series, series_keys }

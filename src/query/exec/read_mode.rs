@@ -47,42 +47,27 @@ pub(crate) enum ReadMode {
 impl ReadMode {
     /// Returns the mode that matches how InfluxDB reads for the call.
     pub(super) fn for_call(plan: &Plan, node: &CallNode) -> Self {
-        match node {
-            CallNode::Transform { input: CallInput::Call(inner), .. }
-            | CallNode::HoltWinters { input: CallInput::Call(inner), .. } => {
-                Self::for_call(plan, &inner.node)
+        let column = match node.input() {
+            // A tag has no rows of its own.
+            CallInput::Column(column) if plan.inputs[*column].kind != Type::Tag => *column,
+            CallInput::Call(inner) if !matches!(node, CallNode::Reduce { .. }) => {
+                return Self::for_call(plan, &inner.node);
             }
-            CallNode::Transform { input: CallInput::Column(column), .. } => Self::ordered(plan, *column),
-            CallNode::Reduce {
-                function,
-                input: CallInput::Column(column),
-                windows,
-                uses_window_time,
-                group_by,
-                ..
-            } => match function {
+            _ => return Self::AllInputs,
+        };
+        match node {
+            CallNode::Transform { .. } => Self::Ordered(column),
+            CallNode::Reduce { function, windows, uses_window_time, group_by, .. } => match function {
                 Reduce::First | Reduce::Last if windows.interval.is_none() => {
-                    match Self::ordered(plan, *column) {
-                        Self::Ordered(column) => {
-                            Self::FirstLast { column, descending: *function == Reduce::Last }
-                        }
-                        other => other,
-                    }
+                    Self::FirstLast { column, descending: *function == Reduce::Last }
                 }
-                Reduce::Mode => Self::ordered(plan, *column),
-                Reduce::Top(_) | Reduce::Bottom(_) if group_by.is_empty() => Self::ordered(plan, *column),
-                Reduce::Percentile(_) if !uses_window_time || !plan.aux.is_empty() => {
-                    Self::ordered(plan, *column)
-                }
+                Reduce::Mode => Self::Ordered(column),
+                Reduce::Top(_) | Reduce::Bottom(_) if group_by.is_empty() => Self::Ordered(column),
+                Reduce::Percentile(_) if !uses_window_time || !plan.aux.is_empty() => Self::Ordered(column),
                 _ => Self::AllInputs,
             },
             _ => Self::AllInputs,
         }
-    }
-
-    /// Returns `Ordered`, unless the input is a tag, which has no rows of its own.
-    fn ordered(plan: &Plan, column: usize) -> Self {
-        if plan.inputs[column].kind == Type::Tag { Self::AllInputs } else { Self::Ordered(column) }
     }
 
     /// Returns whether rows are read in descending time order.

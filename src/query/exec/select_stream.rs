@@ -59,8 +59,8 @@ struct SeriesState<'a> {
     tracked_bytes: i64,
     /// Rows that OFFSET must still skip.
     offset_left: u64,
-    /// Rows still allowed by LIMIT, or `None` if there is no limit.
-    limit_left: Option<u64>,
+    /// Rows still allowed by LIMIT, starting at `u64::MAX` if there is no limit.
+    limit_left: u64,
     /// The last value of each raw field, for `fill(previous)`.
     previous_values: Vec<Option<Value>>,
 }
@@ -129,7 +129,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     async fn process_batch(&mut self, call_indexes: &[usize], batch: InputBatch) -> Result<()> {
         if self.current_series.as_ref().is_none_or(|state| state.series != *batch.series()) {
             self.finish_series().await?;
-            self.begin_series(batch.series().clone())?;
+            self.begin_series(batch.series().clone());
             self.context.consume_cpu_budget(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
         let Some(state) = &mut self.current_series else { return Ok(()) };
@@ -200,7 +200,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return;
         };
         let has_results = |call: &CallState<'_>| call.has_enough_results(self.plan);
-        if state.limit_left == Some(0) || (!state.calls.is_empty() && state.calls.iter().all(has_results)) {
+        if state.limit_left == 0 || (!state.calls.is_empty() && state.calls.iter().all(has_results)) {
             state.is_limit_reached = true;
             // Without GROUP BY tags the measurement has only one series, so the scan can stop.
             if self.plan.dimensions.is_empty() && self.streams.can_skip_source() {
@@ -209,7 +209,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
     }
 
-    fn begin_series(&mut self, series: Rc<SeriesId>) -> Result<()> {
+    fn begin_series(&mut self, series: Rc<SeriesId>) {
         let plan = self.plan;
         let mut calls = std::mem::take(&mut self.spare_calls);
         calls.extend(plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed)));
@@ -219,14 +219,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             calls,
             tracked_bytes: 0,
             offset_left: plan.offset,
-            limit_left: (plan.limit > 0).then_some(plan.limit),
-            previous_values: if plan.fill == Fill::Previous {
-                vec![None; plan.aux.len()]
-            } else {
-                Vec::new()
-            },
+            limit_left: if plan.limit == 0 { u64::MAX } else { plan.limit },
+            previous_values: vec![None; if plan.fill == Fill::Previous { plan.aux.len() } else { 0 }],
         });
-        Ok(())
     }
 
     /// Fills and emits the rows of a query that has no calls.
@@ -326,13 +321,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
         let skip = (times.len() as u64).min(state.offset_left) as usize;
         state.offset_left -= skip as u64;
-        let count = match state.limit_left {
-            None => times.len() - skip,
-            Some(left) => (times.len() - skip).min(usize::try_from(left).unwrap_or(usize::MAX)),
-        };
-        if let Some(left) = &mut state.limit_left {
-            *left -= count as u64;
-        }
+        let count = ((times.len() - skip) as u64).min(state.limit_left) as usize;
+        state.limit_left -= count as u64;
         if count < times.len() {
             self.context.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
             *times = times[skip..skip + count].to_vec();

@@ -106,8 +106,10 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Skips the remaining rows of the current source.
     pub(crate) fn skip_source(&mut self) {
-        if let Some(stream) = self.streams.pop_front() {
-            stream.record_peak_memory(&self.context);
+        if let Some(stream) = self.streams.pop_front()
+            && let SourceState::Scan { merged: Some(merged), .. } = &stream.state
+        {
+            self.context.record_scan_peak(merged.peak_bytes());
         }
     }
 
@@ -140,8 +142,6 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
         let Self { plan, storage, context, streams, heap, .. } = self;
-        let tie_columns: &[usize] =
-            if plan.calls.is_empty() { &plan.aux[..plan.selected_aux_count] } else { &[] };
         let heap = match heap {
             Some(heap) => heap,
             None => {
@@ -152,14 +152,12 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                         non_empty.push(at);
                     }
                 }
-                go_heap::init(&mut non_empty, &|a, b| {
-                    precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
-                });
+                go_heap::init(&mut non_empty, &|a, b| precedes(&streams[*a], &streams[*b], plan));
                 heap.insert(non_empty)
             }
         };
         let pop = |heap: &mut Vec<usize>, streams: &VecDeque<SourceStream<'a, D>>| {
-            go_heap::pop(heap, &|a, b| precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns))
+            go_heap::pop(heap, &|a, b| precedes(&streams[*a], &streams[*b], plan))
         };
         let Some(current) = pop(heap, streams) else { return Ok(None) };
         let first = streams[current].next_row;
@@ -177,15 +175,11 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
                 stream.load_head(plan, *storage, context).await?;
                 if stream.head.is_some() {
-                    go_heap::push(heap, current, &|a, b| {
-                        precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
-                    });
+                    go_heap::push(heap, current, &|a, b| precedes(&streams[*a], &streams[*b], plan));
                 }
                 return Ok(head);
             }
-            go_heap::push(heap, current, &|a, b| {
-                precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
-            });
+            go_heap::push(heap, current, &|a, b| precedes(&streams[*a], &streams[*b], plan));
             if heap[0] != current {
                 let (stream, end) = (&streams[current], streams[current].next_row);
                 context.consume_cpu_budget(MERGE_ROW_NS * (end - first) as u64).await?;
@@ -198,33 +192,17 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 }
 
 /// Returns whether the next row of `a` sorts before that of `b`. Compares series, time, and then the
-/// auxiliary columns in `tie_columns` up to the first that is not a string.
-fn precedes<D: DataSource>(
-    a: &SourceStream<'_, D>,
-    b: &SourceStream<'_, D>,
-    ascending: bool,
-    tie_columns: &[usize],
-) -> bool {
+/// selected columns of a query without calls, up to the first that is not a string.
+fn precedes<D: DataSource>(a: &SourceStream<'_, D>, b: &SourceStream<'_, D>, plan: &Plan) -> bool {
     let (Some(a_head), Some(b_head)) = (&a.head, &b.head) else { return false };
-    let directed = |ordering: Ordering| if ascending { ordering } else { ordering.reverse() };
-    let by_series = directed(a_head.series().cmp(b_head.series()));
-    let by_time = || directed(a_head.time(a.next_row).cmp(&b_head.time(b.next_row)));
-    match by_series.then_with(by_time) {
-        Ordering::Less => return true,
-        Ordering::Greater => return false,
-        Ordering::Equal => {}
+    let by_time = || a_head.time(a.next_row).cmp(&b_head.time(b.next_row));
+    let mut order = a_head.series().cmp(b_head.series()).then_with(by_time);
+    if order.is_eq() && plan.calls.is_empty() {
+        let by_text = |at: &usize| Some(a_head.text(*at, a.next_row)?.cmp(b_head.text(*at, b.next_row)?));
+        let mut by_columns = plan.aux[..plan.selected_aux_count].iter().map_while(by_text);
+        order = by_columns.find(|order| order.is_ne()).unwrap_or(Ordering::Equal);
     }
-    for &column in tie_columns {
-        let (Some(a), Some(b)) = (a_head.text(column, a.next_row), b_head.text(column, b.next_row)) else {
-            return false;
-        };
-        match directed(a.cmp(b)) {
-            Ordering::Less => return true,
-            Ordering::Greater => return false,
-            Ordering::Equal => {}
-        }
-    }
-    false
+    if plan.ascending { order.is_lt() } else { order.is_gt() }
 }
 
 /// The read state of one source.
@@ -268,13 +246,6 @@ impl<D: DataSource> SourceStream<'_, D> {
         }
     }
 
-    /// Records the peak memory of a scan that is closed early.
-    fn record_peak_memory(&self, context: &QueryContext) {
-        if let SourceState::Scan { merged: Some(merged_scan), .. } = &self.state {
-            context.record_scan_peak(merged_scan.peak_bytes());
-        }
-    }
-
     /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
     async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
@@ -296,22 +267,18 @@ impl<D: DataSource> SourceStream<'_, D> {
                         Some(reversed_chunks) => reversed_chunks.next(),
                         None => merged_scan.next().await?,
                     };
-                    match fetched {
-                        None => {
-                            context.record_scan_peak(merged_scan.peak_bytes());
-                            self.ended = true;
-                            *merged = None;
-                            None
-                        }
-                        Some(fetched) => {
-                            context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
-                            let mut batch = scan_chunk_to_input(scan, plan, fetched);
-                            if let Some(top_input_limit) = top_input_limit {
-                                top_input_limit.apply(&mut batch);
-                            }
-                            Some(InputBatch::Rows(batch))
-                        }
+                    let Some(fetched) = fetched else {
+                        context.record_scan_peak(merged_scan.peak_bytes());
+                        self.ended = true;
+                        *merged = None;
+                        break;
+                    };
+                    context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
+                    let mut batch = scan_chunk_to_input(scan, plan, fetched);
+                    if let Some(top_input_limit) = top_input_limit {
+                        top_input_limit.apply(&mut batch);
                     }
+                    Some(InputBatch::Rows(batch))
                 }
                 SourceState::Subquery { subquery, stream, series_rows_left } => {
                     if let Some(prefix) = subquery.prefix

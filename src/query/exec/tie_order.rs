@@ -229,13 +229,9 @@ impl TieMerger {
                 // The same series' next row has a different timestamp, so it cannot come between tied rows.
                 let entries = first.iter().chain(self.heap.first());
                 self.output.extend(entries.map(|entry| self.heap_rows.rows[entry.slot as usize].clone()));
-                return MergeStep::RowsReady;
             }
         }
-        if self.order.is_first_last {
-            return MergeStep::RowsReady;
-        }
-        while self.output.len() < CHUNK_ROWS {
+        while !self.order.is_first_last && self.output.len() < CHUNK_ROWS {
             if self.heap.is_empty() && !self.begin_shard_group() {
                 break;
             }
@@ -327,11 +323,7 @@ impl TieMerger {
 fn shard_group_index(order: &TieOrder, row: &Row) -> usize {
     let time = row.chunk.times[row.at];
     let at = order.shard_group_ranges.partition_point(|range| range.end <= time);
-    if order.descending {
-        order.shard_group_ranges.len() - at.min(order.shard_group_ranges.len())
-    } else {
-        at
-    }
+    if order.descending { order.shard_group_ranges.len() - at } else { at }
 }
 
 #[inline]
