@@ -3,7 +3,6 @@
 
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::{ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
-use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{
     DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef,
 };
@@ -18,7 +17,7 @@ use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{StatementContext, prepare};
 use super::source::DataSource;
-use super::source::merge_schema::merge_schema_replies;
+use super::source::merge_schema::add_costs;
 
 /// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;
@@ -34,12 +33,10 @@ pub async fn explain<D: DataSource>(
     let started_ns = clock();
     let (plan, _) = prepare(source, &statement.select, context).await?;
     let planned_ns = clock();
-    let mut cost = ScanCost::default();
-    let mut shards = 0;
-    add_cost(source, &plan, context, &mut cost, &mut shards).await?;
+    let cost = scan_cost(source, &plan, context).await?;
     let (title, lines) = match statement.kind {
-        ExplainKind::Plan => ("QUERY PLAN", plan_lines(&statement.select, &plan, shards, &cost)),
-        ExplainKind::Estimate => ("QUERY ESTIMATE", estimate_lines(shards, &cost)),
+        ExplainKind::Plan => ("QUERY PLAN", plan_lines(&statement.select, &plan, &cost)),
+        ExplainKind::Estimate => ("QUERY ESTIMATE", estimate_lines(&cost)),
         ExplainKind::Analyze => {
             let (rows, batches) = run(source, &plan, context).await?;
             let finished_ns = clock();
@@ -52,7 +49,7 @@ pub async fn explain<D: DataSource>(
                     format!("    ├── planning_time: {}", duration(planned_ns - started_ns)),
                     format!("    ├── total_time: {}", duration(finished_ns - started_ns)),
                     format!("    ├── pushed_down: {}", plan.is_pushed_down()),
-                    format!("    ├── shards: {shards}"),
+                    format!("    ├── shards: {}", cost.shards),
                     format!("    ├── series: {}", cost.series),
                     format!("    ├── blocks: {}", cost.blocks),
                     format!("    ├── block_bytes: {}", cost.block_bytes),
@@ -84,15 +81,15 @@ fn duration(nanoseconds: i64) -> String {
 }
 
 /// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
-fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCost) -> Vec<String> {
+fn plan_lines(select: &SelectStatement, plan: &Plan, cost: &ScanCost) -> Vec<String> {
     if let Some(source) = plan.subqueries().last().filter(|_| !plan.is_select()) {
-        return plan_lines(select, source, shards, cost);
+        return plan_lines(select, source, cost);
     }
     if let [PlannedSource::Subquery(subquery), ..] = plan.sources.as_slice()
         && let Some(Source::Subquery(inner)) =
             select.sources.iter().find(|source| matches!(source, Source::Subquery(_)))
     {
-        return plan_lines(inner, &subquery.plan, shards, cost);
+        return plan_lines(inner, &subquery.plan, cost);
     }
     let mut calls: Vec<&Expr> = Vec::new();
     for field in &select.fields {
@@ -118,7 +115,7 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
         if !aux.is_empty() {
             lines.push(format!("AUXILIARY FIELDS: {}", aux.join(", ")));
         }
-        lines.push(format!("NUMBER OF SHARDS: {shards}"));
+        lines.push(format!("NUMBER OF SHARDS: {}", cost.shards));
         lines.push(format!("NUMBER OF SERIES: {}", cost.series));
         lines.push(format!("CACHED VALUES: {}", cost.cached_values));
         lines.push(format!("NUMBER OF FILES: {}", cost.files));
@@ -154,12 +151,12 @@ fn typed_ref(input: &Input) -> Expr {
     Expr::VarRef(VarRef { name: input.name.clone(), data_type })
 }
 
-fn estimate_lines(shards: u64, cost: &ScanCost) -> Vec<String> {
+fn estimate_lines(cost: &ScanCost) -> Vec<String> {
     let cached_bytes = cost.cached_values * 16;
     let nanoseconds =
         (cost.block_bytes + cached_bytes) as u128 * 1_000_000_000 / u128::from(BYTES_PER_SECOND);
     vec![
-        format!("shards: {shards}"),
+        format!("shards: {}", cost.shards),
         format!("series: {}", cost.series),
         format!("files: {}", cost.files),
         format!("blocks: {}", cost.blocks),
@@ -169,15 +166,9 @@ fn estimate_lines(shards: u64, cost: &ScanCost) -> Vec<String> {
     ]
 }
 
-/// Adds the scan cost and shard count of each measurement that the plan reads, including in subqueries, to
-/// `cost` and `shards`.
-async fn add_cost<D: DataSource>(
-    source: &D,
-    plan: &Plan,
-    context: &StatementContext,
-    cost: &mut ScanCost,
-    shards: &mut u64,
-) -> Result<()> {
+/// Returns the total cost of the measurements that the plan reads, including in subqueries.
+async fn scan_cost<D: DataSource>(source: &D, plan: &Plan, context: &StatementContext) -> Result<ScanCost> {
+    let (mut cost, mut shards) = (ScanCost::default(), 0);
     let mut plans = vec![plan];
     while let Some(plan) = plans.pop() {
         for planned in &plan.sources {
@@ -194,22 +185,17 @@ async fn add_cost<D: DataSource>(
                         limit: 0,
                         budget_bytes: context.query.limits().budget_bytes,
                     };
-                    let replies = source.query_schema(&scan.measurement.policy, &request).await?;
-                    if let Some(SchemaQueryReply::Cost(scan_cost)) =
-                        merge_schema_replies(replies, &YieldBudget::new()).await
-                    {
-                        cost.series += scan_cost.series;
-                        cost.cached_values += scan_cost.cached_values;
-                        cost.files += scan_cost.files;
-                        cost.blocks += scan_cost.blocks;
-                        cost.block_bytes += scan_cost.block_bytes;
+                    for reply in source.query_schema(&scan.measurement.policy, &request).await? {
+                        if let SchemaQueryReply::Cost(core_cost) = reply {
+                            add_costs(&mut cost, &core_cost);
+                        }
                     }
-                    *shards += source.shard_count(&scan.measurement.policy, time);
+                    shards += source.shard_count(&scan.measurement.policy, time);
                 }
             }
         }
     }
-    Ok(())
+    Ok(ScanCost { shards, ..cost })
 }
 
 #[cfg(test)]

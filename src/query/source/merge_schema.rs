@@ -57,7 +57,7 @@ pub(crate) fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<Mea
     into.extend(existing);
 }
 
-fn add_costs(into: &mut ScanCost, from: &ScanCost) {
+pub(crate) fn add_costs(into: &mut ScanCost, from: &ScanCost) {
     into.shards += from.shards;
     into.series += from.series;
     into.cached_values += from.cached_values;
