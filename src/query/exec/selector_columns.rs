@@ -6,7 +6,7 @@
 //! 2. Only rows at those timestamps are read with all columns. The result is the same as for a full scan,
 //!    because the selected row is among them and rows with equal timestamps keep their order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use hashbrown::HashSet;
@@ -117,7 +117,7 @@ fn coalesce_times(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)>
     let mut gaps: Vec<(u64, i64)> =
         times.windows(2).map(|pair| (pair[1].abs_diff(pair[0]), pair[1])).collect();
     gaps.sort_unstable_by(|a, b| b.cmp(a));
-    let starts: BTreeSet<i64> = gaps.into_iter().take(ranges_max - 1).map(|(_, start)| start).collect();
+    let starts: HashSet<i64> = gaps.into_iter().take(ranges_max - 1).map(|(_, start)| start).collect();
     let mut sub_ranges: Vec<((i64, i64), TagSets)> = Vec::new();
     for (time, tag_sets) in by_time {
         match sub_ranges.last_mut().filter(|_| !starts.contains(&time)) {

@@ -95,7 +95,8 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
         }
         let skip = usize::try_from(plan.soffset).unwrap_or(usize::MAX);
         let count = usize::try_from(plan.slimit).unwrap_or(usize::MAX);
-        let tag_sets: TagSets = sorted_tag_sets.into_values().skip(skip).take(count).collect();
+        let mut tag_sets = TagSets::new();
+        tag_sets.extend(sorted_tag_sets.into_values().skip(skip).take(count));
         if tag_sets.is_empty() {
             continue;
         }

@@ -177,11 +177,10 @@ impl<'a> ArrangeStream<'a> {
         rows.skip(plan.offset).await;
         if let Some(mut key) = rows.first_key(&self.steps.series_order) {
             // The tags of an outer query come first in `dimensions`, which must not affect the order.
-            let tags: BTreeMap<_, _> = plan.dimensions.iter().zip(&series.tags).collect();
-            [&series.name]
-                .into_iter()
-                .chain(tags.into_values())
-                .for_each(|text| sort_key::push_text(&mut key, text));
+            let mut tags: BTreeMap<&String, &Vec<u8>> = BTreeMap::new();
+            tags.extend(plan.dimensions.iter().zip(&series.tags));
+            sort_key::push_text(&mut key, &series.name);
+            tags.into_values().for_each(|text| sort_key::push_text(&mut key, text));
             self.ranked.insert(key, rows);
         }
         Ok(())
