@@ -152,27 +152,17 @@ pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(),
     Ok(())
 }
 
-fn key_too_long(bytes: usize) -> ParseError {
+pub(super) fn key_too_long(bytes: usize) -> ParseError {
     format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into()
 }
 
 /// Parses the measurement and tags. Returns the position of the space after them.
 pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, ParseError> {
     out.tags.clear();
-    out.tags_are_sorted = true;
     if line.is_empty() || line[0] == b',' {
         return Err("missing measurement".into());
     }
-    let mut at = 1;
-    loop {
-        if at >= line.len() {
-            return Err("missing fields".into());
-        }
-        if line[at - 1] != b'\\' && matches!(line[at], b',' | b' ') {
-            break;
-        }
-        at += 1;
-    }
+    let mut at = find_unescaped(line, 0, |byte| matches!(byte, b',' | b' ')).ok_or("missing fields")?;
     out.measurement = 0..at;
     while line[at] == b',' {
         let (tag, end) = read_tag(line, at + 1)?;
@@ -184,61 +174,33 @@ pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, ParseError>
     Ok(at)
 }
 
+/// Returns the position of the first delimiter after `start` that does not follow a backslash.
+#[inline]
+fn find_unescaped(line: &[u8], start: usize, is_delimiter: impl Fn(u8) -> bool) -> Option<usize> {
+    (start + 1..line.len()).find(|&at| is_delimiter(line[at]) && line[at - 1] != b'\\')
+}
+
 /// Parses one tag. Also returns the position of the comma or space after it.
 fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), ParseError> {
-    let mut at = start;
-    if at >= line.len() || matches!(line[at], b' ' | b',' | b'=') {
+    let is_delimiter = |byte: u8| matches!(byte, b' ' | b',' | b'=');
+    if start >= line.len() || is_delimiter(line[start]) {
         return Err("missing tag key".into());
     }
-    loop {
-        at += 1;
-        if at >= line.len() {
-            return Err("missing tag value".into());
-        }
-        if line[at - 1] == b'\\' {
-            continue;
-        }
-        match line[at] {
-            b' ' | b',' => return Err("missing tag value".into()),
-            b'=' => break,
-            _ => {}
-        }
-    }
-    let key = start..at;
-    let value_at = at + 1;
-    at = value_at;
-    if at >= line.len() || matches!(line[at], b' ' | b',') {
+    let key_end = find_unescaped(line, start, is_delimiter).ok_or("missing tag value")?;
+    if line[key_end] != b'=' || matches!(line.get(key_end + 1), None | Some(b' ' | b',')) {
         return Err("missing tag value".into());
     }
-    loop {
-        at += 1;
-        if at >= line.len() {
-            return Err("missing fields".into());
-        }
-        if line[at - 1] == b'\\' {
-            continue;
-        }
-        match line[at] {
-            b'=' => return Err("invalid tag format".into()),
-            b' ' | b',' => return Ok((Tag { key, value: value_at..at }, at)),
-            _ => {}
-        }
+    let end = find_unescaped(line, key_end + 1, is_delimiter).ok_or("missing fields")?;
+    if line[end] == b'=' {
+        return Err("invalid tag format".into());
     }
+    Ok((Tag { key: start..key_end, value: key_end + 1..end }, end))
 }
 
 /// Sorts the tags by key, and fails if two have the same key.
 fn sort_and_check_tags(line: &[u8], out: &mut Line) -> Result<(), ParseError> {
     let key = |tag: &Tag| &line[tag.key.clone()];
-    for pair in out.tags.windows(2) {
-        match key(&pair[0]).cmp(key(&pair[1])) {
-            std::cmp::Ordering::Less => {}
-            std::cmp::Ordering::Equal => return Err("duplicate tags".into()),
-            std::cmp::Ordering::Greater => {
-                out.tags_are_sorted = false;
-                break;
-            }
-        }
-    }
+    out.tags_are_sorted = out.tags.is_sorted_by(|a, b| key(a) < key(b));
     if !out.tags_are_sorted {
         out.tags.sort_by(|a, b| key(a).cmp(key(b)));
         if out.tags.windows(2).any(|pair| key(&pair[0]) == key(&pair[1])) {
@@ -290,12 +252,8 @@ fn find_fields(line: &[u8], at: usize, options: &Options) -> Result<Range<usize>
     if is_quoted {
         return Err("unbalanced quotes".into());
     }
-    if start >= at {
-        return Err(if start == line.len() || at == start {
-            "missing fields".into()
-        } else {
-            "invalid field format".into()
-        });
+    if at == start {
+        return Err("missing fields".into());
     }
     if equals == 0 || commas != equals - 1 {
         return Err("invalid field format".into());
@@ -375,11 +333,8 @@ fn read_timestamp(line: &[u8], at: usize, options: &Options) -> Result<i64, Pars
     }
     let units = number::read_i64(&line[start..at])?;
     let timestamp = options.precision.timestamp(units).ok_or(number::TIME_OUT_OF_RANGE)?;
-    while at < line.len() {
-        if line[at] != b' ' && !is_end_of_timestamp(line, at) {
-            return Err("point is invalid".into());
-        }
-        at += 1;
+    if !(at..line.len()).all(|at| is_end_of_timestamp(line, at)) {
+        return Err("point is invalid".into());
     }
     Ok(timestamp)
 }

@@ -52,13 +52,6 @@ pub struct Parser {
     pub(super) fast_path: bool,
 }
 
-/// The result of parsing one line on the slow path.
-enum LineOutcome {
-    Consumed,
-    Paused,
-    Invalid(ParseError),
-}
-
 impl Parser {
     pub fn new(options: Options, mut scratch: Scratch) -> Self {
         scratch.cache.begin_body();
@@ -145,9 +138,9 @@ impl Parser {
             let text = trim_line_end(&body[start..end]);
             if !text.is_empty() && text[0] != b'#' {
                 match self.read_line(text, sink) {
-                    LineOutcome::Consumed => {}
-                    LineOutcome::Paused => return Step::Paused,
-                    LineOutcome::Invalid(reason) => self.record_error(text, &reason),
+                    Ok(SinkAction::Continue) => {}
+                    Ok(SinkAction::Pause) => return Step::Paused,
+                    Err(reason) => self.record_error(text, &reason),
                 }
             }
             self.at = end + 1;
@@ -201,42 +194,37 @@ impl Parser {
     }
 
     /// Parses one line on the slow path.
-    fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> LineOutcome {
+    fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> Result<SinkAction, ParseError> {
         let mut parsed = std::mem::take(&mut self.scratch.line);
-        let outcome = match line::read(text, &self.options, &mut parsed) {
-            Ok(()) => self.emit_line(text, &mut parsed, sink),
-            Err(reason) => LineOutcome::Invalid(reason),
-        };
+        let outcome = line::read(text, &self.options, &mut parsed)
+            .and_then(|()| self.emit_line(text, &mut parsed, sink));
         self.scratch.line = parsed;
         outcome
     }
 
     /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
-    fn emit_line<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> LineOutcome {
-        let reject = |parsed: &Line, sink: &mut S, make_rejection: for<'a> fn(&'a [u8]) -> Rejection<'a>| {
-            sink.reject(self.line, &make_rejection(&parsed.measurement_name(text)));
-            LineOutcome::Consumed
-        };
+    fn emit_line<S: Sink>(
+        &mut self,
+        text: &[u8],
+        parsed: &mut Line,
+        sink: &mut S,
+    ) -> Result<SinkAction, ParseError> {
         if parsed.has_time_tag(text) {
-            return reject(parsed, sink, |measurement| Rejection::TimeTag { measurement });
+            sink.reject(self.line, &Rejection::TimeTag { measurement: &parsed.measurement_name(text) });
+            return Ok(SinkAction::Continue);
         }
         if self.options.validate_keys && !parsed.key_is_printable(text) {
             sink.reject(self.line, &Rejection::InvalidUnicode { key: &text[parsed.key.clone()] });
-            return LineOutcome::Consumed;
+            return Ok(SinkAction::Continue);
         }
         parsed.deduplicate_fields(text);
         if parsed.fields.is_empty() {
-            return reject(parsed, sink, |measurement| Rejection::TimeFieldOnly { measurement });
+            sink.reject(self.line, &Rejection::TimeFieldOnly { measurement: &parsed.measurement_name(text) });
+            return Ok(SinkAction::Continue);
         }
-        let raw_key_id = match self.intern_key(text, parsed) {
-            Ok(raw_key_id) => raw_key_id,
-            Err(reason) => return LineOutcome::Invalid(reason),
-        };
+        let raw_key_id = self.intern_key(text, parsed)?;
         for (row, fields) in parsed.fields.chunks(ROW_FIELDS_MAX).enumerate() {
-            let layout = match self.encode(text, parsed, fields) {
-                Ok(layout) => layout,
-                Err(reason) => return LineOutcome::Invalid(reason),
-            };
+            let layout = self.encode(text, parsed, fields)?;
             let cache = &self.scratch.cache;
             let series = cache.series_id(raw_key_id);
             let point = Point {
@@ -251,12 +239,12 @@ impl Parser {
             };
             let hash = point.hash;
             if sink.point(&point) == SinkAction::Pause && row == 0 {
-                return LineOutcome::Paused;
+                return Ok(SinkAction::Pause);
             }
             self.scratch.cache.record_uncached(hash);
             self.scratch.fast.update_predictions(&mut self.scratch.cache, raw_key_id, layout);
         }
-        LineOutcome::Consumed
+        Ok(SinkAction::Continue)
     }
 
     /// Returns the cache ID of the line's raw key (the series key exactly as sent), adding the key if it is
@@ -275,8 +263,7 @@ impl Parser {
         self.scratch.key.clear();
         parsed.put_key(text, &mut self.scratch.key);
         if self.scratch.key.len() > KEY_BYTES_MAX {
-            let bytes = self.scratch.key.len();
-            return Err(format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into());
+            return Err(line::key_too_long(self.scratch.key.len()));
         }
         Ok(cache.add_alias(raw, hash, &self.scratch.key, &measurement))
     }
@@ -295,18 +282,8 @@ impl Parser {
         // The line may have had a `time` field or duplicate fields, which were removed. The pattern lists
         // only the remaining names, so the fast path never matches such a line.
         Ok(cache.intern_layout(signature, || {
-            let names: Vec<_> = fields
-                .iter()
-                .map(|field| (field.field_type, line::unescape_name(&text[field.name.clone()]).into_owned()))
-                .collect();
-            RowLayout {
-                id: 0,
-                signature: Vec::new(),
-                measurement: parsed.measurement_name(text).into_owned(),
-                measurement_id,
-                pattern: RowLayoutPattern::new(&parsed.measurement_name(text), &names),
-                fields: names,
-            }
+            let layout = RowLayout::from_signature(&parsed.measurement_name(text), measurement_id, signature);
+            RowLayout { pattern: RowLayoutPattern::new(&layout.measurement, &layout.fields), ..layout }
         }))
     }
 }

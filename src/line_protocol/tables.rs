@@ -243,13 +243,9 @@ impl ParseCache {
     /// key ID.
     pub(crate) fn add_alias(&mut self, raw: &[u8], hash: u64, key: &[u8], measurement: &[u8]) -> u32 {
         let key_hash = series_key::hash(key);
-        let series = match self.find(key_hash, key) {
-            Some(raw_key_id) => self.series_id(raw_key_id),
-            None => {
-                let raw_key_id = self.add_canonical(key, key_hash, measurement);
-                self.series_id(raw_key_id)
-            }
-        };
+        let canonical =
+            self.find(key_hash, key).unwrap_or_else(|| self.add_canonical(key, key_hash, measurement));
+        let series = self.series_id(canonical);
         let span = self.store(raw);
         self.add_raw_key(hash, span, series)
     }
