@@ -3,13 +3,15 @@
 //! The output parses back to the same point. Names are escaped as in `series_key`, floats use their shortest
 //! representation, integers have an `i` or `u` suffix, and strings are quoted.
 
+use std::borrow::Borrow;
+
 use tidemark_engine::model::{FieldType, Value, batch, series_key};
 
 /// Appends `measurement,tag=value field=value timestamp` without a newline. `key` is a canonical series key.
 pub fn put_point<'a>(
     out: &mut Vec<u8>,
     key: &[u8],
-    fields: impl Iterator<Item = (&'a [u8], &'a Value)>,
+    fields: impl Iterator<Item = (&'a [u8], impl Borrow<Value>)>,
     timestamp: i64,
 ) {
     out.extend_from_slice(key);
@@ -17,7 +19,7 @@ pub fn put_point<'a>(
         out.push(if at == 0 { b' ' } else { b',' });
         put_field_key(out, name);
         out.push(b'=');
-        put_value(out, value);
+        put_value(out, value.borrow());
     }
     out.push(b' ');
     out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
@@ -31,17 +33,11 @@ pub(crate) fn put_row<'a>(
     mut values: &[u8],
     timestamp: i64,
 ) {
-    out.extend_from_slice(key);
-    for (at, (field_type, name)) in fields.enumerate() {
-        out.push(if at == 0 { b' ' } else { b',' });
-        put_field_key(out, name);
-        out.push(b'=');
-        let value = batch::take_value(&mut values, field_type)
-            .expect("BUG: row has fewer values than its layout has fields");
-        put_value(out, &value);
-    }
-    out.push(b' ');
-    out.extend_from_slice(itoa::Buffer::new().format(timestamp).as_bytes());
+    let fields = fields.map(|(field_type, name)| {
+        let value = batch::take_value(&mut values, field_type);
+        (name, value.expect("BUG: row has fewer values than its layout has fields"))
+    });
+    put_point(out, key, fields, timestamp);
 }
 
 /// Appends an escaped measurement name.

@@ -237,9 +237,7 @@ impl Points {
         let start = self.rejected_lines.len();
         if start < REJECTED_BYTES_MAX {
             let key = series.map_or(&*self.rejections[reason as usize].1, |series| self.cache.key(series));
-            let fields: Vec<_> = fields.into_iter().collect();
-            let fields = fields.iter().map(|(name, value)| (*name, value));
-            put_point(&mut self.rejected_lines, key, fields, timestamp);
+            put_point(&mut self.rejected_lines, key, fields.into_iter(), timestamp);
         }
         let length = self.rejected_lines.len() - start;
         self.bytes += length + ROW_BYTES;
