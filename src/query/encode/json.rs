@@ -485,7 +485,7 @@ mod tests {
             put_integer(&mut out, value);
             assert_eq!(out, value.to_string().as_bytes());
         }
-        for value in [1e-3, 0.001_234_5, 1e14, 999_999_999_999_999.9] {
+        for value in [1e-3, 0.001_234_5, 1e14, 999_999_999_999_999.9, -1.5e-7, 5e-324, 1e16, f64::MIN] {
             let mut out = Vec::new();
             put_go_float(&mut out, value, false);
             assert_eq!(out, value.to_string().as_bytes());
