@@ -32,11 +32,7 @@ pub fn error_body(format: Format, text: &str) -> Vec<u8> {
             csv::put_text(&mut out, text.as_bytes());
             out.push(b'\n');
         }
-        Format::MessagePack => {
-            msgpack::put_map(&mut out, 1);
-            msgpack::put_str(&mut out, b"error");
-            msgpack::put_str(&mut out, text.as_bytes());
-        }
+        Format::MessagePack => return msgpack::encode_error(text),
     }
     out
 }

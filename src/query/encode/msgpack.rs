@@ -8,9 +8,9 @@
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData};
 
+use super::Options;
 use super::encoded_rows::EncodedRows;
 use super::time::put_rfc3339;
-use super::{Format, Options, error_body};
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
 /// The MessagePack implementation of [`super::Encoder`].
@@ -120,7 +120,7 @@ impl MessagePackEncoder {
         let series = std::mem::take(&mut self.series);
         let messages = std::mem::take(&mut self.messages);
         if let Some(error) = error {
-            return self.results.push(error_body(Format::MessagePack, error));
+            return self.results.push(encode_error(error));
         }
         let mut out = Vec::new();
         let members = 2 + u8::from(!messages.is_empty()) + u8::from(partial);
@@ -161,6 +161,14 @@ impl MessagePackEncoder {
             self.out.extend_from_slice(&result);
         }
     }
+}
+
+pub(super) fn encode_error(text: &str) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_map(&mut out, 1);
+    put_str(&mut out, b"error");
+    put_str(&mut out, text.as_bytes());
+    out
 }
 
 pub(super) fn put_row(out: &mut Vec<u8>, options: Options, values: &[Cells], zone: Option<Zone>, row: usize) {
@@ -212,7 +220,7 @@ fn put_series(out: &mut Vec<u8>, pending: &PendingSeries) {
     }
 }
 
-pub(super) fn put_map(out: &mut Vec<u8>, length: u32) {
+fn put_map(out: &mut Vec<u8>, length: u32) {
     put_length(out, length, [0x80, 0xde, 0xdf]);
 }
 
@@ -236,7 +244,7 @@ fn put_length(out: &mut Vec<u8>, length: u32, [fix_marker, marker16, marker32]: 
     }
 }
 
-pub(super) fn put_str(out: &mut Vec<u8>, text: &[u8]) {
+fn put_str(out: &mut Vec<u8>, text: &[u8]) {
     match text.len() {
         length @ 0..=31 => out.push(0xa0 | length as u8),
         length @ 32..=255 => out.extend_from_slice(&[0xd9, length as u8]),
