@@ -219,14 +219,14 @@ macro_rules! binary_enum {
         $crate::binary_enum!($type, concat!("unknown ", stringify!($type)), { $($variants)* });
     };
     ($type:ident, $unknown:expr, {
-        $($number:literal => $variant:ident $(($value:ident))? $({ $($field:ident),* })?),* $(,)?
+        $($number:literal => $variant:ident $(($($value:ident),*))? $({ $($field:ident),* })?),* $(,)?
     }) => {
         impl $crate::model::binary::BinaryCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
-                    $(Self::$variant $(($value))? $({ $($field),* })? => {
+                    $(Self::$variant $(($($value),*))? $({ $($field),* })? => {
                         out.push($number);
-                        $($crate::model::binary::BinaryCodec::put($value, out);)?
+                        $($($crate::model::binary::BinaryCodec::put($value, out);)*)?
                         $($($crate::model::binary::BinaryCodec::put($field, out);)*)?
                     })*
                 }
@@ -235,9 +235,9 @@ macro_rules! binary_enum {
             fn take(bytes: &mut &[u8]) -> Result<Self, $crate::model::binary::Malformed> {
                 match $crate::model::binary::take_byte(bytes)? {
                     $($number => {
-                        $(let $value = $crate::model::binary::BinaryCodec::take(bytes)?;)?
+                        $($(let $value = $crate::model::binary::BinaryCodec::take(bytes)?;)*)?
                         $($(let $field = $crate::model::binary::BinaryCodec::take(bytes)?;)*)?
-                        Ok(Self::$variant $(($value))? $({ $($field),* })?)
+                        Ok(Self::$variant $(($($value),*))? $({ $($field),* })?)
                     })*
                     _ => Err($crate::model::binary::Malformed($unknown)),
                 }

@@ -15,7 +15,6 @@ mod calls;
 mod cancellation;
 mod client;
 mod clock;
-pub(crate) mod codec;
 mod copies;
 pub(crate) mod counters;
 mod file_request;

@@ -1,8 +1,7 @@
 //! The requests with which `tidemarkd cluster repair` examines one replica. Each takes a bounded time.
 
+use tidemark_engine::binary_enum;
 use tidemark_engine::store::VerifyCursor;
-
-use super::codec::binary_message;
 
 /// Encoded as a `u8` tag, which counts from 0 in this order, and the argument.
 #[derive(Debug, Clone)]
@@ -18,10 +17,9 @@ pub enum ReplicaCheck {
     Merging(Option<bool>),
 }
 
-binary_message!(ReplicaCheck {
+binary_enum!(ReplicaCheck, "unknown replica check", {
     0 => State,
     1 => Verify(cursor),
     2 => Digest(first_key),
     3 => Merging(update),
-    _ => "unknown replica check",
 });

@@ -7,12 +7,11 @@ use std::time::Duration;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
-use tidemark_engine::{Error, binary_struct};
+use tidemark_engine::{Error, binary_enum, binary_struct};
 use tidemark_runtime::Runtime;
 
 use crate::cluster::{Responder, RpcError};
 use crate::cores::ClusterProgress;
-use crate::cores::codec::binary_message;
 
 /// The interval between keepalives while a node computes a response.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,7 +136,7 @@ pub(crate) enum ReadMessage {
     ServingStale(ShardStaleness),
 }
 
-binary_message!(ReadMessage {
+binary_enum!(ReadMessage, "unknown read response message", {
     0 => Keepalive,
     1 => Chunks { is_last, peak_bytes, chunks },
     2 => SplitByCore(shard_lists),
@@ -145,7 +144,6 @@ binary_message!(ReadMessage {
     4 => Failed(error),
     5 => TooStale(stale),
     6 => ServingStale(stale),
-    _ => "unknown read response message",
 });
 
 /// Sends one message. Fails if the caller has disconnected.

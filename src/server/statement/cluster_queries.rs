@@ -18,7 +18,6 @@ use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
 use crate::cluster::RpcMethod;
-use crate::cores::codec::binary_message;
 use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
 use crate::read::remote::Peers;
 use crate::write::late_points;
@@ -44,14 +43,13 @@ pub(crate) enum NodeRequest {
     IsFenced,
 }
 
-binary_message!(NodeRequest {
+binary_enum!(NodeRequest, "unknown node request", {
     1 => List,
     2 => Kill(id),
     3 => Report(topic),
     4 => Rejects(database),
     5 => ExchangeLate(request),
     6 => IsFenced,
-    _ => "unknown node request",
 });
 
 impl BinaryCodec for QueryInfo {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
+use tidemark_engine::binary_enum;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, NodeInfo};
@@ -14,7 +15,6 @@ use super::statistics::merged;
 use crate::cluster::health::majority;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::Cores;
-use crate::cores::codec::binary_message;
 use crate::read::remote::Peers;
 use crate::stats::{self, history};
 
@@ -37,12 +37,11 @@ pub(crate) enum ReportKind {
     Queries,
 }
 
-binary_message!(ReportKind {
+binary_enum!(ReportKind, "unknown report topic", {
     1 => Health { since_ms },
     2 => Warnings,
     3 => Statements,
     4 => Queries,
-    _ => "unknown report topic",
 });
 
 /// Returns this node's report as JSON.

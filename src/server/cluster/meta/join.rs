@@ -3,12 +3,10 @@
 //! Every process of a cluster sends a [`JoinRequest`] to its peers until it is registered. The response is
 //! the peer's node ID and a [`JoinResponse`].
 
-use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
+use tidemark_engine::{binary_enum, binary_struct};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command, MemberInfo, MetaError, NodeInfo, Registration};
-
-use crate::cores::codec::binary_message;
 
 /// A node ID and an incarnation.
 pub(crate) type Process = (NodeId, u64);
@@ -52,14 +50,13 @@ pub(crate) struct JoinResult {
 binary_struct!(JoinRequest { cluster, registration, local_meta });
 binary_struct!(JoinResult { cluster, node, nodes });
 
-binary_message!(JoinResponse {
+binary_enum!(JoinResponse, "unknown join response", {
     0 => Joined(joined),
     1 => Removed,
     2 => RetryLater(reason),
     3 => Refused(reason),
     4 => RolledBack,
     5 => OnlyReplica,
-    _ => "unknown join response",
 });
 
 /// Returns why a node with this metadata cannot answer for the cluster of the requesting node, if it cannot.

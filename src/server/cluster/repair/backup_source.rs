@@ -13,18 +13,17 @@
 
 use std::time::Duration;
 
-use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::task::join::join_all;
+use tidemark_engine::{Error, binary_enum};
 use tidemark_meta::BackupPoint;
 
 use super::shard_files::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
 use crate::cluster::replication::status::{StatusRequest, local_status, peer_status};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::codec::binary_message;
 use crate::cores::{Cores, FileRequest};
 
 pub(crate) use super::shard_files::ReplicaError;
@@ -62,13 +61,12 @@ pub(crate) enum ImportRequest {
     Complete(u64),
 }
 
-binary_message!(ImportRequest {
+binary_enum!(ImportRequest, "unknown import request", {
     0 => Fields(fields),
     1 => Chunk { name, offset, bytes },
     2 => Finish { name, import_id, position },
     3 => Restore(request),
     4 => Complete(import_id),
-    _ => "unknown import request",
 });
 
 /// Waits until all writes acknowledged before this call are on all their reachable replicas, and returns the

@@ -18,13 +18,13 @@
 
 use std::time::Duration;
 
+use tidemark_engine::binary_enum;
 use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 
 use super::confirmation;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
-use crate::cores::codec::binary_message;
 use crate::cores::{Cores, FileRequest, RepairRequest};
 
 /// Long, because the source may have to flush a large cache first.
@@ -50,7 +50,7 @@ pub(crate) enum ShardFilesOp {
     ConfirmHealthy,
 }
 
-binary_message!(ShardFilesOp {
+binary_enum!(ShardFilesOp, "unknown shard file operation", {
     0 => ListFiles,
     1 => ReadChunk(file, offset, length),
     2 => Export(receiver, token),
@@ -58,7 +58,6 @@ binary_message!(ShardFilesOp {
     4 => ConfirmHealthy,
     5 => RequestRepair(request),
     6 => Verify,
-    _ => "unknown shard file operation",
 });
 
 pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;

@@ -26,6 +26,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::binary_enum;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 use tidemark_engine::model::{Batch, NodeId, ShardGroupId, ShardId};
@@ -37,7 +38,6 @@ use super::field_types;
 use super::split::Response;
 use crate::cluster::{Nodes, RpcError};
 use crate::cores::Cores;
-use crate::cores::codec::binary_message;
 
 /// How long a replica waits for its metadata to catch up with the coordinator's.
 const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,14 +114,13 @@ impl Response for ReplicaWriteResult {
     }
 }
 
-binary_message!(ReplicaWriteResult {
+binary_enum!(ReplicaWriteResult, "unknown write result", {
     0 => Stored,
     1 => ShardDropped,
     2 => OwnersChanged(epoch),
     3 => Rejected(reason),
     4 => TooLarge(reason),
     5 => Refused,
-    _ => "unknown write result",
 });
 
 /// Decodes the response to a write request that had `batches` batches.
