@@ -145,7 +145,10 @@ impl CoreMain {
         let handed_over = core.connections.clone();
         let stop = accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;
         let input_shutdown = Shutdown::new(runtime.clone());
-        inputs::start(&services, config, input_sockets, &certificates, &input_shutdown, &registry.listeners)?;
+        let (shutdown, listeners) = (&input_shutdown, &registry.listeners);
+        let context =
+            inputs::Context { services: &services, certificates: &certificates, shutdown, listeners };
+        inputs::start(context, input_sockets)?;
         if cores.this() == 0 {
             start_node_tasks(&services, &registry, SystemDisk::new(&self.data_dir), meta.clone());
         }

@@ -9,15 +9,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_lite::Future;
-use tidemark_config::{Config, socket_address};
+use tidemark_config::Config;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{Command, Privilege};
-use tidemark_net::socket::system::{self, SocketListener, UdpSocket};
+use tidemark_net::socket::system::{SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
 use super::accept::{ACCEPT_RETRY_DELAY, open};
-use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
+use super::bind_retry::{Transport, bind_listener};
 use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
 use crate::cores::{TaggedStats, counters};
@@ -30,16 +30,18 @@ use crate::input::shutdown::Shutdown;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
 
-/// One core's bound sockets. Each is paired with the index of its configuration section, such as 1 for the
-/// second `[[udp]]` section.
+/// One core's bound sockets.
 #[derive(Default)]
-pub(crate) struct InputSockets {
-    tcp: Vec<(usize, OwnedFd)>,
-    udp: Vec<(usize, OwnedFd)>,
-    /// TCP or UDP, depending on the section's `protocol`.
-    graphite: Vec<(usize, OwnedFd)>,
-    opentsdb: Vec<(usize, OwnedFd)>,
-    collectd: Vec<(usize, OwnedFd, collectd::Settings)>,
+pub(crate) struct InputSockets(Vec<(Section, OwnedFd)>);
+
+/// A configuration section by its index, such as `Udp(1)` for the second `[[udp]]` section.
+#[derive(Clone)]
+enum Section {
+    Tcp(usize),
+    Udp(usize),
+    Graphite(usize),
+    OpenTsdb(usize),
+    Collectd(usize, collectd::Settings),
 }
 
 /// Collects statistics from a core's listeners.
@@ -86,38 +88,32 @@ fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, String> {
 /// Binds one socket per core for each enabled listener.
 pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
     let mut core_sockets: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
-    let tcp = |address: &str| bind_all(address, cores, true, 0);
+    let mut bind = |address: &str, transport, section: Section| {
+        let (sockets, _) = bind_listener(address, transport, cores)?;
+        core_sockets
+            .iter_mut()
+            .zip(sockets)
+            .for_each(|(core, socket)| core.0.push((section.clone(), socket)));
+        Ok::<(), String>(())
+    };
     for (position, section) in config.tcp.iter().enumerate().filter(|(_, section)| section.enabled) {
-        let sockets = tcp(&section.bind_address)?;
-        core_sockets.iter_mut().zip(sockets).for_each(|(core, socket)| core.tcp.push((position, socket)));
+        bind(&section.bind_address, Transport::Tcp, Section::Tcp(position))?;
     }
     for (position, section) in config.udp.iter().enumerate().filter(|(_, section)| section.enabled) {
-        let sockets = bind_all(&section.bind_address, cores, false, section.read_buffer.0 as usize)?;
-        core_sockets.iter_mut().zip(sockets).for_each(|(core, socket)| core.udp.push((position, socket)));
+        let udp = Transport::Udp { read_buffer: section.read_buffer.0 };
+        bind(&section.bind_address, udp, Section::Udp(position))?;
     }
     for (position, section) in config.graphite.iter().enumerate().filter(|(_, section)| section.enabled) {
-        let is_tcp = is_tcp(section)?;
-        let buffer = section.udp_read_buffer.0 as usize;
-        let sockets = bind_all(&section.bind_address, cores, is_tcp, buffer)?;
-        core_sockets
-            .iter_mut()
-            .zip(sockets)
-            .for_each(|(core, socket)| core.graphite.push((position, socket)));
+        let udp = Transport::Udp { read_buffer: section.udp_read_buffer.0 };
+        let transport = if is_tcp(section)? { Transport::Tcp } else { udp };
+        bind(&section.bind_address, transport, Section::Graphite(position))?;
     }
     for (position, section) in config.opentsdb.iter().enumerate().filter(|(_, section)| section.enabled) {
-        let sockets = tcp(&section.bind_address)?;
-        core_sockets
-            .iter_mut()
-            .zip(sockets)
-            .for_each(|(core, socket)| core.opentsdb.push((position, socket)));
+        bind(&section.bind_address, Transport::Tcp, Section::OpenTsdb(position))?;
     }
     for (position, section) in config.collectd.iter().enumerate().filter(|(_, section)| section.enabled) {
-        let settings = collectd_settings(section)?;
-        let sockets = bind_all(&section.bind_address, cores, false, section.read_buffer.0 as usize)?;
-        core_sockets
-            .iter_mut()
-            .zip(sockets)
-            .for_each(|(core, socket)| core.collectd.push((position, socket, settings.clone())));
+        let udp = Transport::Udp { read_buffer: section.read_buffer.0 };
+        bind(&section.bind_address, udp, Section::Collectd(position, collectd_settings(section)?))?;
     }
     Ok(core_sockets)
 }
@@ -185,66 +181,35 @@ fn read_types_db(path: &Path) -> std::io::Result<TypesDb> {
     Ok(types_db)
 }
 
-fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Result<Vec<OwnedFd>, String> {
-    let requested = socket_address(address).map_err(|error| error.to_string())?;
-    let listen_error = |error| format!("cannot listen on {requested}: {error}");
-    let check = if is_tcp { system::check_free } else { system::check_free_udp };
-    wait_until_free(check, requested, BIND_TIMEOUT).map_err(listen_error)?;
-    let mut address = requested;
-    let mut sockets = Vec::with_capacity(cores);
-    for _ in 0..cores {
-        let socket = if is_tcp { system::bind_tcp(address) } else { system::bind_udp(address, read_buffer) };
-        let socket = socket.map_err(listen_error)?;
-        // With port 0, the other cores reuse the port assigned to the first socket.
-        address = system::local_address(&socket).map_err(listen_error)?;
-        sockets.push(socket);
-    }
-    Ok(sockets)
-}
-
 fn templates(section: &tidemark_config::Graphite) -> Result<Templates, String> {
     Templates::new(&section.templates, &section.tags, &section.separator)
 }
 
-/// Starts every enabled listener on this core.
-pub(crate) fn start(
-    services: &Rc<Services>,
-    config: &Config,
-    sockets: InputSockets,
-    certificates: &ActiveCertificates,
-    shutdown: &Rc<Shutdown>,
-    listeners: &ListenerStats,
-) -> Result<(), String> {
-    for (position, socket) in sockets.tcp {
-        let certificates = certificates.clone();
-        let tls = move || certificates.tcp(position);
-        start_tcp(services, config, &config.tcp[position], socket, tls, shutdown)?;
-    }
-    for (position, socket) in sockets.udp {
-        start_udp(services, config, &config.udp[position], socket, shutdown, listeners)?;
-    }
-    for (position, socket) in sockets.graphite {
-        start_graphite(services, &config.graphite[position], socket, shutdown, listeners)?;
-    }
-    for (position, socket) in sockets.opentsdb {
-        let certificates = certificates.clone();
-        let tls = move || certificates.opentsdb(position);
-        start_opentsdb(services, &config.opentsdb[position], socket, tls, shutdown, listeners)?;
-    }
-    for (position, socket, settings) in sockets.collectd {
-        start_collectd(services, &config.collectd[position], socket, settings, shutdown, listeners)?;
-    }
-    Ok(())
+/// What the listeners of a core share.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub services: &'a Rc<Services>,
+    pub certificates: &'a ActiveCertificates,
+    pub shutdown: &'a Rc<Shutdown>,
+    pub listeners: &'a ListenerStats,
 }
 
-fn start_tcp(
-    services: &Rc<Services>,
-    config: &Config,
-    section: &tidemark_config::Tcp,
-    socket: OwnedFd,
-    tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
-    shutdown: &Rc<Shutdown>,
-) -> Result<(), String> {
+/// Starts every enabled listener on this core.
+pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), String> {
+    sockets.0.into_iter().try_for_each(|(section, socket)| match section {
+        Section::Tcp(position) => start_tcp(context, position, socket),
+        Section::Udp(position) => start_udp(context, position, socket),
+        Section::Graphite(position) => start_graphite(context, position, socket),
+        Section::OpenTsdb(position) => start_opentsdb(context, position, socket),
+        Section::Collectd(position, settings) => start_collectd(context, position, socket, settings),
+    })
+}
+
+fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+    let Context { services, shutdown, .. } = context;
+    let section = &services.config.tcp[position];
+    let certificates = context.certificates.clone();
+    let tls = move || certificates.tcp(position);
     let settings = tcp::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -252,11 +217,11 @@ fn start_tcp(
         batch_size: section.batch_size as usize,
         batch_timeout: section.batch_timeout.std(),
         unsigned: false,
-        validate_keys: config.data.validate_keys,
+        validate_keys: services.config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
         shutdown: Rc::clone(shutdown),
-        authenticator: config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
+        authenticator: services.config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
@@ -272,14 +237,9 @@ fn start_tcp(
     })
 }
 
-fn start_udp(
-    services: &Rc<Services>,
-    config: &Config,
-    section: &tidemark_config::Udp,
-    socket: OwnedFd,
-    shutdown: &Rc<Shutdown>,
-    listeners: &ListenerStats,
-) -> Result<(), String> {
+fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+    let Context { services, shutdown, listeners, .. } = context;
+    let section = &services.config.udp[position];
     let settings = udp::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
@@ -288,7 +248,7 @@ fn start_udp(
         batch_pending: section.batch_pending as usize,
         batch_timeout: section.batch_timeout.std(),
         unsigned: false,
-        validate_keys: config.data.validate_keys,
+        validate_keys: services.config.data.validate_keys,
     };
     ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
@@ -316,13 +276,9 @@ fn start_udp(
     Ok(())
 }
 
-fn start_graphite(
-    services: &Rc<Services>,
-    section: &tidemark_config::Graphite,
-    socket: OwnedFd,
-    shutdown: &Rc<Shutdown>,
-    listeners: &ListenerStats,
-) -> Result<(), String> {
+fn start_graphite(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+    let Context { services, shutdown, listeners, .. } = context;
+    let section = &services.config.graphite[position];
     let runtime = services.cores.runtime();
     ensure_database(services, &section.database);
     let settings = batch::Settings {
@@ -356,30 +312,22 @@ fn start_graphite(
         TaggedStats { name: "graphite", tags: vec![("bind", bind.clone()), ("proto", proto.clone())], values }
     });
     if protocol == "tcp" {
-        return accept(
-            services,
-            socket,
-            || None,
-            shutdown,
-            move |stream| {
-                let input = Rc::clone(&input);
-                async move { input.serve(stream).await }
-            },
-        );
+        let no_tls = || None;
+        return accept(services, socket, no_tls, shutdown, move |stream| {
+            let input = Rc::clone(&input);
+            async move { input.serve(stream).await }
+        });
     }
     let socket = open_udp(socket)?;
     runtime.spawn(Priority::Ingest, async move { input.receive(socket).await });
     Ok(())
 }
 
-fn start_opentsdb(
-    services: &Rc<Services>,
-    section: &tidemark_config::OpenTsdb,
-    socket: OwnedFd,
-    tls: impl Fn() -> Option<Arc<rustls::ServerConfig>> + 'static,
-    shutdown: &Rc<Shutdown>,
-    listeners: &ListenerStats,
-) -> Result<(), String> {
+fn start_opentsdb(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+    let Context { services, shutdown, listeners, .. } = context;
+    let section = &services.config.opentsdb[position];
+    let certificates = context.certificates.clone();
+    let tls = move || certificates.opentsdb(position);
     ensure_database(services, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
@@ -431,13 +379,13 @@ fn start_opentsdb(
 }
 
 fn start_collectd(
-    services: &Rc<Services>,
-    section: &tidemark_config::Collectd,
+    context: Context<'_>,
+    position: usize,
     socket: OwnedFd,
     settings: collectd::Settings,
-    shutdown: &Rc<Shutdown>,
-    listeners: &ListenerStats,
 ) -> Result<(), String> {
+    let Context { services, shutdown, listeners, .. } = context;
+    let section = &services.config.collectd[position];
     let runtime = services.cores.runtime();
     ensure_database(services, &section.database);
     let batching = batch::Settings {

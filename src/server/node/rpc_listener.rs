@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tidemark_config::{Config, socket_address};
 use tidemark_net::mux::handshake::Secret;
-use tidemark_net::socket::{Listener, system};
+use tidemark_net::socket::Listener;
 use tidemark_runtime::{Priority, Runtime};
 
-use super::bind_retry::wait_until_free;
+use super::bind_retry::{Transport, bind_per_core};
 use super::bootstrap::join::BootstrapPeers;
 use super::rpc_dispatch::{ForwardedRpc, RpcDispatcher, serve_meta_rpcs};
 use super::tls::node::NodeCertificate;
@@ -63,21 +63,14 @@ pub(crate) fn bind(
 }
 
 fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedFd>, SocketAddr), String> {
-    let mut address = socket_address(&config.bind_address).map_err(|error| error.to_string())?;
+    let address = socket_address(&config.bind_address).map_err(|error| error.to_string())?;
     if auth.is_unauthenticated() && !address.ip().is_loopback() {
         return Err(
             "a non-loopback bind-address requires nodes.shared-secret or nodes.certificate".to_owned()
         );
     }
-    let error_text = |error: std::io::Error| error.to_string();
-    wait_until_free(system::check_free, address, RPC_BIND_TIMEOUT).map_err(error_text)?;
-    let mut sockets = Vec::with_capacity(cores);
-    for _ in 0..cores {
-        let socket = system::bind_tcp(address).map_err(error_text)?;
-        // With port 0, the other cores reuse the port assigned to the first socket.
-        address = system::local_address(&socket).map_err(error_text)?;
-        sockets.push(socket);
-    }
+    let (sockets, address) =
+        bind_per_core(address, Transport::Tcp, cores, RPC_BIND_TIMEOUT).map_err(|error| error.to_string())?;
     if auth.tls.is_none() && !address.ip().is_loopback() {
         tracing::warn!(
             %address,

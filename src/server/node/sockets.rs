@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use tidemark_config::{Config, socket_address};
+use tidemark_config::Config;
 use tidemark_net::socket::system;
 
-use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
+use super::bind_retry::{BIND_TIMEOUT, Transport, bind_listener, wait_until_free};
 use super::{bootstrap, inputs};
 
 /// A core's sockets, bound but not yet listening.
@@ -25,16 +25,8 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut http_address = None;
     if config.http.enabled {
-        let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
-        let listen_error = |error| format!("cannot listen on {requested}: {error}");
-        wait_until_free(system::check_free, requested, BIND_TIMEOUT).map_err(listen_error)?;
-        let mut address = requested;
-        for core in &mut sockets {
-            let socket = system::bind_tcp(address).map_err(listen_error)?;
-            // With port 0, the other cores reuse the port assigned to the first socket.
-            address = system::local_address(&socket).map_err(listen_error)?;
-            core.http = Some(socket);
-        }
+        let (bound, address) = bind_listener(&config.http.bind_address, Transport::Tcp, cores)?;
+        sockets.iter_mut().zip(bound).for_each(|(core, socket)| core.http = Some(socket));
         http_address = Some(address);
     }
     if config.http.unix_socket_enabled {
