@@ -45,8 +45,6 @@ pub(crate) struct Settings {
     /// The maximum number of lines in a batch.
     pub batch_size: usize,
     pub batch_timeout: Duration,
-    /// Whether unsigned integer fields are accepted.
-    pub unsigned: bool,
     pub validate_keys: bool,
 }
 
@@ -220,7 +218,7 @@ impl<B: Backend> TcpInput<B> {
             precision: self.settings.precision,
             consistency: Consistency::One,
             now: self.runtime.wall_ns(),
-            unsigned: self.settings.unsigned,
+            unsigned: false,
             validate_keys: self.settings.validate_keys,
         };
         let lines = &buffer.bytes[..buffer.complete_len];
@@ -345,7 +343,6 @@ mod tests {
                 precision: Precision::Second,
                 batch_size: 100,
                 batch_timeout: Duration::from_secs(1),
-                unsigned: false,
                 validate_keys: false,
             };
             TcpInput {

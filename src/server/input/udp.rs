@@ -19,9 +19,10 @@ use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
+use super::batch::Settings;
 use super::shutdown::{Shutdown, ShutdownGuard};
 use crate::cores::counters::add;
-use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
+use crate::write::{Backend, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its line count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -33,23 +34,6 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// The retry delay and the maximum number of attempts while the node is overloaded.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 const BUSY_ATTEMPTS_MAX: u32 = 100;
-
-/// The settings of one `[[udp]]` section.
-#[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    pub database: String,
-    /// Empty selects the default retention policy.
-    pub retention_policy: String,
-    pub precision: Precision,
-    /// The maximum number of lines in a batch.
-    pub batch_size: usize,
-    /// The maximum number of queued batches.
-    pub batch_pending: usize,
-    pub batch_timeout: Duration,
-    /// Whether unsigned integer fields are accepted.
-    pub unsigned: bool,
-    pub validate_keys: bool,
-}
 
 /// A source of datagrams: a UDP socket or a test double.
 pub(crate) trait DatagramSource {
@@ -66,7 +50,6 @@ impl DatagramSource for tidemark_net::socket::system::UdpSocket {
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
 pub(crate) struct UdpCounters {
-    pub datagrams: Cell<u64>,
     pub bytes: Cell<u64>,
     pub lines: Cell<u64>,
     pub points_written: Cell<u64>,
@@ -124,6 +107,8 @@ pub(crate) struct UdpInput<B> {
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
     pub settings: Settings,
+    pub precision: Precision,
+    pub validate_keys: bool,
     pub counters: Rc<UdpCounters>,
 }
 
@@ -204,7 +189,6 @@ impl<B: Backend + 'static> UdpInput<B> {
         current_batch: &mut LineBatch,
         queue: &flume::Sender<LineBatch>,
     ) {
-        add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
         if !current_batch.add(from, datagram) {
             // Write this datagram as its own batch, so that it cannot affect others. The write path reports
@@ -229,14 +213,9 @@ impl<B: Backend + 'static> UdpInput<B> {
 
     async fn write(&self, batch: &LineBatch) {
         let mut request = WriteRequest {
-            database: &self.settings.database,
-            retention_policy: &self.settings.retention_policy,
-            destination_id: None,
-            precision: self.settings.precision,
-            consistency: Consistency::One,
-            now: self.runtime.wall_ns(),
-            unsigned: self.settings.unsigned,
-            validate_keys: self.settings.validate_keys,
+            precision: self.precision,
+            validate_keys: self.validate_keys,
+            ..self.settings.request(self.runtime.wall_ns())
         };
         for _ in 0..BUSY_ATTEMPTS_MAX {
             let lines = batch.lines as u64;

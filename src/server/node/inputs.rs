@@ -216,7 +216,6 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
         precision: precision(&section.precision)?,
         batch_size: section.batch_size as usize,
         batch_timeout: section.batch_timeout.std(),
-        unsigned: false,
         validate_keys: services.config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
@@ -240,15 +239,13 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
 fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.udp[position];
-    let settings = udp::Settings {
+    let settings = batch::Settings {
         database: section.database.clone(),
         retention_policy: section.retention_policy.clone(),
-        precision: precision(&section.precision)?,
+        consistency: Consistency::One,
         batch_size: section.batch_size as usize,
         batch_pending: section.batch_pending as usize,
         batch_timeout: section.batch_timeout.std(),
-        unsigned: false,
-        validate_keys: services.config.data.validate_keys,
     };
     ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
@@ -256,6 +253,8 @@ fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
+        precision: precision(&section.precision)?,
+        validate_keys: services.config.data.validate_keys,
         counters: Rc::default(),
     });
     let (input_counters, bind) = (Rc::clone(&input.counters), section.bind_address.clone());
