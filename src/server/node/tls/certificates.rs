@@ -1,12 +1,13 @@
 //! The listeners' TLS certificates. SIGHUP reloads them without affecting open connections.
 
 use std::cell::RefCell;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_config::Config;
 
-use crate::node::tls::{self, InputTls};
+use super::TlsPolicy;
 
 /// A listener's TLS configuration, or `None` if it does not use TLS.
 type Tls = Option<Arc<rustls::ServerConfig>>;
@@ -16,12 +17,38 @@ type Tls = Option<Arc<rustls::ServerConfig>>;
 pub(crate) struct Certificates {
     /// Set if HTTPS is enabled.
     http: Tls,
-    inputs: InputTls,
+    /// One entry per configuration section.
+    tcp: Vec<Tls>,
+    opentsdb: Vec<Tls>,
 }
 
 impl Certificates {
     pub(crate) fn read(config: &Config) -> Result<Self, String> {
-        Ok(Self { http: tls::for_http(config)?, inputs: tls::for_inputs(config)? })
+        let (policy, http) = (TlsPolicy::new(&config.tls)?, &config.http);
+        let read = |is_enabled: bool, name: &str, certificate: &Path, key: &Path| {
+            is_enabled.then(|| policy.server(name, certificate, key)).transpose()
+        };
+        let http = read(
+            http.https_enabled,
+            "http.https-certificate",
+            &http.https_certificate,
+            &http.https_private_key,
+        )?;
+        let (mut tcp, mut opentsdb) = (Vec::new(), Vec::new());
+        for section in &config.tcp {
+            let is_enabled = section.enabled && section.tls_enabled;
+            tcp.push(read(is_enabled, "tcp.certificate", &section.certificate, &section.private_key)?);
+        }
+        for section in &config.opentsdb {
+            let is_enabled = section.enabled && section.tls_enabled;
+            opentsdb.push(read(
+                is_enabled,
+                "opentsdb.certificate",
+                &section.certificate,
+                &section.private_key,
+            )?);
+        }
+        Ok(Self { http, tcp, opentsdb })
     }
 }
 
@@ -44,11 +71,11 @@ impl ActiveCertificates {
 
     /// Returns the TLS configuration of the `[[tcp]]` section at `position`.
     pub(crate) fn tcp(&self, position: usize) -> Tls {
-        self.0.borrow().inputs.tcp.get(position).cloned().flatten()
+        self.0.borrow().tcp.get(position).cloned().flatten()
     }
 
     /// Returns the TLS configuration of the `[[opentsdb]]` section at `position`.
     pub(crate) fn opentsdb(&self, position: usize) -> Tls {
-        self.0.borrow().inputs.opentsdb.get(position).cloned().flatten()
+        self.0.borrow().opentsdb.get(position).cloned().flatten()
     }
 }

@@ -16,14 +16,6 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use tidemark_config::{Config, Tls};
 
-/// The input listeners' TLS configurations. For example, `tcp[1]` belongs to the second `[[tcp]]` section,
-/// and is `None` if that section does not use TLS.
-#[derive(Clone, Default)]
-pub(crate) struct InputTls {
-    pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
-    pub opentsdb: Vec<Option<Arc<rustls::ServerConfig>>>,
-}
-
 /// The validated `[tls]` settings.
 struct TlsPolicy {
     provider: Arc<CryptoProvider>,
@@ -33,35 +25,6 @@ struct TlsPolicy {
 /// Rejects unsupported TLS versions and ciphers.
 pub(crate) fn validate_config(tls: &Tls) -> Result<(), String> {
     TlsPolicy::new(tls).map(drop)
-}
-
-/// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
-pub(crate) fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
-    let policy = TlsPolicy::new(&config.tls)?;
-    let http = &config.http;
-    let server = || policy.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
-    http.https_enabled.then(server).transpose()
-}
-
-/// Returns the TLS configurations of the TCP and OpenTSDB listeners.
-pub(crate) fn for_inputs(config: &Config) -> Result<InputTls, String> {
-    let policy = TlsPolicy::new(&config.tls)?;
-    let tcp = config.tcp.iter().map(|section| {
-        let is_enabled = section.enabled && section.tls_enabled;
-        is_enabled
-            .then(|| policy.server("tcp.certificate", &section.certificate, &section.private_key))
-            .transpose()
-    });
-    let opentsdb = config.opentsdb.iter().map(|section| {
-        let is_enabled = section.enabled && section.tls_enabled;
-        is_enabled
-            .then(|| policy.server("opentsdb.certificate", &section.certificate, &section.private_key))
-            .transpose()
-    });
-    Ok(InputTls {
-        tcp: tcp.collect::<Result<_, String>>()?,
-        opentsdb: opentsdb.collect::<Result<_, String>>()?,
-    })
 }
 
 /// Returns the client TLS configuration for subscriptions, if they are enabled.
