@@ -13,13 +13,14 @@ use tidemark_meta::UserInfo;
 
 use super::password;
 use crate::cores::Cores;
+use crate::cores::counters::GaugeGuard;
 
 /// Maximum users in a cache. A full cache is cleared.
 const CACHED_USERS_MAX: usize = 1024;
 
 /// Maximum pending verifications per core. Working through 64 takes several seconds, and clients would time
 /// out in a longer queue.
-const VERIFICATIONS_MAX: u32 = 64;
+const VERIFICATIONS_MAX: u64 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub(crate) struct Credentials {
     accepted: RefCell<HashMap<String, CacheEntry>>,
     /// The last wrong password of each user.
     rejected: RefCell<HashMap<String, CacheEntry>>,
-    verifications_in_flight: Cell<u32>,
+    verifications_in_flight: Cell<u64>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -59,14 +60,6 @@ struct CacheEntry {
     hash: String,
     /// A keyed 128-bit digest of the password that the client sent.
     digest: [u64; 2],
-}
-
-struct InFlightGuard<'a>(&'a Cell<u32>);
-
-impl Drop for InFlightGuard<'_> {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
 }
 
 impl Credentials {
@@ -88,8 +81,7 @@ impl Credentials {
         if self.verifications_in_flight.get() >= VERIFICATIONS_MAX {
             return Err(AuthError::Busy);
         }
-        self.verifications_in_flight.set(self.verifications_in_flight.get() + 1);
-        let _guard = InFlightGuard(&self.verifications_in_flight);
+        let _guard = GaugeGuard::new(&self.verifications_in_flight);
         let (hash, candidate) = (user.hash.clone(), password.clone());
         let verified = cores.runtime().offload(move || password::verify(&candidate, &hash)).await;
         let is_valid = verified.ok_or(AuthError::Busy)?;

@@ -3,12 +3,12 @@
 //! The limits are configured per node. Each core enforces its share, rounded up.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_runtime::Runtime;
 
+use crate::cores::counters::GaugeGuard;
 use crate::error::ApiError;
 
 pub(crate) struct Throttle {
@@ -17,21 +17,13 @@ pub(crate) struct Throttle {
     /// This core's share of `max-enqueued-write-limit`.
     waiting_max: u64,
     /// The number of writes that are waiting for a permit.
-    waiting: Rc<Cell<u64>>,
+    waiting: Cell<u64>,
     /// How long a write may wait for a permit. Zero means no limit.
     wait_timeout: Duration,
 }
 
 /// Permission to run one write, released on drop.
 pub(crate) struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
-
-struct WaitingGuard(Rc<Cell<u64>>);
-
-impl Drop for WaitingGuard {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
-}
 
 impl Throttle {
     pub(crate) fn new(config: &tidemark_config::Http, cores: usize) -> Self {
@@ -40,7 +32,7 @@ impl Throttle {
         Self {
             permits: (permits > 0).then(|| Pool::new(permits)),
             waiting_max: share(config.max_enqueued_write_limit),
-            waiting: Rc::default(),
+            waiting: Cell::default(),
             wait_timeout: config.enqueued_write_timeout.std(),
         }
     }
@@ -54,8 +46,7 @@ impl Throttle {
         if self.waiting.get() >= self.waiting_max {
             return Err(ApiError::overload("request throttled, queue full"));
         }
-        self.waiting.set(self.waiting.get() + 1);
-        let _waiting = WaitingGuard(Rc::clone(&self.waiting));
+        let _waiting = GaugeGuard::new(&self.waiting);
         let permit = if self.wait_timeout.is_zero() {
             Some(permits.reserve(1).await)
         } else {
@@ -83,7 +74,7 @@ mod tests {
             let throttle = Throttle {
                 permits: Some(Pool::new(1)),
                 waiting_max: 1,
-                waiting: Rc::default(),
+                waiting: Cell::default(),
                 wait_timeout: Duration::from_secs(30),
             };
             let first = throttle.acquire(&runtime).await.ok();

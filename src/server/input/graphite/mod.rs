@@ -20,7 +20,7 @@ use tidemark_runtime::Runtime;
 use super::batch::Batcher;
 use super::shutdown::Shutdown;
 use super::udp::DatagramSource;
-use crate::cores::counters::add;
+use crate::cores::counters::{GaugeGuard, add};
 use crate::write::rejects::classify::RejectedLine;
 use template::{ParsedPath, Templates};
 
@@ -67,17 +67,11 @@ impl GraphiteInput {
     /// Serves a connection until it closes or the server shuts down.
     pub(crate) async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
-        add(&self.counters.connections_open_now, 1);
-        let result = self.read(&mut stream).await;
-        self.counters.connections_open_now.set(self.counters.connections_open_now.get() - 1);
-        result
-    }
-
-    async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
+        let _open = GaugeGuard::new(&self.counters.connections_open_now);
         let (from, mut bytes) = (stream.peer(), Vec::new());
         let (mut guard, mut chunk) = (self.shutdown.guard(), vec![0; READ_BYTES]);
         loop {
-            let count = guard.read(stream, &mut chunk).await?;
+            let count = guard.read(&mut stream, &mut chunk).await?;
             if count == 0 {
                 self.handle_lines(from, &bytes).await;
                 return Ok(());

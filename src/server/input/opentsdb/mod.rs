@@ -24,7 +24,7 @@ use tidemark_runtime::Runtime;
 
 use super::batch::Batcher;
 use super::shutdown::{Shutdown, ShutdownGuard};
-use crate::cores::counters::add;
+use crate::cores::counters::{GaugeGuard, add};
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 
@@ -112,11 +112,8 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             return result.await.map_err(io::Error::other);
         }
         add(&self.counters.telnet_connections, 1);
-        let open_connections = &self.counters.telnet_connections_open_now;
-        open_connections.set(open_connections.get() + 1);
-        let result = self.serve_telnet(&mut stream, &mut guard, prefix).await;
-        open_connections.set(open_connections.get() - 1);
-        result
+        let _open = GaugeGuard::new(&self.counters.telnet_connections_open_now);
+        self.serve_telnet(&mut stream, &mut guard, prefix).await
     }
 
     async fn serve_telnet(
