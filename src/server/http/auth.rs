@@ -90,6 +90,11 @@ impl Http {
         }
     }
 
+    /// Requires valid credentials if `ping-auth-enabled` is set.
+    pub(crate) async fn authorize_ping(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
+        if self.config.http.ping_auth_enabled { self.authenticate(head).await.map(drop) } else { Ok(()) }
+    }
+
     /// Authorizes access to the debug endpoints for administrators and, unless `pprof-auth-enabled` is set,
     /// local clients.
     pub(crate) async fn authorize_debug(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {

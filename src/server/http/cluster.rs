@@ -2,29 +2,26 @@
 
 use std::rc::Rc;
 
-use http::{Method, Response};
+use http::Method;
 use serde::Serialize;
 use tidemark_engine::model::ShardId;
 use tidemark_meta::admin::{Rebalancing, counted};
 use tidemark_meta::{Command, MetaError};
-use tidemark_net::http1::ResponseBody;
 
 use super::origin::is_cross_site;
-use super::reply::{self, JSON};
+use super::reply::{self, HttpResult, JSON};
 use super::{Head, Http};
 use crate::cluster::admin::overview::Overview;
 use crate::cluster::admin::{can_stop, remove, status};
 use crate::cluster::repair_command::{RepairError, Selection, repair_page};
 use crate::error::ApiError;
 
-type Result<T = Response<ResponseBody>> = std::result::Result<T, ApiError>;
-
 impl Http {
-    pub(crate) async fn cluster_status(self: &Rc<Self>, head: &Head) -> Result {
+    pub(crate) async fn cluster_status(self: &Rc<Self>, head: &Head) -> HttpResult {
         json(&status::status(&self.overview(head).await?).await)
     }
 
-    pub(crate) async fn rebalance(self: &Rc<Self>, head: &Head) -> Result {
+    pub(crate) async fn rebalance(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_cluster_command(head).await?;
         let is_paused = match head.parameters.get("action") {
             "pause" => true,
@@ -38,7 +35,7 @@ impl Http {
         json(&Rebalancing { paused: is_paused })
     }
 
-    pub(crate) async fn repair(self: &Rc<Self>, head: &Head) -> Result {
+    pub(crate) async fn repair(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_cluster_command(head).await?;
         let invalid = |text| ApiError::bad_request(format!("shard must be a shard id: {text}"));
         let shard = head.parameters.find("shard").map(|id| id.parse().map(ShardId).map_err(|_| invalid(id)));
@@ -52,13 +49,13 @@ impl Http {
         })?)
     }
 
-    pub(crate) async fn can_stop(self: &Rc<Self>, head: &Head) -> Result {
+    pub(crate) async fn can_stop(self: &Rc<Self>, head: &Head) -> HttpResult {
         let overview = self.overview(head).await?;
         json(&can_stop::can_stop(&overview, overview.find_node(head.parameters.get("node"))?).await)
     }
 
     /// A GET request only lists what would be lost.
-    pub(crate) async fn remove_node(self: &Rc<Self>, head: &Head) -> Result {
+    pub(crate) async fn remove_node(self: &Rc<Self>, head: &Head) -> HttpResult {
         let is_forced = match head.parameters.find("force") {
             None | Some("false") => false,
             Some("true") => true,
@@ -87,22 +84,21 @@ impl Http {
         json(&removal)
     }
 
-    async fn authorize_cluster_command(self: &Rc<Self>, head: &Head) -> Result<()> {
+    async fn authorize_cluster_command(self: &Rc<Self>, head: &Head) -> Result<(), ApiError> {
         if is_cross_site(&head.parts.method, &head.parts.headers) {
             return Err(ApiError::forbidden("cross-site requests to /cluster are not allowed"));
         }
         self.refuse_if_fenced()?;
-        self.authorize_admin(head).await?;
-        Ok(())
+        self.authorize_admin(head).await
     }
 
-    pub(super) async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
+    pub(super) async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview, ApiError> {
         self.authorize_cluster_command(head).await?;
         Ok(Overview::collect(&self.cores, self.executor.nodes().map(|nodes| &**nodes)).await)
     }
 }
 
-pub(super) fn json(value: &impl Serialize) -> Result {
+pub(super) fn json(value: &impl Serialize) -> HttpResult {
     let text = serde_json::to_string(value).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(reply::with_body(200, JSON, text))
 }

@@ -2,19 +2,14 @@
 
 use std::rc::Rc;
 
-use http::Response;
-use tidemark_net::http1::ResponseBody;
-
+use super::reply::HttpResult;
 use super::{Head, Http, reply};
 use crate::error::ApiError;
 
 impl Http {
     /// Runs the continuous queries selected by `db` and `name` (all if empty) and responds when they finish.
     /// `time` is RFC 3339 or nanoseconds. Failures are logged, counted and reported.
-    pub(crate) async fn process_continuous_queries(
-        self: &Rc<Self>,
-        head: &Head,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn process_continuous_queries(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_admin(head).await?;
         self.reject_cross_site_change(head, &head.parameters, self.config.http.auth_enabled)?;
         if !self.config.continuous_queries.enabled {

@@ -3,14 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use http::Response;
 use serde_json::{Map, Value, json};
-use tidemark_net::http1::ResponseBody;
 
-use super::reply::{self, JSON};
+use super::reply::{self, HttpResult, JSON};
 use super::request_track::TrackingSession;
 use super::{Head, Http, node_stats};
-use crate::cores::CoreStats;
 use crate::error::ApiError;
 use crate::stats::json::JsonWriter;
 use crate::stats::{self, MetricNames};
@@ -22,14 +19,10 @@ const PROMETHEUS: http::HeaderValue =
     http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 impl Http {
-    async fn all_stats(&self) -> Vec<CoreStats> {
-        stats::collect_core_stats(&self.cores).await
-    }
-
     /// Serves statistics in InfluxDB's format: one member per statistic, with its name, tags and values.
-    pub(crate) async fn debug_vars(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn debug_vars(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_debug(head).await?;
-        let cores = self.all_stats().await;
+        let cores = stats::collect_core_stats(&self.cores).await;
         let now_ns = self.cores.runtime().wall_ns();
         let time = |ns: i64| chrono::DateTime::from_timestamp_nanos(ns).to_rfc3339();
         let system = json!({
@@ -49,10 +42,8 @@ impl Http {
         Ok(reply::with_body(200, JSON, body.finish()))
     }
 
-    pub(crate) async fn metrics(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
-        if self.config.http.ping_auth_enabled {
-            self.authenticate(head).await?;
-        }
+    pub(crate) async fn metrics(self: &Rc<Self>, head: &Head) -> HttpResult {
+        self.authorize_ping(head).await?;
         let names = match head.parameters.get("deprecated") {
             "" | "true" => MetricNames::All,
             "false" => MetricNames::Current,
@@ -61,14 +52,12 @@ impl Http {
             }
         };
         let node = node_stats::collect(&self.cores, &self.config, self.problems().await.is_empty()).await;
-        Ok(reply::with_body(200, PROMETHEUS, stats::prometheus_text(&self.all_stats().await, &node, names)))
+        let cores = stats::collect_core_stats(&self.cores).await;
+        Ok(reply::with_body(200, PROMETHEUS, stats::prometheus_text(&cores, &node, names)))
     }
 
     /// Counts requests per user and address over the next `seconds` seconds.
-    pub(crate) async fn debug_requests(
-        self: &Rc<Self>,
-        head: &Head,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn debug_requests(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_debug(head).await?;
         let seconds = match head.parameters.get("seconds") {
             "" => 10,
@@ -87,6 +76,6 @@ impl Http {
             .into_iter()
             .map(|(sender, (writes, queries))| (sender, json!({ "writes": writes, "queries": queries })))
             .collect();
-        Ok(reply::with_body(200, JSON, format!("{}\n", Value::Object(body))))
+        Ok(reply::json(200, &Value::Object(body)))
     }
 }

@@ -3,21 +3,17 @@
 
 use std::rc::Rc;
 
-use http::{Method, Response};
+use http::Method;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::admin::DecommissionStage;
-use tidemark_net::http1::ResponseBody;
 
 use super::cluster::json;
+use super::reply::HttpResult;
 use super::{Head, Http};
 use crate::cluster::admin::decommission::{self, progress};
-use crate::error::ApiError;
 
 impl Http {
-    pub(crate) async fn decommission(
-        self: &Rc<Self>,
-        head: &Head,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn decommission(self: &Rc<Self>, head: &Head) -> HttpResult {
         let (cores, name) = (&self.cores, head.parameters.get("node"));
         if cores.is_decommissioned() && head.parts.method != Method::DELETE {
             // A fenced node cannot check logins, but it gives the same news in every error.

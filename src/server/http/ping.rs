@@ -2,11 +2,9 @@
 
 use std::rc::Rc;
 
-use http::Response;
 use serde_json::json;
-use tidemark_net::http1::ResponseBody;
 
-use super::reply::{self, INFLUXDB_VERSION, JSON};
+use super::reply::{self, HttpResult, INFLUXDB_VERSION, JSON};
 use super::{Head, Http};
 use crate::cluster::health::majority;
 use crate::cores::counters;
@@ -14,18 +12,16 @@ use crate::error::ApiError;
 
 impl Http {
     /// Responds with 204, or with the version for `?verbose=true`.
-    pub(crate) async fn ping(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn ping(self: &Rc<Self>, head: &Head) -> HttpResult {
         counters::add(&self.cores.counters().ping_requests, 1);
-        if self.config.http.ping_auth_enabled {
-            self.authenticate(head).await?;
-        }
+        self.authorize_ping(head).await?;
         match head.parameters.get("verbose") {
             "" | "0" | "false" => Ok(reply::no_content()),
             _ => Ok(reply::with_body(200, JSON, format!("{}\n", json!({ "version": INFLUXDB_VERSION })))),
         }
     }
 
-    pub(crate) fn status(&self) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) fn status(&self) -> HttpResult {
         counters::add(&self.cores.counters().status_requests, 1);
         Ok(reply::no_content())
     }
@@ -38,10 +34,8 @@ impl Http {
 
     /// Responds with 200 if every core can write and the node is not cut off from the cluster, and otherwise
     /// with 503 and a list of the problems.
-    pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
-        if self.config.http.ping_auth_enabled {
-            self.authenticate(head).await?;
-        }
+    pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> HttpResult {
+        self.authorize_ping(head).await?;
         let problems = self.problems().await;
         let (status, status_text, message) = match problems.first() {
             None => (200, "pass", "ready for queries and writes".to_owned()),
@@ -63,10 +57,8 @@ impl Http {
 
     /// Responds with 200 if the node can serve writes, and otherwise with 503. With `for=read`, it responds
     /// with 200 even if the node cannot write, unless it is fenced, cut off or about to shut down.
-    pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
-        if self.config.http.ping_auth_enabled {
-            self.authenticate(head).await?;
-        }
+    pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> HttpResult {
+        self.authorize_ping(head).await?;
         self.refuse_if_fenced()?;
         self.cores.refuse_if_draining().map_err(ApiError::overload)?;
         if self.cores.is_stopping() {

@@ -27,6 +27,7 @@ use tidemark_runtime::{Priority, Runtime};
 
 use super::encode_sink::{EncodeSink, ResponseChunk};
 use super::parameters::SafetyParameter;
+use super::reply::HttpResult;
 use super::{Head, Http, Parameters, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
@@ -63,11 +64,7 @@ pub(super) fn trim_query(value: &str) -> &str {
 }
 
 impl Http {
-    pub(crate) async fn query(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn query(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let counters = self.cores.counters();
         counters::add(&counters.query_requests, 1);
         let started_ns = self.cores.runtime().monotonic_ns();
@@ -77,11 +74,7 @@ impl Http {
         response
     }
 
-    async fn handle_query(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    async fn handle_query(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let cancellation = body.cancellation();
         let mut parameters = Cow::Borrowed(&head.parameters);
         if head.parts.method == Method::POST
@@ -91,10 +84,7 @@ impl Http {
             parameters.to_mut().prepend(form);
         }
         self.refuse_if_fenced()?;
-        let user = match self.config.http.auth_enabled {
-            false => None,
-            true => self.authenticate_with(head, &parameters).await?,
-        };
+        let user = self.authenticate_with(head, &parameters).await?;
         let text = trim_query(parameters.get("q"));
         if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
@@ -203,7 +193,7 @@ impl Http {
         context: RequestContext,
         options: Options,
         cancellation: Cancellation,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    ) -> HttpResult {
         let (chunks, receiver) = flume::bounded(QUEUED_CHUNKS_MAX);
         let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));

@@ -10,6 +10,9 @@ use crate::error::ApiError;
 
 pub use tidemark_influxql::INFLUXDB_VERSION;
 
+/// The result of a request handler. The router turns an error into a response.
+pub(crate) type HttpResult = Result<Response<ResponseBody>, ApiError>;
+
 /// Maximum length of the message in the `X-Influxdb-Error` header.
 const ERROR_HEADER_BYTES_MAX: usize = 1024;
 

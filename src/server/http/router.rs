@@ -10,6 +10,7 @@ use tidemark_net::http1::{self, RequestBody, ResponseBody};
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::Priority;
 
+use super::reply::HttpResult;
 use super::v2::{BUCKET_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
 use crate::cores::counters::{self, GaugeGuard};
@@ -231,12 +232,7 @@ impl Http {
         reply
     }
 
-    async fn handle(
-        self: &Rc<Self>,
-        route: Route,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    async fn handle(self: &Rc<Self>, route: Route, head: &Head, body: RequestBody) -> HttpResult {
         // A GET request changes nothing, so it can be canceled when the client disconnects. `/query` decides
         // this itself, because its statements may make changes.
         if head.parts.method == Method::GET && route != Route::Query {

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use http::Response;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ContainerId, Privilege, UserInfo};
-use tidemark_net::http1::{Body, Encoding, RequestBody, ResponseBody, content_length, is_length_missing};
+use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
 use tidemark_net::pool::Reservation;
 
+use super::reply::HttpResult;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
@@ -39,11 +39,7 @@ pub(crate) struct AuthorizedWrite {
 
 impl Http {
     /// Handles a 1.x write, with the parameters `db`, `rp`, `precision` and `consistency`.
-    pub(crate) async fn write(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn write(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let _permit = self.throttle.acquire(self.cores.runtime()).await.inspect_err(|_| {
             counters::add(&self.cores.counters().writes_throttled, 1);
         })?;
@@ -65,11 +61,7 @@ impl Http {
     }
 
     /// Handles a 2.x write, where `bucket` is `database/policy`.
-    pub(crate) async fn write_v2(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn write_v2(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let user = self.authenticate(head).await?;
         let token = head.parameters.get("precision");
         let precision = match token {
@@ -104,7 +96,7 @@ impl Http {
         target: WriteTarget<'_>,
         user: Option<UserInfo>,
         body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    ) -> HttpResult {
         let counters = self.cores.counters();
         counters::add(&counters.write_requests, 1);
         let _active = GaugeGuard::new(&counters.write_requests_active_now);
@@ -165,7 +157,7 @@ impl Http {
         head: &Head,
         target: &WriteTarget<'_>,
         body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    ) -> HttpResult {
         // Read the body, so that the connection can be reused.
         self.read_body(head, body).await?;
         if self.loop_log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {

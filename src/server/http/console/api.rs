@@ -2,12 +2,11 @@
 
 use std::rc::Rc;
 
-use http::Response;
 use serde_json::{Map, Value, json};
 use tidemark_meta::UserInfo;
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::RequestBody;
 
-use super::super::reply::{self, JSON};
+use super::super::reply::{self, HttpResult, JSON};
 use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::node_status::ReportKind;
@@ -15,11 +14,7 @@ use crate::statement::node_status::ReportKind;
 pub(crate) const PATH_PREFIX: &str = "/ui/api/";
 
 impl Http {
-    pub(in crate::http) async fn console_api(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(in crate::http) async fn console_api(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let name = head.parts.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default();
         let user = self.authenticate(head).await?;
         let topic = match name {

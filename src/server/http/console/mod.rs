@@ -11,6 +11,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Response, StatusCode};
 use tidemark_net::http1::ResponseBody;
 
+use super::reply::HttpResult;
 use super::{Head, Http, reply};
 use crate::error::ApiError;
 
@@ -75,7 +76,7 @@ pub(crate) fn methods(path: &str) -> &'static [Method] {
 }
 
 impl Http {
-    pub(crate) fn console_file(&self, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) fn console_file(&self, head: &Head) -> HttpResult {
         let path = head.parts.uri.path();
         let Some(name) = path.strip_prefix(PATH_PREFIX) else {
             // The redirect is relative because a proxy may have added a path prefix.

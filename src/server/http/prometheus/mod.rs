@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::Response;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use prost::Message;
 use tidemark_engine::model::Value;
@@ -18,12 +17,13 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::*;
 use tidemark_influxql::check_size;
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::RequestBody;
 use tidemark_net::pool::Reservation;
 use tidemark_query::error::QueryError;
 use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
 use super::rejects::senders;
+use super::reply::HttpResult;
 use super::write::WriteTarget;
 use super::{Head, Http, reply};
 use crate::auth::privilege;
@@ -58,11 +58,7 @@ const PROTOBUF: HeaderValue = HeaderValue::from_static("application/x-protobuf")
 
 impl Http {
     /// Handles a remote write. As in InfluxDB, NaN, infinities and native histograms are dropped and counted.
-    pub(crate) async fn prometheus_write(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn prometheus_write(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let _permit = self.throttle.acquire(self.cores.runtime()).await?;
         let counters = self.cores.counters();
         counters::add(&counters.prometheus_writes, 1);
@@ -126,16 +122,9 @@ impl Http {
     }
 
     /// Handles a remote read with a single query.
-    pub(crate) async fn prometheus_read(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn prometheus_read(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         counters::add(&self.cores.counters().prometheus_reads, 1);
-        let user = match self.config.http.auth_enabled {
-            false => None,
-            true => self.authenticate(head).await?,
-        };
+        let user = self.authenticate(head).await?;
         let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
         let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
         let translate = |query: &Query| -> Result<_, ApiError> {

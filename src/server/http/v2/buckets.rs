@@ -2,17 +2,18 @@
 
 use std::rc::Rc;
 
-use http::{Method, Response};
+use http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::apply::{DEFAULT_REPLICAS_MAX, apply};
 use tidemark_meta::{ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo};
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::RequestBody;
 
 use super::organizations::ORGANIZATION_ID;
 use super::request::{BucketName, Request};
 use crate::error::ApiError;
+use crate::http::reply::HttpResult;
 use crate::http::{Head, Http, parameters, reply};
 
 /// The path of one bucket, without its ID.
@@ -55,11 +56,7 @@ impl Settings {
 }
 
 impl Http {
-    pub(crate) async fn buckets(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn buckets(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let request = Request::authenticate(self, head).await?;
         let Some(id) = head.parts.uri.path().strip_prefix(BUCKET_PATH) else {
             return Ok(match head.parts.method {

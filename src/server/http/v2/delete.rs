@@ -2,15 +2,15 @@
 
 use std::rc::Rc;
 
-use http::Response;
 use serde::Deserialize;
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::Privilege;
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::RequestBody;
 
 use super::predicate::Predicate;
 use super::request::{BucketName, Request};
 use crate::error::ApiError;
+use crate::http::reply::HttpResult;
 use crate::http::{Head, Http, reply};
 
 /// URL parameters that look as if they narrow the delete. Ignoring one would delete the wrong points.
@@ -26,11 +26,7 @@ struct DeleteBody {
 }
 
 impl Http {
-    pub(crate) async fn delete_v2(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn delete_v2(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let request = Request::authenticate(self, head).await?;
         let bucket = match (head.parameters.get("bucket"), head.parameters.get("bucketID")) {
             (name, "") | ("", name) => BucketName::new(name),

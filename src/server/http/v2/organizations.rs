@@ -2,12 +2,10 @@
 
 use std::rc::Rc;
 
-use http::Response;
 use serde_json::json;
-use tidemark_net::http1::ResponseBody;
 
 use super::request::Request;
-use crate::error::ApiError;
+use crate::http::reply::HttpResult;
 use crate::http::{Head, Http, reply};
 
 /// The path of one organization, without its ID.
@@ -18,10 +16,7 @@ pub(super) const ORGANIZATION_ID: &str = "0000000000000001";
 
 impl Http {
     /// Returns one organization, which has the requested name and ID.
-    pub(crate) async fn organizations(
-        self: &Rc<Self>,
-        head: &Head,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn organizations(self: &Rc<Self>, head: &Head) -> HttpResult {
         Request::authenticate(self, head).await?;
         let parameter = |name| head.parameters.find(name).filter(|value| !value.is_empty());
         let path_id = head.parts.uri.path().strip_prefix(ORGANIZATION_PATH);

@@ -5,12 +5,12 @@ mod type_check;
 
 use std::rc::Rc;
 
-use http::Response;
 use serde_json::{Value, json};
 use tidemark_line_protocol::Precision;
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::RequestBody;
 
 use super::rejects::senders;
+use super::reply::HttpResult;
 use super::write::WriteTarget;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
@@ -27,11 +27,7 @@ const REJECTED_WRITE: &str = "parsing failed for write_lp endpoint";
 const QUOTED_BYTES_MAX: usize = 512;
 
 impl Http {
-    pub(crate) async fn write_v3(
-        self: &Rc<Self>,
-        head: &Head,
-        body: RequestBody,
-    ) -> Result<Response<ResponseBody>, ApiError> {
+    pub(crate) async fn write_v3(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let (runtime, counters) = (self.cores.runtime(), self.cores.counters());
         let permit = self.throttle.acquire(runtime).await;
         let _permit = permit.inspect_err(|_| counters::add(&counters.writes_throttled, 1))?;
