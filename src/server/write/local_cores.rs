@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};
 
 use super::replicas::LocalReplica;
-use super::{Backend, Consistency, RoutedBatch, WriteError, WriteVersion};
+use super::{Backend, Consistency, RoutedBatch, WriteError};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
 use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now};
@@ -136,9 +136,8 @@ impl Backend for LocalCores {
         self.create_group(database, policy, timestamp, Vec::new()).await
     }
 
-    fn next_write_version(&self) -> WriteVersion {
-        let (timestamp, issuer) = self.cores.next_version();
-        WriteVersion { timestamp, issuer }
+    fn next_write_version(&self) -> Version {
+        self.cores.next_version()
     }
 
     /// Sends one request to each core that owns any of the shards.

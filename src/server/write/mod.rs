@@ -38,6 +38,7 @@ pub(crate) mod tests;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
+use tidemark_engine::model::Version;
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
@@ -69,15 +70,6 @@ const POINTS_PER_YIELD: usize = 1_000;
 /// Sets of write buffers that each core retains for reuse.
 const POOLED_BUFFERS_MAX: usize = 4;
 
-/// The version of a write. If two writes set the same field of a point, the higher version wins.
-#[derive(Debug, Clone, Copy)]
-pub struct WriteVersion {
-    /// The hybrid logical clock (HLC) timestamp, in nanoseconds.
-    pub timestamp: u64,
-    /// Identifies the node and core that issued the version. It orders writes with equal timestamps.
-    pub issuer: u64,
-}
-
 /// The node services that the write path depends on.
 pub trait Backend {
     /// Returns this core's view of the cluster metadata.
@@ -99,7 +91,7 @@ pub trait Backend {
     -> Result<(), MetaError>;
 
     /// Advances this core's clock and returns the version for a new write.
-    fn next_write_version(&self) -> WriteVersion;
+    fn next_write_version(&self) -> Version;
 
     /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
     /// batch is durable on as many replicas as `consistency` requires.
@@ -153,17 +145,15 @@ pub struct Writer<B> {
 
 impl<B: Backend> Writer<B> {
     pub fn new(backend: B) -> Self {
-        let (buffers, streams, has_logged_truncation, has_logged_invalid_utf8) = Default::default();
-        let (late_tracker, taps, rejects) = Default::default();
         Self {
             backend,
-            buffer_pool: buffers,
-            streams,
-            has_logged_trimmed_name: has_logged_truncation,
-            has_logged_invalid_utf8,
-            late_tracker,
-            taps,
-            rejects,
+            buffer_pool: RefCell::default(),
+            streams: StreamQueue::default(),
+            has_logged_trimmed_name: Cell::new(false),
+            has_logged_invalid_utf8: Cell::new(false),
+            late_tracker: LateTracker::default(),
+            taps: SubscriberQueues::default(),
+            rejects: RejectCollector::default(),
         }
     }
 
@@ -393,7 +383,7 @@ impl<B: Backend> Writer<B> {
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
         // A long body may outlast its first admission. The router must be emptied either way.
         let admitted = self.admit(request.consistency).await;
-        let WriteVersion { timestamp, issuer } = self.backend.next_write_version();
+        let (timestamp, issuer) = self.backend.next_write_version();
         let (batches, lines) = router.take_batches(timestamp, issuer);
         admitted?;
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers

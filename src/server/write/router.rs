@@ -9,7 +9,6 @@
 //! the last location of each series and the last row layout of each batch, so a typical point costs two
 //! comparisons and a copy of its values. A router handles one request at a time and reuses its memory.
 
-use std::fmt;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -428,22 +427,13 @@ impl DroppedPoints {
 
 /// Formats a drop reason as InfluxDB's error message.
 pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
-    struct Conflict<'a>(&'a FieldTypeConflict);
-    impl fmt::Display for Conflict<'_> {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let FieldTypeConflict { measurement, field, input_type, existing } = self.0;
-            write!(
-                f,
-                "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, \
-                 already exists as type {}",
-                String::from_utf8_lossy(field),
-                String::from_utf8_lossy(measurement),
-                input_type.name(),
-                existing.name()
-            )
-        }
-    }
-    match reason {
-        DropReason::FieldTypeConflict(conflict) => Conflict(conflict).to_string(),
-    }
+    let DropReason::FieldTypeConflict(FieldTypeConflict { measurement, field, input_type, existing }) =
+        reason;
+    format!(
+        "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
+        String::from_utf8_lossy(field),
+        String::from_utf8_lossy(measurement),
+        input_type.name(),
+        existing.name()
+    )
 }

@@ -75,7 +75,13 @@ pub(crate) struct LineCollector {
 }
 
 impl LineCollector {
-    pub(crate) fn add_point(&mut self, point: &Point<'_>) {
+    pub(crate) fn into_lines(self) -> Lines {
+        Lines { bytes: self.bytes.into(), points: self.points, path: ForwardPath::default() }
+    }
+}
+
+impl Sink for LineCollector {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         if point.text.is_empty() {
             point.put_line(&mut self.bytes);
         } else {
@@ -85,16 +91,6 @@ impl LineCollector {
         }
         self.bytes.push(b'\n');
         self.points += 1;
-    }
-
-    pub(crate) fn into_lines(self) -> Lines {
-        Lines { bytes: self.bytes.into(), points: self.points, path: ForwardPath::default() }
-    }
-}
-
-impl Sink for LineCollector {
-    fn point(&mut self, point: &Point<'_>) -> SinkAction {
-        self.add_point(point);
         SinkAction::Continue
     }
 

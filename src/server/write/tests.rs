@@ -116,8 +116,8 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn next_write_version(&self) -> WriteVersion {
-        WriteVersion { timestamp: 7, issuer: 1 }
+    fn next_write_version(&self) -> Version {
+        (7, 1)
     }
 
     async fn write(

@@ -347,8 +347,8 @@ pub(crate) struct LateRecorder<'a> {
     watches_by_layout: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
-impl LateRecorder<'_> {
-    pub(crate) fn record(&mut self, point: &Point<'_>) {
+impl Sink for LateRecorder<'_> {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         let mut watched = self.tracker.watches.borrow_mut();
         if self.generation != self.tracker.generation.get() {
             self.generation = self.tracker.generation.get();
@@ -374,12 +374,6 @@ impl LateRecorder<'_> {
                 recorded.ranges.add(*last_bucket);
             }
         }
-    }
-}
-
-impl Sink for LateRecorder<'_> {
-    fn point(&mut self, point: &Point<'_>) -> SinkAction {
-        self.record(point);
         SinkAction::Continue
     }
 

@@ -53,7 +53,7 @@ use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::Pool;
 use tidemark_runtime::{Priority, Runtime};
 
-use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, WriteVersion, field_types};
+use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
@@ -185,13 +185,8 @@ impl<L: LocalReplica> WriteCoordinator<L> {
 
     /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
     pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
-        self.peers
-            .get()
-            .map_or_else(Vec::new, |peers| self.nodes_unreachable_for(peers, PLACEMENT_DOWNTIME_MAX))
-    }
-
-    fn nodes_unreachable_for(&self, peers: &PeerContext, duration: Duration) -> Vec<NodeId> {
-        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= duration)
+        let Some(peers) = self.peers.get() else { return Vec::new() };
+        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= PLACEMENT_DOWNTIME_MAX)
     }
 
     fn peers_matching(&self, peers: &PeerContext, predicate: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
@@ -258,10 +253,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         }
         // Slow the client down if hints arrive faster than the disk can store them.
         let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
-        let next_version = || {
-            let WriteVersion { timestamp, issuer } = self.local.next_write_version();
-            (timestamp, issuer)
-        };
+        let next_version = || self.local.next_write_version();
         let (version, mut meta) = (next_version(), self.local.metadata());
         let mut all_shards_exist = true;
         for routed in &mut to_send {
@@ -377,7 +369,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             }
         }
         if let Err(error) = hint_result
-            && self.local.lagging().record_unhinted(node, self.local.next_write_version().timestamp)
+            && self.local.lagging().record_unhinted(node, self.local.next_write_version().0)
         {
             tracing::warn!(
                 %node,
@@ -525,7 +517,7 @@ async fn try_write_remote(
         return reject_all(format!("too many writes are in flight to node {node}"));
     };
     let mut call = pin!(send(peers, acks, node, &batch_epochs));
-    let mut response = match (acks.consistency, state) {
+    let response = match (acks.consistency, state) {
         (Consistency::Any, NodeState::Up { reply_ns }) => {
             let hint_delay = Duration::from_nanos(reply_ns.saturating_mul(HINT_DELAY_FACTOR));
             peers.runtime.timeout(HINT_DELAY_MIN.max(hint_delay), &mut call).await
@@ -538,22 +530,24 @@ async fn try_write_remote(
         }
         _ => Some((&mut call).await),
     };
-    if response.is_none() {
-        let is_hinted = store_hints(peers, acks, node, &batches).await.is_ok();
-        if is_hinted {
-            batches.iter().for_each(|index| acks.record_ack(*index, node));
+    let response = match response {
+        Some(response) => response,
+        None => {
+            let is_hinted = store_hints(peers, acks, node, &batches).await.is_ok();
+            if is_hinted {
+                batches.iter().for_each(|index| acks.record_ack(*index, node));
+            }
+            let late_response = call.await;
+            if is_hinted {
+                // The hint guarantees delivery, whatever the response was.
+                return Vec::new();
+            }
+            late_response
         }
-        let late_response = call.await;
-        if is_hinted {
-            // The hint guarantees delivery, whatever the response was.
-            return Vec::new();
-        }
-        response = Some(late_response);
-    }
+    };
     let results = match response {
-        Some(Ok(results)) => results,
-        Some(Err(reason)) => return reject_all(reason),
-        None => Vec::new(),
+        Ok(results) => results,
+        Err(reason) => return reject_all(reason),
     };
     let mut rejected = Vec::new();
     for (index, result) in batches.iter().copied().zip(results) {
@@ -646,7 +640,7 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         self.local.create_group(database, policy, timestamp, self.unreachable_nodes()).await
     }
 
-    fn next_write_version(&self) -> WriteVersion {
+    fn next_write_version(&self) -> Version {
         self.local.next_write_version()
     }
 

@@ -222,8 +222,8 @@ impl Backend for Node {
         Err(MetaError::NodeNotFound)
     }
 
-    fn next_write_version(&self) -> WriteVersion {
-        WriteVersion { timestamp: 1, issuer: 1 }
+    fn next_write_version(&self) -> Version {
+        (1, 1)
     }
 
     async fn write(
