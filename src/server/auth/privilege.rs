@@ -1,8 +1,6 @@
 //! Authorization: pure functions that compute the privileges a statement requires and check them against a
 //! user.
 
-use std::fmt;
-
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
@@ -110,31 +108,21 @@ fn select_requirements(select: &SelectStatement) -> Vec<Requirement<'_>> {
     requirements
 }
 
-/// An authorization failure. Clients see it prefixed with `error authorizing query: `.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NotAuthorized(String);
-
-impl fmt::Display for NotAuthorized {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// Checks that `user` may execute all of these statements. `None` means that the request named no user. Until
 /// an administrator exists, the only requirement is that the first statement creates one, as in InfluxDB.
 pub(crate) fn authorize(
     statements: &[ResolvedStatement],
     user: Option<&UserInfo>,
     meta: &ClusterMeta,
-) -> Result<(), NotAuthorized> {
+) -> Result<(), String> {
     if !meta.has_admin() {
         return match statements.first().map(ResolvedStatement::statement) {
             Some(Statement::CreateUser { admin: true, .. }) => Ok(()),
-            _ => Err(NotAuthorized("create admin user first or disable authentication".into())),
+            _ => Err("create admin user first or disable authentication".into()),
         };
     }
     let Some(user) = user else {
-        return Err(NotAuthorized("no user provided".into()));
+        return Err("no user provided".into());
     };
     if user.admin {
         return Ok(());
@@ -150,11 +138,11 @@ pub(crate) fn authorize(
                 }
                 Requirement::Database(privilege, name) => format!("{} on {name}", privilege.name()),
             };
-            return Err(NotAuthorized(format!(
+            return Err(format!(
                 "{} not authorized to execute statement '{}', requires {missing_privilege}",
                 user.name,
                 statement.original()
-            )));
+            ));
         }
     }
     Ok(())
@@ -166,7 +154,7 @@ pub(crate) fn reauthorize(
     statement: &ResolvedStatement,
     user: Option<&UserInfo>,
     meta: &ClusterMeta,
-) -> Result<(), NotAuthorized> {
+) -> Result<(), String> {
     let Some(user) = user.filter(|user| !user.admin) else { return Ok(()) };
     match meta.user(&user.name).filter(|current| current.privileges != user.privileges) {
         None => Ok(()),

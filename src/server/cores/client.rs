@@ -105,8 +105,7 @@ impl Cores {
         let calls = cores.map(|core| self.call(core, CoreRequest::LaggingReplicas { until }));
         let mut replicas = Vec::new();
         for reply in join_all(calls.collect()).await {
-            let CoreReply::LaggingReplicas(of_core) = reply? else { return Err(unexpected_reply()) };
-            replicas.extend(of_core);
+            replicas.extend(payload!(reply?, LaggingReplicas));
         }
         Ok(replicas)
     }

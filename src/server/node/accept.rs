@@ -27,18 +27,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The shutdown signal for the HTTP listeners. Dropping this value also stops them.
-pub(crate) struct Stop(flume::Sender<()>);
-
-impl Stop {
-    /// Signals the listeners to stop accepting.
-    pub(crate) fn trigger(self) {
-        drop(self.0);
-    }
-}
-
 /// Starts accepting HTTP connections. `handed_over` receives connections that other cores accepted and
 /// assigned to this core.
+/// Dropping the returned sender stops the listeners.
 pub(crate) fn start_listening(
     services: &Services,
     http: &Rc<Http>,
@@ -46,7 +37,7 @@ pub(crate) fn start_listening(
     tcp: Option<OwnedFd>,
     unix: Option<OwnedFd>,
     certificates: &ActiveCertificates,
-) -> Result<Stop, String> {
+) -> Result<flume::Sender<()>, String> {
     let (stop, stopped) = flume::bounded::<()>(0);
     let runtime = services.cores.runtime().clone();
     let acceptor = Acceptor {
@@ -84,7 +75,7 @@ pub(crate) fn start_listening(
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });
-    Ok(Stop(stop))
+    Ok(stop)
 }
 
 /// Accepts and serves the HTTP connections of one core.

@@ -164,7 +164,7 @@ impl CoreMain {
                 _ => break,
             }
         }
-        stop.trigger();
+        drop(stop);
         executor.tracker().cancel_all();
         connections.begin_shutdown();
         zip(drain(&runtime, connections), drain_inputs(&runtime, &input_shutdown)).await;

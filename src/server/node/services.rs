@@ -220,26 +220,22 @@ pub async fn attach_to_cluster<D: Disk>(
         streams: Streams::new(cores.runtime().random()),
     });
     if let Some(meta) = meta {
-        cores
-            .runtime()
-            .spawn(Priority::Control, departure::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        let runtime = cores.runtime();
+        runtime.spawn(Priority::Control, departure::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         let zone = placement::publish_zone(cores.clone(), config.nodes.zone.clone());
-        cores.runtime().spawn(Priority::Control, zone);
+        runtime.spawn(Priority::Control, zone);
         let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone());
-        cores.runtime().spawn(Priority::Control, placement);
-        cores.runtime().spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
-        cores
-            .runtime()
-            .spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        runtime.spawn(Priority::Control, placement);
+        runtime.spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
+        runtime.spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         let decommissioner = Decommissioner {
             cores: cores.clone(),
             nodes: Rc::clone(&nodes),
             meta_store: meta.clone(),
             runs_continuous_queries: config.continuous_queries.enabled,
         };
-        cores.runtime().spawn(Priority::Control, decommissioner.run());
-        cores
-            .runtime()
+        runtime.spawn(Priority::Control, decommissioner.run());
+        runtime
             .spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta, config.nodes.move_rate.0));
         executor.meta_changed();
     }

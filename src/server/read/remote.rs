@@ -489,10 +489,7 @@ impl PeerScan {
             if self.is_last {
                 return Ok(None);
             }
-            let accepted = match next_message(&mut *self.stream).await {
-                Ok(message) => self.accept(message),
-                Err(error) => Err(error),
-            };
+            let accepted = next_message(&mut *self.stream).await.and_then(|message| self.accept(message));
             accepted.map_err(|error| match error {
                 RemoteError::Fatal(error) => error,
                 // Earlier chunks have already been consumed, so another replica cannot take over.

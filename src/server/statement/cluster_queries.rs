@@ -64,14 +64,9 @@ impl BinaryCodec for QueryInfo {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(Self {
-            id: BinaryCodec::take(bytes)?,
-            text: BinaryCodec::take(bytes)?,
-            database: BinaryCodec::take(bytes)?,
-            duration_ns: BinaryCodec::take(bytes)?,
-            is_killed: BinaryCodec::take(bytes)?,
-            memory_bytes: 0,
-        })
+        let (id, text, database) = BinaryCodec::take(bytes)?;
+        let (duration_ns, is_killed) = BinaryCodec::take(bytes)?;
+        Ok(Self { id, text, database, duration_ns, is_killed, memory_bytes: 0 })
     }
 }
 

@@ -11,7 +11,7 @@ use tidemark_query::into::{PointRows, PointWriter};
 
 use crate::cores::Cores;
 use crate::read::FanOut;
-use crate::write::{Consistency, WriteBackend, WriteError, WriteRequest, Writer};
+use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 
 /// Writes the result rows of a SELECT.
 pub(crate) struct IntoWriter<'a> {
@@ -62,12 +62,7 @@ impl PointWriter for IntoWriter<'_> {
             unsigned: true,
             validate_keys: false,
         };
-        match self.writer.write_points(&request, &points).await {
-            Ok(_) => Ok(()),
-            Err(WriteError::Partial { reason, dropped, .. }) => {
-                Err(QueryError::statement(format!("partial write: {reason} dropped={dropped}")))
-            }
-            Err(error) => Err(QueryError::statement(error.to_string())),
-        }
+        let written = self.writer.write_points(&request, &points).await;
+        written.map(drop).map_err(|error| QueryError::statement(error.to_string()))
     }
 }

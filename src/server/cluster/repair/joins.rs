@@ -109,21 +109,17 @@ impl Joins {
         }
         let (joins, node) = (Rc::clone(self), self.nodes.local_id());
         self.cores.runtime().spawn(Priority::Control, async move {
-            let mut result = Ok(());
-            if joins.cores.view().current().feature_level >= OPERATIONS_LEVEL {
-                result = joins
-                    .cores
-                    .propose(Command::FinishCopies { node, shards: shards.clone() })
-                    .await
-                    .map(drop);
-            } else {
-                for &(group, shard, _) in &shards {
-                    if result.is_ok() {
-                        result =
-                            joins.cores.propose(Command::FinishCopy { group, shard, node }).await.map(drop);
-                    }
+            let propose = async {
+                if joins.cores.view().current().feature_level >= OPERATIONS_LEVEL {
+                    let command = Command::FinishCopies { node, shards: shards.clone() };
+                    return joins.cores.propose(command).await.map(drop);
                 }
-            }
+                for &(group, shard, _) in &shards {
+                    joins.cores.propose(Command::FinishCopy { group, shard, node }).await?;
+                }
+                Ok(())
+            };
+            let result = propose.await;
             if let Err(error) = &result {
                 tracing::warn!(shards = shards.len(), %error, "failed to record finished copies; will retry");
             }

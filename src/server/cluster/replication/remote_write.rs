@@ -185,7 +185,7 @@ impl ReplicaService {
         // Advance the clock, so that this node's later overwrites get higher versions.
         batches.iter().for_each(|request| self.cores.observe_timestamp(request.write.batch.version().0));
         let newest_epoch = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
-        self.wait_for_meta_index(newest_epoch).await;
+        self.wait_until(|| self.cores.view().current().index >= newest_epoch).await;
         let admitted_index = self.cores.view().current().index;
         let epochs = Vec::from_iter(batches.iter().map(|it| (it.write.group, it.write.shard, it.epoch)));
         let mut results = vec![ReplicaWriteResult::ShardDropped; batches.len()];
@@ -237,18 +237,11 @@ impl ReplicaService {
     /// Assigns the types of new fields. Returns `None` if the request cannot be decoded.
     pub async fn register_fields(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (group, fields): (ShardGroupId, Vec<FieldDefinition>) = binary::decode_prefix(body).ok()?;
-        let mut response = Vec::new();
-        match self.assign_types(group, fields).await {
-            Ok(assigned) => {
-                response.push(0);
-                assigned.put(&mut response);
-            }
-            Err(reason) => {
-                response.push(1);
-                reason.put(&mut response);
-            }
-        }
-        Some(response)
+        // The leading flag marks an error.
+        Some(match self.assign_types(group, fields).await {
+            Ok(assigned) => binary::encode(&(false, assigned)),
+            Err(reason) => binary::encode(&(true, reason)),
+        })
     }
 
     async fn assign_types(
@@ -258,9 +251,7 @@ impl ReplicaService {
     ) -> Result<Vec<FieldDefinition>, String> {
         let local_node = NodeId(self.cores.node());
         let authority = || self.cores.view().current().live_group(group).map(|info| info.type_authority);
-        if authority() != Some(local_node) {
-            self.wait_until(|| authority() == Some(local_node)).await;
-        }
+        self.wait_until(|| authority() == Some(local_node)).await;
         match authority() {
             Some(authority) if authority == local_node => {
                 field_types::assign_types(&self.cores, &*self.nodes, group, fields).await
@@ -282,10 +273,6 @@ impl ReplicaService {
             None if epoch > meta.index => Err(ReplicaWriteResult::Rejected(OUTDATED_METADATA.to_owned())),
             None => Err(ReplicaWriteResult::ShardDropped),
         }
-    }
-
-    async fn wait_for_meta_index(&self, index: u64) {
-        self.wait_until(|| self.cores.view().current().index >= index).await;
     }
 
     /// Polls until `condition` holds. Returns silently after `META_WAIT_TIMEOUT` even if it does not.

@@ -109,10 +109,12 @@ impl Inner {
         &self,
         peer: &Peer,
         method: RpcMethod,
-        request: OutboundRequest,
+        body: Vec<u8>,
+        is_unary: bool,
         timeout: Duration,
     ) -> Result<PendingResponse, RpcError> {
-        let OutboundRequest { body, is_unary, timeout_ms } = request;
+        // A stream has no overall deadline, since `timeout` applies to each chunk.
+        let timeout_ms = is_unary.then_some(timeout.as_millis() as u64);
         let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
         let timed_out = || Err(format!("timed out connecting to the node after {timeout:?}"));
         let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
@@ -120,13 +122,6 @@ impl Inner {
         let request = Request { method: method.number(), is_urgent, body, timeout_ms };
         Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)
     }
-}
-
-struct OutboundRequest {
-    body: Vec<u8>,
-    /// True if the response is read as a whole, false if it is streamed.
-    is_unary: bool,
-    timeout_ms: Option<u64>,
 }
 
 /// Returns true if the method's latency counts toward the node's health. These are the methods that writes
@@ -170,10 +165,7 @@ impl Nodes for Peers {
             let (runtime, peer) = (&inner.handshaker.runtime, inner.peer(node));
             let started_ns = runtime.monotonic_ns();
             let in_flight = is_latency_tracked(method).then(|| peer.latency.begin(started_ns));
-            let timeout_ms = Some(timeout.as_millis() as u64);
-            let mut response = inner
-                .send(&peer, method, OutboundRequest { body, is_unary: true, timeout_ms }, timeout)
-                .await?;
+            let mut response = inner.send(&peer, method, body, true, timeout).await?;
             let remaining = timeout.saturating_sub(Duration::from_nanos(runtime.monotonic_ns() - started_ns));
             match runtime.timeout(remaining, response.read_all()).await {
                 Some(result) => {
@@ -232,9 +224,7 @@ impl Nodes for Peers {
         let inner = Rc::clone(&self.0);
         Box::pin(async move {
             let peer = inner.peer(node);
-            let response = inner
-                .send(&peer, method, OutboundRequest { body, is_unary: false, timeout_ms: None }, timeout)
-                .await?;
+            let response = inner.send(&peer, method, body, false, timeout).await?;
             Ok(Box::new(TimedResponseStream { response, timeout, runtime: inner.handshaker.runtime.clone() })
                 as Box<dyn ResponseStream>)
         })

@@ -120,12 +120,9 @@ impl Server {
         self.pending_handshakes.set(self.pending_handshakes.get() - 1);
         match result {
             Ok((stream, negotiated)) => {
-                let serving = Rc::clone(&self).serve(
-                    stream,
-                    negotiated.peer.cluster,
-                    NodeId(negotiated.peer.node),
-                    negotiated.peer.incarnation,
-                );
+                let peer = &negotiated.peer;
+                let serving =
+                    Rc::clone(&self).serve(stream, peer.cluster, NodeId(peer.node), peer.incarnation);
                 self.handshaker.spawn(negotiated.traffic_class, serving);
             }
             // Peers can learn this node's ID before it does. They retry.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{ShardRef, TimeRange};
+use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::LocalMutex;
 use tidemark_engine::{Error, Result};
@@ -35,9 +35,8 @@ impl<D: Disk> Server<D> {
             turn
         };
         let Some(_turn) = runtime.timeout(WAIT_MAX, wait_for_turn).await else { return Ok(None) };
-        let time = self.cores.view().current().live_group(shard.group).map(|group| (group.start, group.end));
-        let (start, end) = time.ok_or(Error::Closed)?;
-        let (digest, work_ns) = self.store.digest_part(shard, TimeRange::new(start, end), first_key).await?;
+        let time = self.cores.view().current().live_group(shard.group).ok_or(Error::Closed)?.range();
+        let (digest, work_ns) = self.store.digest_part(shard, time, first_key).await?;
         throttle.paused_until_ns.set(self.now_ns() + work_ns * PAUSE_FACTOR);
         Ok(Some(digest))
     }

@@ -53,7 +53,7 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
             Message::Call { request, reply, cancel } => {
                 let server = Rc::clone(&server);
                 runtime.spawn(request.priority(), async move {
-                    serve_call(server.serve(request), reply, cancel).await;
+                    serve_call(server.handle(request), reply, cancel).await;
                 });
             }
             Message::Scan { request, is_long, batches, cancel } => {

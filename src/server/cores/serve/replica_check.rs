@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
+use tidemark_engine::model::{ShardId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_engine::task::LocalMutex;
 use tidemark_engine::{Error, Result};
@@ -46,14 +46,9 @@ impl CheckState {
                     .await
             }
             ReplicaCheck::Digest(key) => {
-                let meta = cores.view().current();
-                let group = meta.live_group(shard.group).ok_or(Error::Closed)?;
-                let time = TimeRange::new(group.start, group.end);
-                self.throttle(
-                    cores,
-                    async move { Ok(encode(&store.digest_part(shard, time, &key).await?.0)) },
-                )
-                .await
+                let time = cores.view().current().live_group(shard.group).ok_or(Error::Closed)?.range();
+                let digest = async move { Ok(encode(&store.digest_part(shard, time, &key).await?.0)) };
+                self.throttle(cores, digest).await
             }
             ReplicaCheck::Merging(update) => {
                 let mut merging = self.merging.borrow_mut();

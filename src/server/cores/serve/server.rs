@@ -114,11 +114,7 @@ impl<D: Disk> Server<D> {
         }
     }
 
-    pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
-        self.handle(request).await
-    }
-
-    async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
+    pub(super) async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         let may_change_schema = request.may_change_schema();
         let reply = self.dispatch(request).await;
         let changes = self.store.schema_changes();
@@ -386,11 +382,9 @@ impl<D: Disk> Server<D> {
 
     /// Runs a scan and sends its chunks in batches, followed by the error if it fails.
     async fn send_batches(&self, request: ScanRequest, batches: flume::Sender<Result<ScanBatch>>) {
-        let failure = match self.scan_into(request, &batches).await {
-            Ok(()) => return,
-            Err(error) => error,
-        };
-        let _ = batches.send_async(Err(failure)).await;
+        if let Err(error) = self.scan_into(request, &batches).await {
+            let _ = batches.send_async(Err(error)).await;
+        }
     }
 
     async fn scan_into(

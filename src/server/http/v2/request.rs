@@ -114,7 +114,7 @@ impl<'a> Request<'a> {
         let statement = context.resolve(statement);
         if http.config.http.auth_enabled {
             privilege::authorize(std::slice::from_ref(&statement), user, &http.cores.view().current())
-                .map_err(|error| ApiError::forbidden(error.to_string()))?;
+                .map_err(ApiError::forbidden)?;
         }
         http.cores.refuse_if_draining().map_err(ApiError::overload)?;
         http.executor.execute(&statement, &context, &mut DiscardSink).await.map_err(to_api_error)

@@ -43,11 +43,7 @@ impl AuthFile {
         self.next_check_ns.set(now + CHECK_INTERVAL_NS);
         let (path, last_stamp) = (self.path.clone(), *self.last_stamp.borrow());
         let check = runtime.offload(move || read_if_changed(&path, last_stamp));
-        let timeout = async {
-            runtime.sleep(CHECK_TIMEOUT).await;
-            None
-        };
-        let (stamp, users) = futures_lite::future::or(check, timeout).await??;
+        let (stamp, users) = runtime.timeout(CHECK_TIMEOUT, check).await.flatten()??;
         *self.last_stamp.borrow_mut() = Some(stamp);
         Some(users.unwrap_or_else(|error| {
             // Do not warn if the file has never existed, because it is optional.

@@ -301,17 +301,12 @@ impl QueueSender {
     ) -> SendOutcome {
         let (runtime, destination) = (self.cores.runtime(), &self.destinations[destination_index]);
         let path = lines.path.through(self.cores.view().current().cluster_id);
-        let source = self.source.borrow().clone();
+        let SourceName { database, retention_policy } = self.source.borrow().clone();
         let sending = async {
             // The server may have closed an idle connection, so reconnect once without counting a failure.
             if let Some(open_connection) = connection {
-                let sent = destination.send(
-                    open_connection,
-                    &source.database,
-                    &source.retention_policy,
-                    &lines.bytes,
-                    &path,
-                );
+                let sent =
+                    destination.send(open_connection, &database, &retention_policy, &lines.bytes, &path);
                 if let outcome @ (SendOutcome::Sent | SendOutcome::PermanentFailure(_)) = sent.await {
                     return outcome;
                 }
@@ -322,9 +317,7 @@ impl QueueSender {
                     Ok(open_connection) => connection.insert(open_connection),
                     Err(error) => return SendOutcome::TransientFailure(error.to_string()),
                 };
-            destination
-                .send(open_connection, &source.database, &source.retention_policy, &lines.bytes, &path)
-                .await
+            destination.send(open_connection, &database, &retention_policy, &lines.bytes, &path).await
         };
         let sent = runtime.timeout(self.settings.timeout, sending).await;
         sent.unwrap_or_else(|| {
