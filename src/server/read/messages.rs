@@ -48,7 +48,10 @@ impl ShardStaleness {
 
 impl FromIterator<(ShardId, u64)> for ShardStaleness {
     fn from_iter<T: IntoIterator<Item = (ShardId, u64)>>(shards: T) -> Self {
-        Self(shards.into_iter().filter(|(_, staleness)| *staleness > 0).collect())
+        // `collect` would compile a sort for each caller.
+        let mut stale = BTreeMap::<ShardId, u64>::new();
+        stale.extend(shards.into_iter().filter(|(_, staleness)| *staleness > 0));
+        Self(stale)
     }
 }
 

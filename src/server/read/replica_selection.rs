@@ -9,7 +9,7 @@
 //! raises the lowest staleness that the replica can have, so the selection terminates.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
 
@@ -175,9 +175,9 @@ impl ReplicaSelector {
     pub(crate) fn failure_reasons(&self, shards: &[RemoteShard]) -> String {
         let failed = self.failed.borrow();
         let owners = shards.iter().flat_map(|remote| &remote.owners);
-        let reason = |node| failed.get(node).map_or("replica is not serving reads", String::as_str);
-        let reasons: BTreeMap<_, _> = owners.map(|(node, _)| (node, reason(node))).collect();
-        reasons.iter().map(|(node, reason)| format!("node {node}: {reason}")).collect::<Vec<_>>().join("; ")
+        let reason = |node: NodeId| failed.get(&node).map_or("replica is not serving reads", String::as_str);
+        let nodes: BTreeSet<NodeId> = owners.map(|(node, _)| *node).collect();
+        Vec::from_iter(nodes.into_iter().map(|node| format!("node {node}: {}", reason(node)))).join("; ")
     }
 }
 

@@ -12,10 +12,11 @@
 //! database id of each line, and version 3 a third with its optional retention policy id.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use hashbrown::HashSet;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay};
@@ -54,7 +55,7 @@ struct SegmentSummary {
     /// The wall-clock time at which the segment's newest line was rejected.
     newest_ns: i64,
     /// The database ids of its lines, as in [`Entry`].
-    databases: BTreeSet<Option<DatabaseId>>,
+    databases: HashSet<Option<DatabaseId>>,
 }
 
 /// A rejected line with the id of its destination. The id is `None` if the line was read from a version 1

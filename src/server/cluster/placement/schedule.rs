@@ -1,7 +1,6 @@
 //! Decides when to plan. A pass examines every shard, so most changes of the metadata must not cause one.
 
-use std::collections::BTreeMap;
-
+use hashbrown::HashMap;
 use tidemark_engine::model::{NodeId, RetentionPolicyId};
 use tidemark_meta::{ClusterMeta, Topology};
 
@@ -19,7 +18,7 @@ pub(super) struct Schedule {
     /// The id and incarnation of each node, and whether it is responding steadily.
     nodes: Vec<(NodeId, u64, bool)>,
     topology: Topology,
-    replication_factors: BTreeMap<RetentionPolicyId, u32>,
+    replication_factors: HashMap<RetentionPolicyId, u32>,
     /// The metadata index that `replication_factors` reflects.
     index: u64,
 }

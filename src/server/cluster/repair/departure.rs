@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::HashMap;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
@@ -147,7 +148,7 @@ async fn confirmed_states(
     nodes: &dyn Nodes,
     batch: &[Departure],
     state: OwnerState,
-) -> BTreeMap<Replica, ReplicaState> {
+) -> HashMap<Replica, ReplicaState> {
     let mut requests = BTreeMap::<NodeId, confirmation::Request>::new();
     for Departure { group, shard, .. } in batch {
         for owner in shard.owners.iter().filter(|owner| owner.state == state) {

@@ -73,7 +73,8 @@ impl MemberClocks {
     pub(super) fn origin(&self) -> Option<TimeBounds> {
         let bounds = self.0.values().map(|clock| (clock.bounds.earliest, clock.bounds.latest));
         let (mut earliest, mut latest): (Vec<_>, Vec<_>) = bounds.unzip();
-        earliest.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
+        earliest.sort_unstable();
+        earliest.reverse();
         latest.sort_unstable();
         let minority = self.0.len() / 2;
         Some(TimeBounds { earliest: *earliest.get(minority)?, latest: *latest.get(minority)? })

@@ -102,7 +102,7 @@ async fn register_on_majority(
     nodes: &dyn Nodes,
     group: &ShardGroupInfo,
     assigned: &Fields,
-    known: BTreeMap<NodeId, Fields>,
+    known: Vec<(NodeId, Fields)>,
 ) {
     let holders: BTreeSet<NodeId> =
         group.shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();

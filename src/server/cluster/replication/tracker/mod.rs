@@ -385,8 +385,8 @@ impl Tracker {
 
     fn progress(&self, local_health: ReplicaHealth) -> ClusterProgress {
         let reported = self.members.iter().filter_map(|(node, member)| Some((*node, member.fresh_status()?)));
-        let mut health: BTreeMap<_, _> =
-            reported.map(|(node, status)| (node, status.health.clone())).collect();
+        let mut health = BTreeMap::<NodeId, ReplicaHealth>::new();
+        health.extend(reported.map(|(node, status)| (node, status.health.clone())));
         health.insert(self.local_node, local_health);
         let mut oldest_missing = Vec::new();
         for (node, member) in &self.members {
