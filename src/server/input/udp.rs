@@ -8,7 +8,6 @@
 //! overload. Rejected lines are recorded with their senders in [`crate::write::rejects`].
 
 use std::cell::Cell;
-use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::encoding::detect_utf16;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, find_complete_line_end};
 use tidemark_net::socket::Peer;
+use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
@@ -34,18 +34,6 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// The retry delay and the maximum number of attempts while the node is overloaded.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 const BUSY_ATTEMPTS_MAX: u32 = 100;
-
-/// A source of datagrams: a UDP socket or a test double.
-pub(crate) trait DatagramSource {
-    /// Waits for a datagram, then reads all that are queued.
-    async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize>;
-}
-
-impl DatagramSource for tidemark_net::socket::system::UdpSocket {
-    async fn receive_many(&self, into: &mut Datagrams) -> io::Result<usize> {
-        Self::receive_many(self, into).await
-    }
-}
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
@@ -114,7 +102,7 @@ pub(crate) struct UdpInput<B> {
 
 impl<B: Backend + 'static> UdpInput<B> {
     /// Receives datagrams until shutdown, then waits for all of them to be written.
-    pub(crate) async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
+    pub(crate) async fn run(self: Rc<Self>, socket: UdpSocket) {
         let mut guard = self.shutdown.guard();
         let (queue, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let input = Rc::clone(&self);
@@ -125,7 +113,7 @@ impl<B: Backend + 'static> UdpInput<B> {
             }
             drop(done_tx);
         });
-        let last = self.receive(&source, &mut guard, &queue).await;
+        let last = self.receive(&socket, &mut guard, &queue).await;
         if last.lines > 0 {
             add(&self.counters.lines, last.lines as u64);
             let _ = queue.send_async(last).await;
@@ -135,9 +123,9 @@ impl<B: Backend + 'static> UdpInput<B> {
     }
 
     /// Queues batches until shutdown. Returns the last, partly filled one.
-    async fn receive<S: DatagramSource>(
+    async fn receive(
         &self,
-        source: &S,
+        socket: &UdpSocket,
         guard: &mut ShutdownGuard<'_>,
         queue: &flume::Sender<LineBatch>,
     ) -> LineBatch {
@@ -147,7 +135,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         let mut kernel_drops = 0u32;
         let yield_budget = YieldBudget::new();
         loop {
-            let next = guard.run_until_shutdown(source.receive_many(&mut datagrams));
+            let next = guard.run_until_shutdown(socket.receive_many(&mut datagrams));
             let received = if current_batch.lines == 0 {
                 Some(next.await)
             } else {

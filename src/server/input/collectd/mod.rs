@@ -23,6 +23,7 @@ use std::time::Duration;
 use tidemark_engine::model::{TIME_MAX, Value};
 use tidemark_line_protocol::Points;
 use tidemark_net::socket::Peer;
+use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::Runtime;
 
@@ -30,7 +31,6 @@ use self::auth_file::AuthFile;
 use self::protection::{SecurityLevel, SecurityPolicy};
 use super::batch::Batcher;
 use super::shutdown::Shutdown;
-use super::udp::DatagramSource;
 use crate::cores::counters::add;
 
 pub(crate) mod auth_file;
@@ -110,9 +110,9 @@ pub(crate) struct CollectdInput {
 
 impl CollectdInput {
     /// Receives datagrams until shutdown.
-    pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
+    pub(crate) async fn receive(&self, socket: UdpSocket) {
         let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
-        while let Some(received) = guard.run_until_shutdown(source.receive_many(&mut datagrams)).await {
+        while let Some(received) = guard.run_until_shutdown(socket.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
                     for (from, datagram) in datagrams.iter() {

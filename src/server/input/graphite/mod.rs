@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value};
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
+use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::Batcher;
 use super::shutdown::Shutdown;
-use super::udp::DatagramSource;
 use crate::cores::counters::{GaugeGuard, add};
 use crate::write::rejects::classify::RejectedLine;
 use template::{ParsedPath, Templates};
@@ -87,9 +87,9 @@ impl GraphiteInput {
     }
 
     /// Receives datagrams until shutdown.
-    pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
+    pub(crate) async fn receive(&self, socket: UdpSocket) {
         let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
-        while let Some(received) = guard.run_until_shutdown(source.receive_many(&mut datagrams)).await {
+        while let Some(received) = guard.run_until_shutdown(socket.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
                     for (from, datagram) in datagrams.iter() {
