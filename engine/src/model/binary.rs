@@ -212,7 +212,7 @@ macro_rules! binary_struct {
 }
 
 /// Implements `BinaryCodec` for an enum. A variant is its one-byte tag, then the listed fields in order. The
-/// message for an unknown tag may follow the type's name.
+/// message for an unknown tag may follow the type's name. Tags and field order must never change.
 #[macro_export]
 macro_rules! binary_enum {
     ($type:ident { $($variants:tt)* }) => {
