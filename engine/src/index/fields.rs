@@ -75,8 +75,6 @@ pub(crate) type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 pub struct FieldTypes {
     /// Field types by shard group, then by measurement name.
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
-    /// Estimated memory usage.
-    bytes: u64,
     /// Number of times that types were removed. See [`fetch_types`].
     removal_count: u64,
 }
@@ -97,12 +95,6 @@ pub struct TypeCheck {
 impl FieldTypes {
     pub(crate) fn new() -> Self {
         Self::default()
-    }
-
-    /// Returns the approximate memory usage in bytes.
-    #[cfg(test)]
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
     }
 
     pub(crate) fn contains_group(&self, group: ShardGroupId) -> bool {
@@ -161,16 +153,8 @@ impl FieldTypes {
     pub fn insert(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         let measurements = self.groups.entry(group).or_default();
         for definition in definitions {
-            let fields = match measurements.get_mut(&definition.measurement) {
-                Some(fields) => fields,
-                None => {
-                    self.bytes += 96 + definition.measurement.len() as u64;
-                    measurements.entry(definition.measurement.clone()).or_default()
-                }
-            };
-            if fields.insert(definition.field.clone(), definition.field_type).is_none() {
-                self.bytes += 48 + definition.field.len() as u64;
-            }
+            let fields = measurements.entry_ref(definition.measurement.as_slice()).or_default();
+            fields.insert(definition.field.clone(), definition.field_type);
         }
     }
 
@@ -266,23 +250,19 @@ impl FieldTypes {
             return;
         };
         for name in fields.names() {
-            if types.remove(name).is_some() {
-                self.bytes = self.bytes.saturating_sub(48 + name.len() as u64);
-            }
+            types.remove(name);
         }
     }
 
     pub(crate) fn remove_group(&mut self, group: ShardGroupId) {
         self.removal_count += 1;
-        for (measurement, fields) in self.groups.remove(&group).into_iter().flatten() {
-            self.bytes -= measurement_bytes(&measurement, &fields).min(self.bytes);
-        }
+        self.groups.remove(&group);
     }
 
     pub(crate) fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
         self.removal_count += 1;
-        if let Some(fields) = self.groups.get_mut(&group).and_then(|group| group.remove(measurement)) {
-            self.bytes -= measurement_bytes(measurement, &fields).min(self.bytes);
+        if let Some(measurements) = self.groups.get_mut(&group) {
+            measurements.remove(measurement);
         }
     }
 }
@@ -303,10 +283,6 @@ pub async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
             return Ok(response);
         }
     }
-}
-
-fn measurement_bytes(measurement: &[u8], fields: &MeasurementFields) -> u64 {
-    96 + measurement.len() as u64 + fields.keys().map(|name| 48 + name.len() as u64).sum::<u64>()
 }
 
 #[cfg(test)]
@@ -433,7 +409,7 @@ mod tests {
         let integer = batch(&[("v", Value::Integer(1))]);
         assert_eq!(types.check(GROUP, &integer).rejected_rows, 1);
         types.remove_measurement(GROUP, b"m");
-        assert_eq!(types.bytes(), 0);
+        assert!(types.fields(GROUP, b"m").is_none());
         assert_eq!(types.check(GROUP, &integer).rejected_rows, 0);
         types.insert(GROUP, &types.unknown_fields(GROUP, &integer).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
