@@ -13,12 +13,10 @@ use crate::compact::content::{Chunk, ContentReader};
 use crate::compact::gap::Certainty;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_FULL;
-use crate::compact::snapshot::write_rows;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::versions::is_version_column;
 use crate::model::{Column, Version};
-use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::TsmWriter;
 
@@ -80,11 +78,16 @@ impl<D: Disk> Store<D> {
         let is_backed_up =
             Vec::from_iter(source.manifest.files.iter().map(|file| backed_up.contains(&file.into())));
         let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
-        let has_superseded = match self.copy_readable(&mut reader, &mut writer, &is_backed_up, settled).await
-        {
-            Ok(has_superseded) => has_superseded,
-            Err(error) => return writer.abandon().await.and(Err(error)),
+        let mut has_superseded = false;
+        let mut select = |mut chunks: Vec<Chunk>| {
+            let mut chunk = chunks.remove(0);
+            has_superseded |= remove_superseded(&mut chunk, &is_backed_up);
+            chunk.rows.strip_versions(&((0, 0)..settled));
+            vec![chunk.rows]
         };
+        if let Err(error) = self.copy_rows(&mut reader, &mut writer, &mut select).await {
+            return writer.abandon().await.and(Err(error));
+        }
         let meta = writer.finish((0, 0), version_floor(&source.manifest.files)).await?;
         if meta.is_some() {
             disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
@@ -98,30 +101,6 @@ impl<D: Disk> Store<D> {
         self.quarantine(shard, &kept.collect::<Vec<_>>()).await?;
         let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
         Ok(Rescue { source, file, settled })
-    }
-
-    /// Returns whether it left out a superseded value. `is_backed_up` has an entry for each file.
-    async fn copy_readable(
-        &self,
-        reader: &mut ContentReader<D>,
-        writer: &mut TsmWriter<D>,
-        is_backed_up: &[bool],
-        settled: Version,
-    ) -> Result<bool> {
-        let mut has_superseded = false;
-        let mut charge = MemoryCharge::new(&self.0.pools.compaction);
-        while let Some(key) = reader.next_key() {
-            writer.begin_series(&key)?;
-            while let Some(chunks) = reader.next_rows(&key, &self.0.yield_budget).await? {
-                for mut chunk in chunks {
-                    has_superseded |= remove_superseded(&mut chunk, is_backed_up);
-                    chunk.rows.strip_versions(&((0, 0)..settled));
-                    write_rows(writer, &chunk.rows).await?;
-                }
-            }
-            charge.set(writer.memory_bytes() as u64);
-        }
-        Ok(has_superseded)
     }
 
     /// Replaces the rescued files in `manifest`.

@@ -9,14 +9,12 @@ use std::rc::Rc;
 use super::Store;
 use super::background::manifest_entry;
 use crate::codec::CompressionTier;
-use crate::compact::content::{Content, ContentReader};
+use crate::compact::content::{Chunk, Content, ContentReader};
 use crate::compact::manifest::FileEntry;
 use crate::compact::plan::LEVEL_SNAPSHOT;
-use crate::compact::snapshot::write_rows;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::Version;
-use crate::pool::MemoryCharge;
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
@@ -40,32 +38,18 @@ impl<D: Disk> Store<D> {
             content.add_file(*upload, reader, b"").await?;
         }
         let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
-        if let Err(error) = self.copy_with_version(ContentReader(vec![content]), &mut writer, version).await {
+        let mut select = |mut chunks: Vec<Chunk>| {
+            let mut rows = chunks.remove(0).rows;
+            rows.set_version(version);
+            vec![rows]
+        };
+        let copied = self.copy_rows(&mut ContentReader(vec![content]), &mut writer, &mut select).await;
+        if let Err(error) = copied {
             return writer.abandon().await.and(Err(error));
         }
         let meta = writer.finish(version, version).await?;
         let meta = meta.ok_or_else(|| Error::Invalid("the uploaded files have no rows".to_owned()))?;
         disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
         Ok(manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..version)))
-    }
-
-    async fn copy_with_version(
-        &self,
-        mut reader: ContentReader<D>,
-        writer: &mut TsmWriter<D>,
-        version: Version,
-    ) -> Result<()> {
-        let mut charge = MemoryCharge::new(&self.0.pools.compaction);
-        while let Some(key) = reader.next_key() {
-            writer.begin_series(&key)?;
-            while let Some(chunks) = reader.next_rows(&key, &self.0.yield_budget).await? {
-                for mut chunk in chunks {
-                    chunk.rows.set_version(version);
-                    write_rows(writer, &chunk.rows).await?;
-                }
-            }
-            charge.set(writer.memory_bytes() as u64);
-        }
-        Ok(())
     }
 }

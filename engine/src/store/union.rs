@@ -13,7 +13,7 @@ use super::export::temporary_id;
 use super::repair::{deletes, refusal};
 use super::{Store, Transfer};
 use crate::codec::CompressionTier;
-use crate::compact::content::{Content, ContentReader};
+use crate::compact::content::{Chunk, Content, ContentReader};
 use crate::compact::gap::Gap;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::ordering::merge_rows;
@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::coverage::Coverage;
 use crate::model::replica_state::ReplicaState;
-use crate::model::{Imports, ShardRef, Version};
+use crate::model::{Imports, Rows, ShardRef, Version};
 use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
@@ -145,10 +145,22 @@ impl<D: Disk> Store<D> {
         }
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
-        let has_doubtful_loser = match self.copy_union(&mut reader, &replicas, &mut writer, settled).await {
-            Ok(flags) => flags,
-            Err(error) => return writer.abandon().await.and(Err(error)),
+        let mut has_doubtful_loser = vec![false; replicas.len()];
+        let mut select = |mut chunks: Vec<Chunk>| -> Vec<Rows> {
+            chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&((0, 0)..settled)));
+            let mut winners = Vec::new();
+            for (replica, flag) in has_doubtful_loser.iter_mut().enumerate() {
+                let outcome = resolve(&chunks, &replicas, replica);
+                *flag |= outcome.has_doubtful_loser;
+                winners.push(outcome.winners);
+            }
+            // Among values without a version, the last one wins.
+            let sources = chunks.into_iter().map(|chunk| chunk.rows).chain(winners);
+            sources.filter(|rows| !rows.is_empty()).collect()
         };
+        if let Err(error) = self.copy_rows(&mut reader, &mut writer, &mut select).await {
+            return writer.abandon().await.and(Err(error));
+        }
         let newest = files().filter_map(|file| file.versions).map(|(_, max)| max).max().unwrap_or_default();
         let meta = writer.finish((0, 0), newest).await?;
         if meta.is_some() {
@@ -176,34 +188,23 @@ impl<D: Disk> Store<D> {
         Ok(content)
     }
 
-    /// Returns [`Union::has_doubtful_loser`].
-    async fn copy_union(
+    /// Writes all series of `reader`. `select` receives a chunk of each of its contents, and returns the rows
+    /// to merge, oldest first.
+    pub(super) async fn copy_rows(
         &self,
         reader: &mut ContentReader<D>,
-        replicas: &[Completeness],
         writer: &mut TsmWriter<D>,
-        settled: Version,
-    ) -> Result<Vec<bool>> {
+        select: &mut dyn FnMut(Vec<Chunk>) -> Vec<Rows>,
+    ) -> Result<()> {
         let (yield_budget, mut charge) = (&self.0.yield_budget, MemoryCharge::new(&self.0.pools.compaction));
-        let mut has_doubtful_loser = vec![false; replicas.len()];
         while let Some(key) = reader.next_key() {
             writer.begin_series(&key)?;
-            while let Some(mut chunks) = reader.next_rows(&key, yield_budget).await? {
-                chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&((0, 0)..settled)));
-                let mut winners = Vec::new();
-                for (replica, flag) in has_doubtful_loser.iter_mut().enumerate() {
-                    let outcome = resolve(&chunks, replicas, replica);
-                    *flag |= outcome.has_doubtful_loser;
-                    winners.push(outcome.winners);
-                }
-                // Among values without a version, the last one wins.
-                let sources = chunks.into_iter().map(|chunk| chunk.rows).chain(winners);
-                let sources = sources.filter(|rows| !rows.is_empty());
-                write_rows(writer, &merge_rows(sources.collect(), yield_budget).await).await?;
+            while let Some(chunks) = reader.next_rows(&key, yield_budget).await? {
+                write_rows(writer, &merge_rows(select(chunks), yield_budget).await).await?;
             }
             charge.set(writer.memory_bytes() as u64);
         }
-        Ok(has_doubtful_loser)
+        Ok(())
     }
 }
 
