@@ -74,12 +74,6 @@ pub(crate) enum VersionFilter {
     Since(Version),
 }
 
-impl From<Range<Version>> for VersionFilter {
-    fn from(obsolete_versions: Range<Version>) -> Self {
-        Self::All(obsolete_versions)
-    }
-}
-
 impl VersionFilter {
     fn apply(&self, rows: &mut Rows) {
         match self {
@@ -128,10 +122,9 @@ impl<D: Disk> Merge<D> {
         path: &str,
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
-        version_filter: impl Into<VersionFilter>,
+        version_filter: VersionFilter,
         tier: CompressionTier,
     ) -> Result<Self> {
-        let version_filter = version_filter.into();
         let keeps_all_values = matches!(version_filter, VersionFilter::All(_));
         let mut inputs = Vec::with_capacity(files.len());
         for file in files {
@@ -205,6 +198,11 @@ impl<D: Disk> Merge<D> {
                 cache.advance(yield_budget).await;
             }
         }
+    }
+
+    /// Merges all remaining series.
+    pub(crate) async fn run(&mut self, yield_budget: &YieldBudget) -> Result<()> {
+        self.step(u64::MAX, yield_budget).await.map(drop)
     }
 
     /// Finds the next series and sets `key` and `current_inputs`. Returns whether the cache also contains the

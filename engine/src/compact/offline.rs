@@ -5,7 +5,7 @@ use std::rc::Rc;
 use crate::codec::CompressionTier;
 use crate::compact::content::{Content, ContentReader};
 use crate::compact::manifest::Manifest;
-use crate::compact::merge::Merge;
+use crate::compact::merge::{Merge, VersionFilter};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Rows, TimeRange, series_key};
@@ -13,9 +13,6 @@ use crate::pool::Pool;
 use crate::shard::FileSet;
 use crate::task::YieldBudget;
 use crate::tsm::BlockCache;
-
-/// Input bytes per call to `Merge::step`. This can be large because no other task is waiting.
-const STEP_BYTES: u64 = 64 << 20;
 
 /// The memory limit of the compaction.
 const MERGE_BYTES_MAX: u64 = 128 << 20;
@@ -35,28 +32,13 @@ pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) ->
     }
     let (pool, yield_budget) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
     // Versions are not needed in a standalone file.
-    let obsolete_versions = (0, 0)..(u64::MAX, u64::MAX);
+    let (filter, tier) = (VersionFilter::All((0, 0)..(u64::MAX, u64::MAX)), CompressionTier::Hot);
     let tombstones = Rc::clone(&file_set.tombstones);
-    let mut merge = Merge::start(
-        disk,
-        &pool,
-        &block_cache,
-        path,
-        &file_set.files,
-        tombstones,
-        obsolete_versions,
-        CompressionTier::Hot,
-    )
-    .await?;
-    loop {
-        match merge.step(STEP_BYTES, &yield_budget).await {
-            Ok(true) => {}
-            Ok(false) => break,
-            Err(error) => {
-                merge.abandon().await?;
-                return Err(error);
-            }
-        }
+    let mut merge =
+        Merge::start(disk, &pool, &block_cache, path, &file_set.files, tombstones, filter, tier).await?;
+    if let Err(error) = merge.run(&yield_budget).await {
+        merge.abandon().await?;
+        return Err(error);
     }
     Ok(merge.finish().await?.0.map(|_| path.to_owned()))
 }

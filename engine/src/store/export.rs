@@ -12,7 +12,7 @@ use super::{Store, Transfer};
 use crate::codec::CompressionTier;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::{FileEntry, Manifest};
-use crate::compact::merge::{Merge, VersionFilter};
+use crate::compact::merge::VersionFilter;
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
@@ -31,9 +31,6 @@ const TEMPORARY_ID_BIT: u64 = 1 << 62;
 /// Maximum number of exports of each kind per shard: one for each other replica and one for a backup, in most
 /// clusters. A receiver that requests a new export may have abandoned its previous one.
 const EXPORTS_MAX: usize = 4;
-
-/// Input bytes per call to `Merge::step` when writing a temporary file.
-const STEP_BYTES: u64 = 1 << 20;
 
 /// Returns the ID of the temporary file for a request with this token.
 pub(super) fn temporary_id(token: u64) -> u64 {
@@ -140,26 +137,12 @@ impl<D: Disk> Store<D> {
             return Err(Error::DiskFull { free_bytes: free });
         }
         let id = temporary_id(token);
-        let mut merge = Merge::start(
-            &inner.disk,
-            &inner.pools.compaction,
-            &inner.block_cache,
-            &shard.path(id),
-            &files,
-            file_set.tombstones.clone(),
-            VersionFilter::Since((since, 0)),
-            CompressionTier::Hot,
-        )
-        .await?;
-        loop {
-            match merge.step(STEP_BYTES, &inner.yield_budget).await {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(error) => {
-                    merge.abandon().await?;
-                    return self.stop_on_write_error(Err(error));
-                }
-            }
+        let filter = VersionFilter::Since((since, 0));
+        let mut merge =
+            self.start_merge(&shard.path(id), &files, file_set, filter, CompressionTier::Hot).await?;
+        if let Err(error) = merge.run(&inner.yield_budget).await {
+            merge.abandon().await?;
+            return self.stop_on_write_error(Err(error));
         }
         let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 else { return Ok(None) };
         let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));

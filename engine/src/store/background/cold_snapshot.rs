@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::manifest_entry;
 use crate::codec::CompressionTier;
-use crate::compact::merge::Merge;
+use crate::compact::merge::VersionFilter;
 use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -57,41 +57,24 @@ impl<D: Disk> Store<D> {
         let Some(sealed) = sealed else { return self.snapshot(shard).await };
         let mut manifest = (*file_set.manifest).clone();
         let id = self.allocate_file_id(shard, &mut manifest);
-        let (path, pool, block_cache) = (shard.path(id), &inner.pools.compaction, &inner.block_cache);
-        let (files, tombstones) = (&file_set.files, file_set.tombstones.clone());
         let omitted_versions = (0, 0)..self.settled_version(shard, false);
-        let started = Merge::start(
-            &inner.disk,
-            pool,
-            block_cache,
-            &path,
-            files,
-            tombstones,
-            omitted_versions.clone(),
-            CompressionTier::Hot,
-        )
-        .await;
+        let (path, filter) = (shard.path(id), VersionFilter::All(omitted_versions.clone()));
+        let started = self.start_merge(&path, &file_set.files, &file_set, filter, CompressionTier::Hot).await;
         let mut merge = match started {
             Ok(merge) => merge,
             Err(Error::Corrupted { .. }) => return self.snapshot(shard).await,
             Err(error) => return Err(error),
         };
         merge.add_cache(cache.index().clone(), sealed, &inner.yield_budget).await;
-        loop {
-            match merge.step(u64::MAX, &inner.yield_budget).await {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(error) => {
-                    inner.stats.borrow_mut().compaction_errors += 1;
-                    merge.abandon().await?;
-                    // A snapshot would not help after a failed write or sync. Return that error, which makes
-                    // the store read-only.
-                    return match error {
-                        Error::Corrupted { .. } | Error::Full { .. } => self.snapshot(shard).await,
-                        error => Err(error),
-                    };
-                }
-            }
+        if let Err(error) = merge.run(&inner.yield_budget).await {
+            inner.stats.borrow_mut().compaction_errors += 1;
+            merge.abandon().await?;
+            // A snapshot would not help after a failed write or sync. Return that error, which makes
+            // the store read-only.
+            return match error {
+                Error::Corrupted { .. } | Error::Full { .. } => self.snapshot(shard).await,
+                error => Err(error),
+            };
         }
         let (meta, counts) = match merge.finish().await {
             Err(Error::Corrupted { .. }) => {
@@ -113,15 +96,7 @@ impl<D: Disk> Store<D> {
         let next = FileSet::new(manifest, &[], &inner.disk, &shard.dir, &inner.block_cache)?;
         next.manifest.commit(&inner.disk, &shard.dir).await?;
         inner.replaced_files.borrow_mut().extend(file_set.files.iter().cloned());
-        {
-            let mut stats = inner.stats.borrow_mut();
-            stats.compactions += 1;
-            stats.compactions_full += 1;
-            stats.compaction_bytes_read += counts.bytes_read;
-            stats.compaction_bytes_written += meta.map_or(0, |meta| meta.bytes);
-            stats.compaction_blocks_merged += counts.blocks_merged;
-            stats.compaction_blocks_copied += counts.blocks_copied;
-        }
+        self.count_compaction(LEVEL_FULL, meta, counts);
         self.finish_snapshot(shard, next, meta).await
     }
 }

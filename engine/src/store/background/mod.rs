@@ -18,8 +18,9 @@ use self::state::RunningCompaction;
 use super::Store;
 use super::versions::version_floor;
 use crate::codec::CompressionTier;
+use crate::compact::file::ShardFile;
 use crate::compact::manifest::{FileEntry, Manifest};
-use crate::compact::merge::Merge;
+use crate::compact::merge::{CompactionCounts, Merge, VersionFilter};
 use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
 use crate::compact::snapshot::write_snapshot;
 use crate::disk::Disk;
@@ -349,14 +350,18 @@ impl<D: Disk> Store<D> {
         }
         self.prune_tombstones(&shard, &mut manifest);
         self.replace_files(&shard, &file_set, manifest).await?;
-        let mut stats = inner.stats.borrow_mut();
+        self.count_compaction(level, meta, counts);
+        Ok(())
+    }
+
+    fn count_compaction(&self, level: u8, meta: Option<FileMeta>, counts: CompactionCounts) {
+        let mut stats = self.0.stats.borrow_mut();
         stats.compactions += 1;
         stats.compactions_full += u64::from(level == LEVEL_FULL);
         stats.compaction_bytes_read += counts.bytes_read;
         stats.compaction_bytes_written += meta.map_or(0, |meta| meta.bytes);
         stats.compaction_blocks_copied += counts.blocks_copied;
         stats.compaction_blocks_merged += counts.blocks_merged;
-        Ok(())
     }
 
     /// Installs a new manifest. Files that it no longer lists are removed once their last reader is gone.
@@ -435,17 +440,8 @@ impl<D: Disk> Store<D> {
         }
         let id = self.allocate_file_id(shard, &mut manifest);
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
-        let merge = Merge::start(
-            &inner.disk,
-            &inner.pools.compaction,
-            &inner.block_cache,
-            &shard.path(id),
-            files,
-            file_set.tombstones.clone(),
-            omitted_versions.clone(),
-            tier,
-        )
-        .await;
+        let filter = VersionFilter::All(omitted_versions.clone());
+        let merge = self.start_merge(&shard.path(id), files, file_set, filter, tier).await;
         let merge = merge.inspect_err(|_| {
             shard.set_needs_planning(false);
             inner.stats.borrow_mut().compaction_errors += 1;
@@ -460,6 +456,19 @@ impl<D: Disk> Store<D> {
             omitted_versions,
         });
         Ok(())
+    }
+
+    /// Starts merging `files`, which belong to `file_set`, into a new file at `path`.
+    pub(super) async fn start_merge(
+        &self,
+        path: &str,
+        files: &[Rc<ShardFile<D>>],
+        file_set: &FileSet<D>,
+        filter: VersionFilter,
+        tier: CompressionTier,
+    ) -> Result<Merge<D>> {
+        let (pool, tombstones) = (&self.0.pools.compaction, file_set.tombstones.clone());
+        Merge::start(&self.0.disk, pool, &self.0.block_cache, path, files, tombstones, filter, tier).await
     }
 
     /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.
