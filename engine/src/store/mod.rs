@@ -49,14 +49,15 @@ mod verify;
 mod versions;
 
 pub use crate::shard::DIGEST_RANGES;
+pub use crate::wal::EntryKind;
 pub use background::Step;
 pub use digest::{Digest, DigestContext, RangeDigest};
 pub use import_position::ImportPosition;
 pub use live_fields::FileOrigin;
 pub use options::{Placement, StoreOptions};
 pub use repair::Transfer;
+pub use replay::ForeignEntry;
 pub use replay::state::ReplayedWal;
-pub use replay::{EntryKind, ForeignEntry};
 pub use replication::ReplicaChanges;
 pub use request::{DeleteRequest, DropReason, ShardWrite, WriteOutcome};
 pub use rescue::FileIdentity;

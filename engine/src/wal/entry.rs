@@ -9,13 +9,22 @@
 //!              delete
 
 use crate::journal::Record;
-use crate::model::{ShardGroupId, ShardId};
+use crate::model::{ShardGroupId, ShardId, ShardRef};
 
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
 const WRITE: u8 = 1;
 const DELETE: u8 = 2;
 const SHARD_DROPPED: u8 = 3;
+
+/// The kind of an [`Entry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum EntryKind {
+    Write = WRITE,
+    Delete = DELETE,
+    ShardDropped = SHARD_DROPPED,
+}
 
 /// A WAL entry that borrows its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,42 +49,31 @@ pub enum Entry<'a> {
 
 impl<'a> Entry<'a> {
     pub fn shard(&self) -> ShardId {
-        match self {
-            Self::Write { shard, .. } | Self::Delete { shard, .. } | Self::ShardDropped { shard, .. } => {
-                *shard
-            }
-        }
+        self.parts().0.shard
     }
 
-    pub(crate) fn group(&self) -> ShardGroupId {
-        match self {
-            Self::Write { group, .. } | Self::Delete { group, .. } | Self::ShardDropped { group, .. } => {
-                *group
-            }
-        }
-    }
-
-    fn kind_and_body(&self) -> (u8, &'a [u8]) {
-        match self {
-            Self::Write { batch, .. } => (WRITE, batch),
-            Self::Delete { body, .. } => (DELETE, body),
-            Self::ShardDropped { .. } => (SHARD_DROPPED, &[]),
+    /// Returns the entry's shard, kind and body.
+    pub(crate) fn parts(&self) -> (ShardRef, EntryKind, &'a [u8]) {
+        match *self {
+            Self::Write { shard, group, batch } => (ShardRef { shard, group }, EntryKind::Write, batch),
+            Self::Delete { shard, group, body } => (ShardRef { shard, group }, EntryKind::Delete, body),
+            Self::ShardDropped { shard, group } => (ShardRef { shard, group }, EntryKind::ShardDropped, &[]),
         }
     }
 
     /// Returns the entry's size in a record.
     fn encoded_len(&self) -> usize {
-        ENTRY_HEADER_BYTES + self.kind_and_body().1.len()
+        ENTRY_HEADER_BYTES + self.parts().2.len()
     }
 
     fn encode(&self, record: &mut Record) {
-        let (kind, body) = self.kind_and_body();
+        let (ShardRef { shard, group }, kind, body) = self.parts();
         let length = u32::try_from(body.len()).expect("BUG: batches are far below 4 GiB");
         let mut header = [0; ENTRY_HEADER_BYTES];
-        header[0] = kind;
+        header[0] = kind as u8;
         header[4..8].copy_from_slice(&length.to_le_bytes());
-        header[8..16].copy_from_slice(&self.shard().0.to_le_bytes());
-        header[16..24].copy_from_slice(&self.group().0.to_le_bytes());
+        header[8..16].copy_from_slice(&shard.0.to_le_bytes());
+        header[16..24].copy_from_slice(&group.0.to_le_bytes());
         record.extend_from_slice(&header);
         record.extend_from_slice(body);
     }

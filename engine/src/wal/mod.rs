@@ -31,7 +31,7 @@ use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 
-pub use entry::{Entry, decode_entries, encode_record};
+pub use entry::{Entry, EntryKind, decode_entries, encode_record};
 pub use replay::{ReplayedGroup, WalReplay};
 
 /// The layout and size limit of a WAL.

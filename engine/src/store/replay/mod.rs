@@ -21,7 +21,7 @@ use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::{Batch, BatchBuilder, ShardGroupId, ShardId, ShardRef};
 use crate::task::join_all;
-use crate::wal::{Entry, WalReplay};
+use crate::wal::{Entry, EntryKind, WalReplay};
 
 /// Number of directories to read concurrently. Each takes several disk round trips, and a node may have
 /// thousands. Opening a manifest briefly takes two file descriptors, so a core needs twice this many.
@@ -39,23 +39,6 @@ pub struct ForeignEntry {
     pub kind: EntryKind,
     /// The entry's body as stored in the WAL.
     pub body: Vec<u8>,
-}
-
-/// The type of a [`ForeignEntry`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryKind {
-    Write,
-    Delete,
-    ShardDropped,
-}
-
-/// Returns the kind and body of an entry.
-fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
-    match entry {
-        Entry::Write { batch, .. } => (EntryKind::Write, batch),
-        Entry::Delete { body, .. } => (EntryKind::Delete, body),
-        Entry::ShardDropped { .. } => (EntryKind::ShardDropped, &[]),
-    }
 }
 
 impl<D: Disk> Store<D> {
@@ -151,8 +134,7 @@ impl<D: Disk> Store<D> {
                 unflushed.begin_record();
             }
             for entry in &group.entries {
-                let shard = ShardRef { shard: entry.shard(), group: entry.group() };
-                let (kind, body) = kind_and_body(entry);
+                let (shard, kind, body) = entry.parts();
                 inner.stats.borrow_mut().wal_entries_replayed += 1;
                 if let Entry::Write { batch, .. } = entry {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);

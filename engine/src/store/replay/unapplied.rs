@@ -116,12 +116,11 @@ impl<D: Disk> Store<D> {
             }
             records_read += u64::from(sequences.contains(&sequence));
             for entry in &group.entries {
-                let shard = ShardRef { shard: entry.shard(), group: entry.group() };
+                let (shard, kind, body) = entry.parts();
                 let is_local = matches!((inner.options.placement)(shard), Placement::Here);
                 if !is_local || !self.needs_replay(shard, wal_id, sequence).await? {
                     continue;
                 }
-                let (kind, body) = super::kind_and_body(entry);
                 inner.replay.unapplied.borrow_mut().unflushed.remove_entry(body.len());
                 buffer.clear();
                 buffer.extend_from_slice(body);
