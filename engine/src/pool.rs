@@ -33,31 +33,22 @@ pub struct Reservation {
 /// Tracks an object's memory use in a pool. Unlike a [`Reservation`], it may exceed the limit. The bytes are
 /// released on drop.
 #[derive(Debug)]
-pub(crate) struct MemoryCharge {
-    pool: Pool,
-    bytes: u64,
-}
+pub(crate) struct MemoryCharge(Reservation);
 
 impl MemoryCharge {
     pub(crate) fn new(pool: &Pool) -> Self {
-        Self { pool: pool.clone(), bytes: 0 }
+        Self(Reservation { pool: pool.clone(), bytes: 0 })
     }
 
     /// Sets the charged amount to `bytes`.
     pub(crate) fn set(&mut self, bytes: u64) {
-        self.pool.charge(bytes);
-        self.pool.release(self.bytes);
-        self.bytes = bytes;
+        self.0.pool.charge(bytes);
+        self.0.pool.release(self.0.bytes);
+        self.0.bytes = bytes;
     }
 
     pub(crate) fn pool(&self) -> &Pool {
-        &self.pool
-    }
-}
-
-impl Drop for MemoryCharge {
-    fn drop(&mut self) {
-        self.pool.release(self.bytes);
+        &self.0.pool
     }
 }
 
@@ -70,8 +61,7 @@ impl Pool {
     /// Reserves `bytes`, or returns `Error::Full`.
     pub fn reserve(&self, bytes: u64) -> Result<Reservation> {
         if self.0.used.get().saturating_add(bytes) > self.0.max {
-            self.0.rejections.set(self.0.rejections.get() + 1);
-            return Err(Error::Full { what: self.0.name.into() });
+            return Err(self.reject());
         }
         self.charge(bytes);
         Ok(Reservation { pool: self.clone(), bytes })

@@ -76,8 +76,7 @@ impl<D: Disk> ShardFile<D> {
 
     /// Returns the shared reader if the file is open. Otherwise opens a reader without retaining it.
     pub(crate) async fn temporary_reader(&self) -> Result<TsmReader<D>> {
-        let lazy_reader = &*self.lazy_reader;
-        if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
+        if let Some(reader) = self.lazy_reader.reader.borrow().as_ref() {
             return Ok(reader.clone());
         }
         self.open().await

@@ -96,10 +96,7 @@ impl Manifest {
     }
 
     pub(crate) fn set_replayed(&mut self, wal_id: u64, sequence: u64) {
-        match self.replayed.iter_mut().find(|(id, _)| *id == wal_id) {
-            Some((_, current)) => *current = (*current).max(sequence),
-            None => self.replayed.push((wal_id, sequence)),
-        }
+        advance_sequence(&mut self.replayed, wal_id, sequence);
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -276,6 +273,14 @@ impl Manifest {
             .iter()
             .map(|(predicate, files)| Ok(std::rc::Rc::new(Tombstone::new(predicate.clone(), files.clone())?)))
             .collect()
+    }
+}
+
+/// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.
+pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
+    match sequences.iter_mut().find(|(id, _)| *id == wal_id) {
+        Some((_, current)) => *current = (*current).max(sequence),
+        None => sequences.push((wal_id, sequence)),
     }
 }
 

@@ -62,16 +62,12 @@ impl CacheView {
     /// Returns a range that covers all cached timestamps.
     pub(crate) fn time_range(&self) -> TimeRange {
         let hot = self.hot.borrow().time_range();
-        match &self.sealed {
-            None => hot,
-            Some(sealed) => {
-                let sealed = sealed.borrow().time_range();
-                match (hot.is_empty(), sealed.is_empty()) {
-                    (true, _) => sealed,
-                    (_, true) => hot,
-                    _ => TimeRange::new(hot.start.min(sealed.start), hot.end.max(sealed.end)),
-                }
-            }
+        let Some(sealed) = &self.sealed else { return hot };
+        let sealed = sealed.borrow().time_range();
+        match (hot.is_empty(), sealed.is_empty()) {
+            (true, _) => sealed,
+            (_, true) => hot,
+            _ => TimeRange::new(hot.start.min(sealed.start), hot.end.max(sealed.end)),
         }
     }
 
@@ -230,7 +226,7 @@ impl CacheView {
     /// Applies [`Cache::limit_end_time`] to both generations and returns the earlier result.
     pub(crate) fn limit_end_time(&self, position: SeriesIndex, time: TimeRange, rows: usize) -> Option<i64> {
         let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().limit_end_time(position, time, rows);
-        self.sealed.iter().chain([&self.hot]).filter_map(time_in).min()
+        self.caches().filter_map(time_in).min()
     }
 
     /// Applies [`newest`] to both generations.
@@ -271,10 +267,9 @@ impl CacheView {
     /// rows with a lower version.
     pub(crate) fn delete(&self, position: SeriesIndex, time: TimeRange, before: Option<Version>) {
         let index = self.index.borrow();
-        if let Some(sealed) = &self.sealed {
-            sealed.borrow_mut().delete(&index, position, time, before);
+        for cache in self.caches() {
+            cache.borrow_mut().delete(&index, position, time, before);
         }
-        self.hot.borrow_mut().delete(&index, position, time, before);
     }
 
     /// Applies [`Cache::drop_fields`] to both generations.
@@ -303,18 +298,13 @@ impl CacheView {
 
     /// Returns the combined size of both generations.
     pub(crate) fn size(&self) -> CacheSize {
-        let size_of = |cache: &RefCell<Cache>| {
-            let cache = cache.borrow();
-            (cache.rows(), cache.series_count(), cache.bytes())
-        };
-        let (rows, series, row_bytes) = size_of(&self.hot);
-        let sealed = self.sealed.as_ref().map_or((0, 0, 0), |sealed| size_of(sealed));
-        CacheSize {
-            rows: rows + sealed.0,
-            series: series + sealed.1,
-            row_bytes: row_bytes + sealed.2,
-            index_bytes: self.index.borrow().bytes(),
+        let mut size = CacheSize { index_bytes: self.index.borrow().bytes(), ..CacheSize::default() };
+        for cache in self.caches().map(|cache| cache.borrow()) {
+            size.rows += cache.rows();
+            size.series += cache.series_count();
+            size.row_bytes += cache.bytes();
         }
+        size
     }
 }
 

@@ -30,7 +30,7 @@ use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts};
 use crate::compact::file::{ShardFile, file_name};
-use crate::compact::manifest::Manifest;
+use crate::compact::manifest::{Manifest, advance_sequence};
 use crate::compact::plan::FileSummary;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
@@ -186,18 +186,6 @@ impl<D: Disk> FileSet<D> {
         Ok(Self { manifest: Rc::new(manifest), files: Rc::new(files), tombstones })
     }
 
-    /// Opens the files that are not in `previous`. Errors are ignored here, because the next read reports
-    /// them.
-    async fn open_new(&self, previous: &Self) {
-        let is_new =
-            |file: &&Rc<ShardFile<D>>| previous.files.iter().all(|old| old.entry.id != file.entry.id);
-        for file in self.files.iter().filter(is_new) {
-            if let Ok(reader) = file.reader().await {
-                let _ = reader.schema().await;
-            }
-        }
-    }
-
     /// Returns the compaction planner's input. Row versions below `watermark` are no longer needed. A file
     /// that stores versions, all of them below `watermark`, counts as having one more tombstone, so that the
     /// planner rewrites it.
@@ -314,10 +302,17 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Opens the new files in `next` ahead of time if the shard has been queried, so that queries do not have
-    /// to wait for them.
+    /// to wait for them. Errors are ignored here, because the next read reports them.
     pub(crate) async fn preopen_files(&self, next: &FileSet<D>, previous: &FileSet<D>) {
-        if self.has_been_read.get() {
-            next.open_new(previous).await;
+        if !self.has_been_read.get() {
+            return;
+        }
+        let is_new =
+            |file: &&Rc<ShardFile<D>>| previous.files.iter().all(|old| old.entry.id != file.entry.id);
+        for file in next.files.iter().filter(is_new) {
+            if let Ok(reader) = file.reader().await {
+                let _ = reader.schema().await;
+            }
         }
     }
 
@@ -615,14 +610,6 @@ impl<D: Disk> Shard<D> {
             cache.sealed = None;
             shrink_index(&mut cache);
         }
-    }
-}
-
-/// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.
-pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, sequence: u64) {
-    match sequences.iter_mut().find(|(id, _)| *id == wal_id) {
-        Some((_, current)) => *current = (*current).max(sequence),
-        None => sequences.push((wal_id, sequence)),
     }
 }
 

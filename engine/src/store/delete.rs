@@ -20,6 +20,7 @@
 
 use std::rc::Rc;
 
+use super::commit::state::CommitOperation;
 use super::replay::CONCURRENT_DIR_READS;
 use super::{DeleteRequest, Store};
 use crate::compact::file::ShardFile;
@@ -72,7 +73,7 @@ impl<D: Disk> Store<D> {
             true => Some(self.shard(*shard)),
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
-        let mut shards: Vec<_> = shards.iter().filter_map(find).collect();
+        let shards: Vec<_> = shards.iter().filter_map(find).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
@@ -94,9 +95,8 @@ impl<D: Disk> Store<D> {
                 span.start < replica.state().watermark || replica.state().coverage.contains(&span)
             })
         };
-        let files: Vec<_> = files.into_iter().zip(&shards).filter(|(_, shard)| !is_obsolete(shard)).collect();
-        let files: Vec<_> = files.into_iter().map(|(files, _)| files).collect();
-        shards.retain(|shard| !is_obsolete(shard));
+        let (shards, files): (Vec<_>, Vec<_>) =
+            shards.into_iter().zip(files).filter(|(shard, _)| !is_obsolete(shard)).unzip();
         let mut masked = Vec::new();
         for (shard, files) in shards.iter().zip(files) {
             match self.with_tombstone(shard, &predicate, files?).await {
@@ -121,7 +121,9 @@ impl<D: Disk> Store<D> {
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
         // returns.
-        if let Err(error) = self.commit_delete(shards_to_log, body, tombstone).await {
+        let bytes = body.len() * shards_to_log.len();
+        let operation = CommitOperation::Delete { shards: shards_to_log, body, tombstone };
+        if let Err(error) = self.enqueue_and_wait(operation, bytes, None).await {
             unmask(masked);
             return Err(error);
         }

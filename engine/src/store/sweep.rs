@@ -83,7 +83,7 @@ impl<D: Disk> Store<D> {
         for groups in live_groups.chunks(CONCURRENT_DIR_READS) {
             let listing = groups.iter().map(|(dir, _)| inner.disk.list(dir));
             for ((dir, shards), entries) in groups.iter().zip(join_all(listing.collect()).await) {
-                self.sweep_group(dir, &entries?, shards, live.last_shard, &mut report).await?;
+                self.sweep_group(dir, &entries?, shards, live.last_shard, &mut report).await;
             }
         }
         Ok(report)
@@ -111,7 +111,7 @@ impl<D: Disk> Store<D> {
         shards: &[ShardId],
         last_shard: ShardId,
         report: &mut SweepReport,
-    ) -> Result<()> {
+    ) {
         for entry in entries {
             let Some(shard) = parse_id(&entry.name).filter(|_| entry.is_dir).map(ShardId) else {
                 continue;
@@ -124,7 +124,6 @@ impl<D: Disk> Store<D> {
                 report.record(dir, outcome);
             }
         }
-        Ok(())
     }
 
     /// Returns whether any shard group directory exists.

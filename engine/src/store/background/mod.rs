@@ -174,10 +174,14 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         inner.commit.capacity_waiters.get() > 0
             || inner.pools.index.used() >= inner.pools.index.max() / 4 * 3
-            || inner.wal.get().is_some_and(|wal| {
-                wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0
-                    && wal.oldest_unsnapshotted().is_some()
-            })
+            || self.shard_filling_wal().is_some()
+    }
+
+    /// Returns the shard with the oldest entry that is still needed, if the WAL is nearly full.
+    fn shard_filling_wal(&self) -> Option<ShardId> {
+        let (parts, whole) = WAL_SNAPSHOT_FRACTION;
+        let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > wal.live_bytes_max() / whole * parts)?;
+        wal.oldest_unsnapshotted().map(|(shard, _)| shard)
     }
 
     /// Returns whether to delay the snapshot of a sealed generation by a few batches. A delay lets the file
@@ -195,14 +199,8 @@ impl<D: Disk> Store<D> {
         if !self.is_snapshot_due() {
             return None;
         }
-        let inner = &*self.0;
-        let shards = inner.shards.borrow();
-        let pinning_shard = inner.wal.get().and_then(|wal| {
-            let is_nearly_full =
-                wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0;
-            wal.oldest_unsnapshotted().filter(|_| is_nearly_full)
-        });
-        if let Some(shard) = pinning_shard.and_then(|(shard, _)| shards.get(&shard)) {
+        let shards = self.0.shards.borrow();
+        if let Some(shard) = self.shard_filling_wal().and_then(|shard| shards.get(&shard)) {
             return Some(shard.clone());
         }
         let candidates = shards.values().filter(|shard| shard.needs_snapshot());
@@ -375,13 +373,9 @@ impl<D: Disk> Store<D> {
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         shard.preopen_files(&next, file_set).await;
         next.manifest.commit(&inner.disk, &shard.dir).await?;
-        let mut replaced = inner.replaced_files.borrow_mut();
-        for file in file_set.files.iter() {
-            if !next.manifest.files.iter().any(|entry| entry.id == file.entry.id) {
-                replaced.push(file.clone());
-            }
-        }
-        drop(replaced);
+        let is_kept = |id: u64| next.manifest.files.iter().any(|entry| entry.id == id);
+        let replaced = file_set.files.iter().filter(|file| !is_kept(file.entry.id));
+        inner.replaced_files.borrow_mut().extend(replaced.cloned());
         shard.install_committed(next, false);
         Ok(())
     }

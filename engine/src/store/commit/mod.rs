@@ -13,11 +13,10 @@ use futures_lite::future::{yield_now, zip};
 use self::state::{CommitOperation, Completion, PendingCommit, version_min};
 use super::replication::Admission;
 use super::{ShardWrite, Store, WriteOutcome};
-use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
-use crate::model::{ShardId, ShardRef};
+use crate::model::ShardId;
 use crate::pool::Reservation;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
@@ -144,17 +143,6 @@ impl<D: Disk> Store<D> {
             inner.background.signal.raise();
             inner.commit.capacity_freed.wait_after(seen).await;
         }
-    }
-
-    /// Makes a delete durable and applies it to the caches, in order with the writes.
-    pub(super) async fn commit_delete(
-        &self,
-        shards: Vec<ShardRef>,
-        body: Vec<u8>,
-        tombstone: Tombstone,
-    ) -> Result<()> {
-        let bytes = body.len() * shards.len();
-        self.enqueue_and_wait(CommitOperation::Delete { shards, body, tombstone }, bytes, None).await
     }
 
     /// Queues an operation for the commit loop and waits until it has been logged and applied or deferred.

@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::{Batch, BatchBuilder, ShardGroupId, ShardId, ShardRef};
+use crate::model::{Batch, BatchBuilder, ShardGroupId, ShardRef};
 use crate::task::join_all;
 use crate::wal::{Entry, EntryKind, WalReplay};
 
@@ -332,14 +332,10 @@ impl<D: Disk> Store<D> {
     /// after all owning cores have adopted their entries.
     pub async fn release_foreign(&self) -> Result<()> {
         let inner = &*self.0;
-        let shards: Vec<ShardId> = inner.replay.foreign_shards.take();
-        if let Some(wal) = inner.wal.get() {
-            for shard in shards {
-                wal.forget_shard(shard);
-            }
+        for shard in inner.replay.foreign_shards.take() {
+            self.forget_in_wal(shard);
         }
-        let orphans: Vec<_> = inner.replay.orphan_wals.borrow_mut().drain(..).collect();
-        for orphan in orphans {
+        for orphan in inner.replay.orphan_wals.take() {
             let highest_flushed = self.highest_flushed_sequence(orphan.wal_id).await?;
             orphan.replay.retire(highest_flushed).await?;
         }
