@@ -28,7 +28,7 @@ use glommio::io::{BufferedFile, DmaBuffer, DmaFile, OpenOptions};
 use hashbrown::HashMap;
 
 use super::file_system::{
-    create_and_sync_dirs, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir,
+    create_and_sync_dirs, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir, with_context,
 };
 use super::read_range::read_range;
 use super::write_lock::{acquire_write_lock, try_lock};
@@ -215,13 +215,7 @@ impl UringDisk {
         park_if_stopping().await;
         let owned = path.to_path_buf();
         let result = relayed(glommio::executor().spawn_blocking(move || operation_fn(&owned))).await;
-        match result {
-            Ok(value) => Ok(value),
-            Err(error) => {
-                let errno = error.raw_os_error().unwrap_or(libc::EIO);
-                Err(disk_error(operation, path, errno))
-            }
-        }
+        with_context(operation, path, result)
     }
 }
 

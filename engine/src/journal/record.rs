@@ -62,6 +62,12 @@ impl Record {
         Self { buffer }
     }
 
+    pub(super) fn with_body(body: &[u8]) -> Self {
+        let mut record = Self::with_capacity(body.len());
+        record.extend_from_slice(body);
+        record
+    }
+
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }

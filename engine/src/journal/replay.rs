@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use super::record::{Header, RECORD_HEADER_BYTES, looks_like_record_start};
-use super::segment::{FileKind, Segment, SegmentId, parse_name, segment_name};
+use super::segment::{FileKind, Segment, SegmentId, parse_name};
 use super::writer::{Journal, RecoveredState};
 use super::{FIRST_SEQUENCE, JournalOptions};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
@@ -258,7 +258,7 @@ impl<D: Disk> Replay<D> {
         for segment in
             self.segments.iter().take(self.segment_index + 1 + PREFETCH_SEGMENTS).skip(first_unstarted)
         {
-            let path = format!("{}/{}", self.dir, segment.name());
+            let path = self.path_of(segment);
             self.prefetches.push_back(Prefetch::Loading(Box::pin(load(self.disk.clone(), path))));
         }
         let loaded = poll_fn(|context| {
@@ -420,7 +420,7 @@ impl<D: Disk> Replay<D> {
                     || bytes.get(at..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)));
             let is_torn = has_trailing_data || looks_like_record_start(&bytes, at, segment.id.epoch);
             if is_torn {
-                self.report.torn_tail = Some((self.path_of(segment.id, segment.is_snapshot), at as u64));
+                self.report.torn_tail = Some((self.path_of(segment), at as u64));
             }
             let is_untouched = at == 0 && segment.is_recyclable && !is_torn;
             let ends_cleanly = !self.options.is_preallocated && at == bytes.len();
@@ -432,14 +432,12 @@ impl<D: Disk> Replay<D> {
     }
 
     fn record_corruption(&mut self, offset: usize, sequences: Range<u64>, reason: &str) {
-        let segment = &mut self.segments[self.segment_index];
-        segment.is_corrupt = true;
-        let (id, is_snapshot) = (segment.id, segment.is_snapshot);
+        self.segments[self.segment_index].is_corrupt = true;
         if self.report.corruptions.len() == CORRUPTIONS_MAX {
             self.report.corruptions_unlisted += 1;
             return;
         }
-        let file = self.path_of(id, is_snapshot);
+        let file = self.path_of(&self.segments[self.segment_index]);
         self.report.corruptions.push(Corruption {
             file,
             offset: offset as u64,
@@ -448,8 +446,8 @@ impl<D: Disk> Replay<D> {
         });
     }
 
-    fn path_of(&self, id: SegmentId, is_snapshot: bool) -> String {
-        format!("{}/{}", self.dir, segment_name(id, is_snapshot))
+    fn path_of(&self, segment: &Segment) -> String {
+        format!("{}/{}", self.dir, segment.name())
     }
 }
 

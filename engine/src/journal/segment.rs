@@ -50,7 +50,7 @@ pub(super) enum FileKind {
     Foreign,
 }
 
-pub(super) fn segment_name(id: SegmentId, is_snapshot: bool) -> String {
+fn segment_name(id: SegmentId, is_snapshot: bool) -> String {
     let extension = if is_snapshot { "snap" } else { "seg" };
     format!("{:016x}-{:016x}.{extension}", id.epoch, id.first_sequence)
 }

@@ -3,7 +3,7 @@
 use super::Journal;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::journal::segment::{Segment, quarantine, spare_name, write_zeros};
+use crate::journal::segment::{Segment, quarantine, spare_name};
 
 impl<D: Disk> Journal<D> {
     /// Releases the segments whose records all have sequence numbers less than `below`, oldest first. If a
@@ -48,13 +48,7 @@ impl<D: Disk> Journal<D> {
         }
         self.check_free_space(self.options.segment_bytes).await?;
         let epoch = self.allocate_epoch();
-        let temporary = self.path("spare.tmp");
-        if let Err(error) = write_zeros(&self.disk, &temporary, self.options.segment_bytes).await {
-            // Free the partial file. If that fails too, the next startup removes it.
-            let _ = self.disk.remove_file(&temporary).await;
-            return Err(error);
-        }
-        self.disk.rename(&temporary, &self.path(&spare_name(epoch))).await?;
+        self.create_zeroed("spare.tmp", &self.path(&spare_name(epoch)), self.options.segment_bytes).await?;
         self.state.borrow_mut().spares.push(epoch);
         Ok(())
     }

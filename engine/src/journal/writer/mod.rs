@@ -107,8 +107,8 @@ impl<D: Disk> Journal<D> {
         let live_bytes = recovered.segments.iter().map(|segment| segment.used_bytes).sum();
         let mut sealed: VecDeque<Segment> = recovered.segments.into();
         let mut active = None;
-        if let (Some(resume_offset), Some(segment)) =
-            (recovered.resume_offset, sealed.pop_back_if(|_| recovered.resume_offset.is_some()))
+        if let Some(resume_offset) = recovered.resume_offset
+            && let Some(segment) = sealed.pop_back()
         {
             let path = format!("{dir}/{}", segment.name());
             let file = Rc::new(disk.open(&path, OpenMode::WriteDurable).await?);
@@ -148,9 +148,7 @@ impl<D: Disk> Journal<D> {
 
     /// Appends `body` as one record, and returns when it is durable.
     pub async fn append(&self, body: &[u8]) -> Result<RecordLocation> {
-        let mut record = Record::with_capacity(body.len());
-        record.extend_from_slice(body);
-        self.append_record(record).await
+        self.append_record(Record::with_body(body)).await
     }
 
     /// Appends a record, and returns when it is durable. [`Error::DiskFull`] is retryable. If the future is
@@ -389,8 +387,14 @@ impl<D: Disk> Journal<D> {
         if zeroed_bytes == 0 {
             return Ok(());
         }
-        let temporary = self.path("new.tmp");
+        self.create_zeroed("new.tmp", path, zeroed_bytes).await
+    }
+
+    /// Fills a file with zeros under a temporary name, then moves it to `path`.
+    async fn create_zeroed(&self, temporary_name: &str, path: &str, zeroed_bytes: u64) -> Result<()> {
+        let temporary = self.path(temporary_name);
         if let Err(error) = write_zeros(&self.disk, &temporary, zeroed_bytes).await {
+            // Free the partial file. If that fails too, the next startup removes it.
             let _ = self.disk.remove_file(&temporary).await;
             return Err(error);
         }
@@ -432,10 +436,7 @@ impl<D: Disk> Journal<D> {
     }
 
     fn check_writable(&self) -> Result<()> {
-        match &self.state.borrow().write_error {
-            None => Ok(()),
-            Some(error) => Err(error.clone()),
-        }
+        self.write_error().map_or(Ok(()), Err)
     }
 
     /// Handles a failed write, sync or directory operation, and returns the error to report. The journal

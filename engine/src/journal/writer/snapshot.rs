@@ -13,9 +13,7 @@ impl<D: Disk> Journal<D> {
     pub async fn rewrite(&self, bodies: &[&[u8]]) -> Result<()> {
         let mut encoded = Vec::with_capacity(bodies.len());
         for body in bodies {
-            let mut record = Record::with_capacity(body.len());
-            record.extend_from_slice(body);
-            encoded.push(self.encoder.borrow_mut().encode(record)?);
+            encoded.push(self.encoder.borrow_mut().encode(Record::with_body(body))?);
         }
         if encoded.is_empty() {
             encoded.push(EncodedRecord::marker());
