@@ -32,6 +32,7 @@ use crate::compact::tombstone::{Predicate, Tombstone, take_byte};
 use crate::disk::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::model::Version;
+use crate::model::batch::le_u32;
 use crate::model::binary::BinaryCodec;
 use crate::model::replica_state::SavedCoverage;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
@@ -121,11 +122,7 @@ impl Manifest {
                 previous = *file;
             }
         }
-        put_varint(&mut body, self.replayed.len() as u64);
-        for (wal_id, sequence) in &self.replayed {
-            put_varint(&mut body, *wal_id);
-            put_varint(&mut body, *sequence);
-        }
+        self.replayed.put(&mut body);
         // `FileEntry::floor` orders unversioned rows against versioned rows, so it can be omitted if no file
         // has versions.
         let format = if self.coverage.is_some() {
@@ -135,18 +132,9 @@ impl Manifest {
         } else {
             FORMAT
         };
-        let has_versions = format >= FORMAT_VERSIONS;
-        for file in self.files.iter().filter(|_| has_versions) {
-            body.push(u8::from(file.versions.is_some()));
-            let versions = file.versions.into_iter().flat_map(|(min, max)| [min, max]).chain([file.floor]);
-            for (hlc, node_id) in versions {
-                put_varint(&mut body, hlc);
-                put_varint(&mut body, node_id);
-            }
-        }
-        if has_versions {
-            put_varint(&mut body, self.watermark.0);
-            put_varint(&mut body, self.watermark.1);
+        if format >= FORMAT_VERSIONS {
+            self.files.iter().for_each(|file| (file.versions, file.floor).put(&mut body));
+            self.watermark.put(&mut body);
         }
         self.coverage.iter().for_each(|coverage| coverage.put(&mut body));
         let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
@@ -164,16 +152,14 @@ impl Manifest {
         if &header[..4] != MAGIC {
             return Err((0, "not a manifest file"));
         }
-        let u32_at =
-            |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let format = u32_at(4);
+        let format = le_u32(header, 4);
         if ![FORMAT, FORMAT_VERSIONS, FORMAT_COVERAGE].contains(&format) {
             return Err((4, "unsupported manifest format"));
         }
         let body = bytes
-            .get(HEADER_BYTES..HEADER_BYTES + u32_at(8) as usize)
+            .get(HEADER_BYTES..HEADER_BYTES + le_u32(header, 8) as usize)
             .ok_or((8, "truncated manifest body"))?;
-        if !checksum::verify(body, u32_at(12)) {
+        if !checksum::verify(body, le_u32(header, 12)) {
             return Err((12, "manifest checksum mismatch"));
         }
         let mut rest = body;
@@ -205,9 +191,7 @@ impl Manifest {
             }
             manifest.tombstones.push((predicate, files));
         }
-        for _ in 0..take_varint(bytes)? {
-            manifest.replayed.push((take_varint(bytes)?, take_varint(bytes)?));
-        }
+        manifest.replayed = BinaryCodec::take(bytes).ok()?;
         if format >= FORMAT_VERSIONS {
             for file in &mut manifest.files {
                 let has_versions = take_byte(bytes)? != 0;

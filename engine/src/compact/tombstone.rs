@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
 use crate::model::binary::BinaryCodec;
 use crate::model::coverage::Span;
-use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
+use crate::model::varint::{put_prefixed, take_prefixed};
 use crate::model::{FieldSet, Rows, TagFilter, TimeRange, Version, series_key};
 use crate::tsm::FileMeta;
 
@@ -114,22 +114,15 @@ impl Predicate {
                 | u8::from(self.fields.is_some()) << 2,
         );
         if let Some(name) = &self.measurement {
-            put_varint(out, name.len() as u64);
-            out.extend_from_slice(name);
+            put_prefixed(out, name);
         }
         if let Some((hlc, node_id)) = self.before {
             out.extend_from_slice(&hlc.to_le_bytes());
             out.extend_from_slice(&node_id.to_le_bytes());
         }
-        match &self.series {
-            None => out.push(0),
-            Some(filter) => {
-                out.push(1);
-                put_filter(out, filter);
-            }
-        }
-        put_varint(out, zigzag(self.time.start));
-        put_varint(out, zigzag(self.time.end));
+        self.series.is_some().put(out);
+        self.series.iter().for_each(|filter| put_filter(out, filter));
+        self.time.put(out);
         self.fields.iter().for_each(|fields| fields.put(out));
     }
 
@@ -137,14 +130,14 @@ impl Predicate {
     /// malformed.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
         let flags = take_byte(bytes).filter(|flags| *flags < 8)?;
-        let measurement = if flags & 1 == 0 { None } else { Some(take_bytes(bytes)?.to_vec()) };
+        let measurement = if flags & 1 == 0 { None } else { Some(take_prefixed(bytes)?.to_vec()) };
         let before = if flags & 2 == 0 { None } else { Some((take_u64(bytes)?, take_u64(bytes)?)) };
         let series = match take_byte(bytes)? {
             0 => None,
             1 => Some(take_filter(bytes)?),
             _ => return None,
         };
-        let time = TimeRange::new(unzigzag(take_varint(bytes)?), unzigzag(take_varint(bytes)?));
+        let time = TimeRange::take(bytes).ok()?;
         let fields = if flags & 4 == 0 { None } else { Some(FieldSet::take(bytes).ok()?) };
         let is_valid =
             fields.is_none() || measurement.is_some() && series.is_none() && time == TimeRange::ALL;
@@ -160,11 +153,6 @@ fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
     let (head, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(u64::from_le_bytes(*head))
-}
-
-pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(take_varint(bytes)?).ok()?;
-    bytes.split_off(..length)
 }
 
 impl Tombstone {

@@ -7,7 +7,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 
 use crate::error::{Error, Result};
-use crate::model::varint::{put_varint, take_varint};
+use crate::model::binary::BinaryCodec;
+use crate::model::varint::{put_prefixed, put_varint, take_prefixed, take_varint};
 use crate::model::{TagFilter, series_key};
 use crate::task::YieldBudget;
 
@@ -204,10 +205,8 @@ const FILTER_DEPTH_MAX: usize = 256;
 pub(crate) fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
     let put_pair = |out: &mut Vec<u8>, kind: u8, name: &[u8], value: &[u8]| {
         out.push(kind);
-        for bytes in [name, value] {
-            put_varint(out, bytes.len() as u64);
-            out.extend_from_slice(bytes);
-        }
+        put_prefixed(out, name);
+        put_prefixed(out, value);
     };
     match filter {
         TagFilter::Constant(constant) => out.extend_from_slice(&[0, u8::from(*constant)]),
@@ -232,31 +231,14 @@ pub(crate) fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
 
 fn take_filter_with_depth(bytes: &mut &[u8], remaining_depth: usize) -> Option<TagFilter> {
     let remaining_depth = remaining_depth.checked_sub(1)?;
-    let (&kind, rest) = bytes.split_first()?;
-    *bytes = rest;
-    let take_string = |bytes: &mut &[u8]| {
-        let length = usize::try_from(take_varint(bytes)?).ok()?;
-        let (head, rest) = bytes.split_at_checked(length)?;
-        *bytes = rest;
-        Some(head.to_vec())
-    };
+    let kind = *bytes.split_off_first()?;
+    let take_string = |bytes: &mut &[u8]| take_prefixed(bytes).map(<[u8]>::to_vec);
     Some(match kind {
-        0 => {
-            let (&constant, rest) = bytes.split_first()?;
-            *bytes = rest;
-            TagFilter::Constant(constant != 0)
-        }
+        0 => TagFilter::Constant(*bytes.split_off_first()? != 0),
         1 => TagFilter::Equal { name: take_string(bytes)?, value: take_string(bytes)? },
         2 => TagFilter::NotEqual { name: take_string(bytes)?, value: take_string(bytes)? },
-        3 | 4 => {
-            let name = take_string(bytes)?;
-            let pattern = String::from_utf8(take_string(bytes)?).ok()?;
-            if kind == 3 {
-                TagFilter::Matches { name, pattern }
-            } else {
-                TagFilter::NotMatches { name, pattern }
-            }
-        }
+        3 => TagFilter::Matches { name: take_string(bytes)?, pattern: String::take(bytes).ok()? },
+        4 => TagFilter::NotMatches { name: take_string(bytes)?, pattern: String::take(bytes).ok()? },
         5 | 6 => {
             let count = take_varint(bytes)?;
             let mut parts = Vec::new();

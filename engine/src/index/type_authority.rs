@@ -12,13 +12,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::compact::tombstone::{take_byte, take_bytes};
+use crate::compact::tombstone::take_byte;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypes};
 use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
 use crate::model::binary::BinaryCodec;
-use crate::model::varint::put_varint;
+use crate::model::varint::{put_prefixed, take_prefixed};
 use crate::model::{FieldSet, FieldType, ShardGroupId};
 use crate::task::LocalMutex;
 
@@ -226,11 +226,9 @@ fn malformed(dir: &str, sequence: u64) -> Error {
 fn definitions_to_bytes(definitions: &[FieldDefinition]) -> Vec<u8> {
     let mut bytes = vec![0];
     for definition in definitions {
-        put_varint(&mut bytes, definition.measurement.len() as u64);
-        bytes.extend_from_slice(&definition.measurement);
+        put_prefixed(&mut bytes, &definition.measurement);
         bytes.push(definition.field_type as u8);
-        put_varint(&mut bytes, definition.field.len() as u64);
-        bytes.extend_from_slice(&definition.field);
+        put_prefixed(&mut bytes, &definition.field);
     }
     bytes
 }
@@ -242,9 +240,9 @@ fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Opti
             let mut definitions = Vec::new();
             while !record.is_empty() {
                 definitions.push(FieldDefinition {
-                    measurement: take_bytes(&mut record)?.to_vec(),
+                    measurement: take_prefixed(&mut record)?.to_vec(),
                     field_type: FieldType::from_byte(take_byte(&mut record)?)?,
-                    field: take_bytes(&mut record)?.to_vec(),
+                    field: take_prefixed(&mut record)?.to_vec(),
                 });
             }
             types.insert(group, &definitions);

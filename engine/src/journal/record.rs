@@ -20,6 +20,7 @@ use super::Compression;
 use crate::checksum;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use crate::error::{Error, Result};
+use crate::model::batch::{le_u32, le_u64};
 
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 
@@ -194,19 +195,19 @@ impl Header {
     /// Parses the header at offset `at`. Returns `None` if it is invalid or belongs to another epoch.
     pub(super) fn read(bytes: &[u8], at: usize, epoch: u64) -> Option<Self> {
         let header = bytes.get(at..at.checked_add(RECORD_HEADER_BYTES)?)?;
-        if u32_at(header, 0) != MAGIC || u64_at(header, 32) != epoch {
+        if le_u32(header, 0) != MAGIC || le_u64(header, 32) != epoch {
             return None;
         }
-        if !checksum::verify(&header[8..], u32_at(header, 4)) {
+        if !checksum::verify(&header[8..], le_u32(header, 4)) {
             return None;
         }
         let header = Self {
-            sequence: u64_at(header, 24),
-            durable_sequence: u64_at(header, 40),
-            body_crc: u32_at(header, 8),
-            stored_len: u32_at(header, 12),
-            raw_len: u32_at(header, 16),
-            flags: u32_at(header, 20),
+            sequence: le_u64(header, 24),
+            durable_sequence: le_u64(header, 40),
+            body_crc: le_u32(header, 8),
+            stored_len: le_u32(header, 12),
+            raw_len: le_u32(header, 16),
+            flags: le_u32(header, 20),
         };
         let lengths_are_valid = header.raw_len as usize <= RECORD_BYTES_MAX
             && (header.flags & FLAG_LZ4 != 0 || header.stored_len == header.raw_len);
@@ -260,20 +261,8 @@ pub(super) fn looks_like_record_start(bytes: &[u8], at: usize, epoch: u64) -> bo
     let Some(header) = bytes.get(at..at.saturating_add(RECORD_HEADER_BYTES)) else {
         return false;
     };
-    match checksum::verify(&header[8..], u32_at(header, 4)) {
-        true => u64_at(header, 32) == epoch,
-        false => u32_at(header, 0) == MAGIC,
+    match checksum::verify(&header[8..], le_u32(header, 4)) {
+        true => le_u64(header, 32) == epoch,
+        false => le_u32(header, 0) == MAGIC,
     }
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut word = [0; 4];
-    word.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(word)
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut word = [0; 8];
-    word.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(word)
 }

@@ -20,6 +20,20 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
+/// Appends the length of `bytes` as a varint, then the bytes.
+#[inline]
+pub(crate) fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Reads what [`put_prefixed`] wrote, and advances `bytes` past it.
+#[inline]
+pub(crate) fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(take_varint(bytes)?).ok()?;
+    bytes.split_off(..length)
+}
+
 /// Returns the encoded length of a varint.
 #[inline]
 fn varint_length(value: u64) -> usize {

@@ -20,6 +20,7 @@ use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
 use crate::index::fields::FieldDefinition;
 use crate::model::FieldType;
+use crate::model::varint::put_prefixed;
 use crate::model::versions::is_version_column;
 
 /// Identifies a field (measurement, name and type) within one file.
@@ -167,21 +168,17 @@ impl Schema {
     }
 
     pub fn put(&self, out: &mut Vec<u8>) {
-        let put_name = |name: &[u8], out: &mut Vec<u8>| {
-            put_varint(out, name.len() as u64);
-            out.extend_from_slice(name);
-        };
         put_varint(out, self.measurements.len() as u64);
         for measurement in &self.measurements {
-            put_name(&measurement.name, out);
+            put_prefixed(out, &measurement.name);
             put_varint(out, measurement.tag_keys.len() as u64);
-            measurement.tag_keys.iter().for_each(|key| put_name(key, out));
+            measurement.tag_keys.iter().for_each(|key| put_prefixed(out, key));
         }
         put_varint(out, self.fields.len() as u64);
         for field in &self.fields {
             put_varint(out, u64::from(field.measurement));
             out.push(field.field_type as u8);
-            put_name(&field.name, out);
+            put_prefixed(out, &field.name);
         }
         put_varint(out, self.tag_pages.len() as u64);
         let mut previous: &[u8] = &[];

@@ -19,7 +19,7 @@ use super::posting_list::PostingList;
 use super::schema::TagPageEntry;
 use super::tag_key::{KEY_PREFIX_BYTES, key_prefix};
 use super::tag_page::{take_entry, visit_page};
-use crate::codec::varint::put_varint;
+use crate::model::varint::put_prefixed;
 use crate::postings;
 
 /// Builds a file's posting lists as its series are written in key order.
@@ -114,8 +114,7 @@ impl SortedPostings {
         std::mem::swap(&mut self.previous_value, &mut self.current_value);
         self.encoded.clear();
         posting.encode(&mut self.positions, &mut self.encoded);
-        put_varint(&mut self.entries, self.encoded.len() as u64);
-        self.entries.extend_from_slice(&self.encoded);
+        put_prefixed(&mut self.entries, &self.encoded);
     }
 
     fn into_hashed(mut self, hasher: &hashbrown::DefaultHashBuilder) -> HashedPostings {
@@ -212,8 +211,7 @@ impl TagBuilder {
             let first_key = entries.key.clone();
             while has_entry && page.len() < PAGE_BYTES {
                 put_key(&mut page, &previous, &entries.key);
-                put_varint(&mut page, entries.encoded.len() as u64);
-                page.extend_from_slice(&entries.encoded);
+                put_prefixed(&mut page, &entries.encoded);
                 std::mem::swap(&mut previous, &mut entries.key);
                 has_entry = entries.next();
             }

@@ -534,12 +534,12 @@ fn le_u16(bytes: &[u8], at: usize) -> u16 {
 }
 
 #[inline]
-fn le_u32(bytes: &[u8], at: usize) -> u32 {
+pub(crate) fn le_u32(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("BUG: slice is not 4 bytes long"))
 }
 
 #[inline]
-fn le_u64(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn le_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: slice is not 8 bytes long"))
 }
 

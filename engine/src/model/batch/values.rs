@@ -2,7 +2,7 @@
 //! types. A *row layout* is a measurement plus the ordered list of fields that a row has.
 
 use crate::model::field::{FieldType, Value};
-use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
+use crate::model::varint::{put_prefixed, put_varint, take_prefixed, take_varint, unzigzag, zigzag};
 
 /// Appends one value in the row encoding.
 pub fn put_value(out: &mut Vec<u8>, value: &Value) {
@@ -11,10 +11,7 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
         Value::Integer(value) => put_varint(out, zigzag(*value)),
         Value::Unsigned(value) => put_varint(out, *value),
         Value::Boolean(value) => out.push(u8::from(*value)),
-        Value::String(value) => {
-            put_varint(out, value.len() as u64);
-            out.extend_from_slice(value);
-        }
+        Value::String(value) => put_prefixed(out, value),
     }
 }
 
@@ -28,17 +25,8 @@ pub fn take_value(bytes: &mut &[u8], field_type: FieldType) -> Option<Value> {
         }
         FieldType::Integer => Value::Integer(unzigzag(take_varint(bytes)?)),
         FieldType::Unsigned => Value::Unsigned(take_varint(bytes)?),
-        FieldType::Boolean => {
-            let (head, rest) = bytes.split_first()?;
-            *bytes = rest;
-            Value::Boolean(*head != 0)
-        }
-        FieldType::String => {
-            let length = usize::try_from(take_varint(bytes)?).ok()?;
-            let (head, rest) = bytes.split_at_checked(length)?;
-            *bytes = rest;
-            Value::String(head.to_vec())
-        }
+        FieldType::Boolean => Value::Boolean(*bytes.split_off_first()? != 0),
+        FieldType::String => Value::String(take_prefixed(bytes)?.to_vec()),
     })
 }
 
