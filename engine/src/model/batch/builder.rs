@@ -2,7 +2,7 @@
 //! has.
 
 use super::values::copy_values;
-use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span, le_u16};
+use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span};
 use crate::model::field::FieldType;
 use crate::model::series_key;
 use crate::model::varint::{put_varint, write_varints, zigzag};
@@ -21,7 +21,8 @@ pub struct BatchBuilder {
     header_and_series: Vec<u8>,
     series_count: u32,
     layouts: Vec<u8>,
-    layout_count: u32,
+    /// The offset of each layout in `layouts`.
+    layout_offsets: Vec<u32>,
     /// Only the first `rows_length` bytes are in use.
     rows: Vec<u8>,
     rows_length: usize,
@@ -79,6 +80,7 @@ impl BatchBuilder {
         measurement: &[u8],
         fields: impl ExactSizeIterator<Item = (FieldType, &'a [u8])>,
     ) -> u32 {
+        self.layout_offsets.push(self.layouts.len() as u32);
         self.layouts.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
         self.layouts.extend_from_slice(measurement);
         self.layouts.extend_from_slice(&(fields.len() as u16).to_le_bytes());
@@ -87,8 +89,7 @@ impl BatchBuilder {
             self.layouts.extend_from_slice(&(name.len() as u16).to_le_bytes());
             self.layouts.extend_from_slice(name);
         }
-        self.layout_count += 1;
-        self.layout_count - 1
+        self.layout_offsets.len() as u32 - 1
     }
 
     /// Adds a row whose values are already encoded in the row layout's field order.
@@ -134,7 +135,7 @@ impl BatchBuilder {
         let header = Header {
             length: length as u32,
             series: self.series_count,
-            layouts: self.layout_count,
+            layouts: self.layout_offsets.len() as u32,
             rows: self.row_count,
             series_bytes: series_bytes as u32,
             layout_bytes: self.layouts.len() as u32,
@@ -148,10 +149,9 @@ impl BatchBuilder {
         if bytes.capacity() - length > length / 4 {
             bytes.shrink_to_fit();
         }
+        self.layout_offsets.iter_mut().for_each(|offset| *offset += (HEADER_BYTES + series_bytes) as u32);
         let batch = Batch {
-            layout_offsets: entry_offsets(self.layout_count, HEADER_BYTES + series_bytes, |at| {
-                layout_length(&bytes[at..])
-            }),
+            layout_offsets: std::mem::take(&mut self.layout_offsets),
             rows_at: (HEADER_BYTES + series_bytes + self.layouts.len()) as u32,
             time_span: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
             bytes,
@@ -164,32 +164,12 @@ impl BatchBuilder {
     pub fn clear(&mut self) {
         self.header_and_series.clear();
         self.layouts.clear();
+        self.layout_offsets.clear();
         self.rows_length = 0;
         self.previous_key.clear();
         self.previous_row = RowBase::default();
-        (self.series_count, self.layout_count, self.row_count) = (0, 0, 0);
+        (self.series_count, self.row_count) = (0, 0);
     }
-}
-
-/// Returns the offsets of `count` consecutive entries from `start`. `length_at` returns the length of the
-/// entry at an offset.
-fn entry_offsets(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
-    let mut at = start;
-    (0..count)
-        .map(|_| {
-            let offset = at as u32;
-            at += length_at(at);
-            offset
-        })
-        .collect()
-}
-
-fn layout_length(layout: &[u8]) -> usize {
-    let mut at = 4 + le_u16(layout, 0) as usize;
-    for _ in 0..le_u16(layout, at - 2) {
-        at += 3 + le_u16(layout, at + 1) as usize;
-    }
-    at
 }
 
 /// Returns the length of the common prefix of two keys.
