@@ -58,11 +58,7 @@ impl<D: Disk> RowReader<D> {
     pub async fn open(disk: &D, dir: &str, measurement: Option<&[u8]>, time: TimeRange) -> Result<Self> {
         let manifest = Manifest::read(disk, dir, &disk.list(dir).await?).await?;
         let file_set = FileSet::new(manifest, &[], disk, dir, &BlockCache::new(0))?;
-        let measurement = measurement.map(|name| {
-            let mut escaped = Vec::new();
-            series_key::escape_measurement_into(&mut escaped, name);
-            escaped
-        });
+        let measurement = measurement.map(series_key::escape_measurement);
         let mut content = Content::new(Rc::clone(&file_set.tombstones));
         for file in file_set.files.iter().filter(|file| file.time_range().overlaps(&time)) {
             let first_key = measurement.as_deref().unwrap_or_default();

@@ -159,11 +159,7 @@ impl Tombstone {
     /// Compiles a predicate. Fails with `Error::Invalid` if its tag filter is invalid.
     pub(crate) fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
         let matcher = TagMatcher::optional(predicate.series.as_ref())?;
-        let escaped = predicate.measurement.as_ref().map(|name| {
-            let mut escaped = Vec::new();
-            series_key::escape_measurement_into(&mut escaped, name);
-            escaped
-        });
+        let escaped = predicate.measurement.as_deref().map(series_key::escape_measurement);
         Ok(Self { predicate, files, matcher, escaped_measurement: escaped })
     }
 

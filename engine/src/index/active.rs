@@ -17,6 +17,7 @@ use hashbrown::HashMap;
 
 use super::slots::Slots;
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
+use crate::model::batch::shared_prefix;
 use crate::model::{Batch, Field, FieldSet, FieldType, RowLayoutRef, SeriesTable};
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
@@ -439,7 +440,7 @@ impl ActiveIndex {
         let mut common = first_key.len();
         for &at in positions[1..].iter() {
             let key = self.key(at);
-            common = common_prefix(&first_key[..common], key);
+            common = shared_prefix(&first_key[..common], key);
         }
         depth = depth.max(common);
         let mut prefixes: Vec<(u64, SeriesIndex)> =
@@ -449,11 +450,8 @@ impl ActiveIndex {
             *slot = at;
         }
         let mut start = 0;
-        while start < prefixes.len() {
-            let mut end = start + 1;
-            while end < prefixes.len() && prefixes[end].0 == prefixes[start].0 {
-                end += 1;
-            }
+        for equal in prefixes.chunk_by(|a, b| a.0 == b.0) {
+            let end = start + equal.len();
             if end - start > 1 {
                 // Zero padding can make different keys compare equal, so compare whole keys if any key ends
                 // within these eight bytes.
@@ -540,10 +538,6 @@ async fn merge_positions(
     out.extend_from_slice(&left[l..]);
     out.extend_from_slice(&right[r..]);
     out
-}
-
-fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Returns the eight bytes at offset `at` as a big-endian integer, which preserves their sort order. Pads

@@ -139,11 +139,7 @@ impl TagMatcher {
     }
 
     fn regex(name: &[u8], pattern: &str, negated: bool) -> Result<Self> {
-        let pattern = regex::bytes::RegexBuilder::new(pattern)
-            .size_limit(REGEX_BYTES_MAX)
-            .build()
-            .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))?;
-        Ok(Self::Matches { name: name.to_vec(), pattern: Box::new(pattern), negated })
+        Ok(Self::Matches { name: name.to_vec(), pattern: Box::new(compile_pattern(pattern)?), negated })
     }
 
     /// Returns whether the series with this canonical key matches.
@@ -195,6 +191,13 @@ impl TagMatcher {
             Self::And(parts) | Self::Or(parts) => parts.iter().all(|part| part.depends_only_on(tag)),
         }
     }
+}
+
+pub(crate) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
+    regex::bytes::RegexBuilder::new(pattern)
+        .size_limit(REGEX_BYTES_MAX)
+        .build()
+        .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }
 
 /// Maximum nesting depth of a decoded filter.

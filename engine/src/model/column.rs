@@ -81,6 +81,14 @@ impl Bitmap {
     }
 }
 
+impl FromIterator<bool> for Bitmap {
+    fn from_iter<I: IntoIterator<Item = bool>>(bits: I) -> Self {
+        let mut bitmap = Self::default();
+        bits.into_iter().for_each(|bit| bitmap.push(bit));
+        bitmap
+    }
+}
+
 /// Concatenated strings. String `i` is `bytes[ends[i-1]..ends[i]]`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StringColumn {

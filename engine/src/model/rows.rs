@@ -85,7 +85,7 @@ impl Rows {
         for (field, column) in later.fields.iter().zip(&later.columns) {
             let at = self.position(field).unwrap_or_else(|| {
                 self.fields.push(field.clone());
-                self.columns.push(Column::absent_rows(field.field_type, rows_before));
+                self.columns.push(Column::absent(field.field_type, rows_before));
                 self.fields.len() - 1
             });
             self.columns[at].append(column);
@@ -171,8 +171,7 @@ impl Rows {
         }
         let mut merged = self.slice(start, self.len());
         merged.sort_and_deduplicate();
-        self.times.truncate(start);
-        self.columns.iter_mut().for_each(|column| column.truncate(start));
+        self.truncate(start);
         if merged.fields != self.fields {
             // Merging added or removed version columns.
             return self.append(&merged);
@@ -216,6 +215,12 @@ impl Rows {
         for column in &mut self.columns {
             *column = column.slice(start, end);
         }
+    }
+
+    /// Keeps only the rows at `positions`.
+    pub(crate) fn retain_positions(&mut self, positions: &[u32]) {
+        self.times = gather(&self.times, positions);
+        self.columns.iter_mut().for_each(|column| *column = column.gather(positions));
     }
 
     /// Returns a copy of rows `start..end`.
@@ -273,22 +278,12 @@ impl Rows {
             .filter(|&at| self.columns.iter().any(|column| column.is_present(at as usize)))
             .collect();
         if retained.len() < self.len() {
-            for column in &mut self.columns {
-                *column = column.gather(&retained);
-            }
-            self.times = retained.iter().map(|&at| self.times[at as usize]).collect();
+            self.retain_positions(&retained);
         }
     }
 }
 
 impl Column {
-    /// Creates a column of `rows` absent values.
-    pub(crate) fn absent_rows(field_type: FieldType, rows: usize) -> Self {
-        let mut column = Self::empty(field_type);
-        column.append_absent(rows);
-        column
-    }
-
     /// Reserves capacity for `rows` more rows.
     pub(crate) fn reserve(&mut self, rows: usize) {
         match &mut self.data {

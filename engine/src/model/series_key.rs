@@ -150,6 +150,13 @@ pub fn escape_measurement_into(out: &mut Vec<u8>, name: &[u8]) {
     escape_into(out, name, b", ");
 }
 
+/// Returns `name` as it appears in a series key.
+pub(crate) fn escape_measurement(name: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::new();
+    escape_measurement_into(&mut escaped, name);
+    escaped
+}
+
 /// Appends the escaped form of a tag key, tag value or field key.
 pub fn escape_tag_into(out: &mut Vec<u8>, bytes: &[u8]) {
     escape_into(out, bytes, b", =");
@@ -173,8 +180,7 @@ impl SeriesKey {
             })
             .collect();
         sorted.sort();
-        let mut bytes = Vec::new();
-        escape_measurement_into(&mut bytes, measurement);
+        let mut bytes = escape_measurement(measurement);
         for (name, value) in sorted {
             bytes.push(b',');
             bytes.extend_from_slice(&name);

@@ -238,9 +238,8 @@ impl Rows {
             (name, strings(&|row| differs_from_row(row).then(|| field_versions[row].to_vec())))
         });
         let value_versions = value_versions.collect();
-        let times = retained.iter().map(|&row| self.times[row as usize]).collect();
-        self.columns = columns.iter().map(|column| column.gather(&retained)).collect();
-        (self.times, self.fields) = (times, fields);
+        (self.fields, self.columns) = (fields, columns);
+        self.retain_positions(&retained);
         self.put_versions(row_versions, value_versions);
     }
 
@@ -310,8 +309,7 @@ impl Rows {
         let has_value = |row: &u32| self.column_with_value(&values, *row as usize).is_some();
         let retained: Vec<u32> = (0..self.len() as u32).filter(has_value).collect();
         if retained.len() < self.len() {
-            self.columns = self.columns.iter().map(|column| column.gather(&retained)).collect();
-            self.times = retained.iter().map(|&row| self.times[row as usize]).collect();
+            self.retain_positions(&retained);
         }
     }
 
@@ -339,8 +337,8 @@ impl Rows {
             columns.push(retained);
         }
         let retained: Vec<u32> = (0..self.len() as u32).filter(|&row| has_values[row as usize]).collect();
-        self.columns = columns.iter().map(|column| column.gather(&retained)).collect();
-        self.times = retained.iter().map(|&row| self.times[row as usize]).collect();
+        self.columns = columns;
+        self.retain_positions(&retained);
     }
 }
 

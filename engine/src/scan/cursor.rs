@@ -16,6 +16,7 @@
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
+use super::rows::directed_time;
 use super::source::{Block, BlockList, LimitHint, SeriesInSource, SeriesLocation, Sources};
 use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
@@ -69,12 +70,6 @@ struct CursorInput {
     head: Option<Rows>,
     /// The tombstones that apply to this series in this input's source.
     tombstones: Vec<Mask>,
-}
-
-/// Maps a timestamp to a sort key that ascends in the scan direction. The mapping is its own inverse.
-#[inline]
-fn directed_time(time: i64, descending: bool) -> i64 {
-    if descending { !time } else { time }
 }
 
 impl CursorInput {
@@ -401,13 +396,8 @@ impl Cursor {
 
 /// Splits rows into those up to and including `horizon` in the scan direction, and the rest.
 fn split(rows: Rows, horizon: i64, descending: bool) -> (Rows, Rows) {
-    let (low, high) = if descending {
-        let at = rows.times.partition_point(|time| *time < horizon);
-        split_at_row(rows, at)
-    } else {
-        let at = rows.times.partition_point(|time| *time <= horizon);
-        split_at_row(rows, at)
-    };
+    let at = rows.times.partition_point(|time| if descending { *time < horizon } else { *time <= horizon });
+    let (low, high) = split_at_row(rows, at);
     if descending { (high, low) } else { (low, high) }
 }
 
@@ -419,10 +409,5 @@ fn split_at_row(rows: Rows, at: usize) -> (Rows, Rows) {
     if at == length {
         return (rows, Rows::default());
     }
-    let part = |start: usize, end: usize| Rows {
-        times: rows.times[start..end].to_vec(),
-        fields: rows.fields.clone(),
-        columns: rows.columns.iter().map(|column| column.slice(start, end)).collect(),
-    };
-    (part(0, at), part(at, length))
+    (rows.slice(0, at), rows.slice(at, length))
 }

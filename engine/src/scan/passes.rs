@@ -14,9 +14,9 @@ use super::projection::OutputRows;
 use super::request::{ScanChunk, ScanGroup};
 use super::rows::{ChunkKeys, ReadContext, SeriesReader, chunk_rows, directed_time, gather_rows};
 use super::source::{AccessPattern, MatchedSeries, Sources};
-use super::tag_sets::TagSetFilter;
+use super::tag_sets::{TagSetFilter, check_series_limit};
 use crate::disk::Disk;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::model::TimeRange;
 
 /// Number of rows sorted or copied between yield checks.
@@ -135,10 +135,7 @@ impl MultiPassReader {
         let mut stream = filter.series(context.sources, AccessPattern::All).await?;
         let mut series_index = 0u32;
         while let Some(series) = stream.next(context.sources).await? {
-            if series_max > 0 && u64::from(series_index) >= series_max {
-                let requested = u64::from(series_index) + 1;
-                return Err(Error::Limit { name: "max-select-series".into(), requested, max: series_max });
-            }
+            check_series_limit(u64::from(series_index) + 1, series_max)?;
             self.add_series(context, series, series_index, bytes_max).await?;
             series_index += 1;
         }

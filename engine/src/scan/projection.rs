@@ -227,7 +227,7 @@ impl Projection {
                     };
                     column
                         .and_then(|column| convert_column(column, *as_type, *cast))
-                        .unwrap_or_else(|| Column::absent_rows(*as_type, times.len()))
+                        .unwrap_or_else(|| Column::absent(*as_type, times.len()))
                 }
                 Output::Tag { .. } => tag_column(series.tag(at), times.len()),
             });
@@ -256,7 +256,7 @@ impl Projection {
                     let column = value(&self.fields[*field_index])?.map(|value| Column::from_value(&value));
                     let column = column.and_then(|column| convert_column(column, *as_type, *cast));
                     has_field |= column.is_some();
-                    column.unwrap_or_else(|| Column::absent_rows(*as_type, 1))
+                    column.unwrap_or_else(|| Column::absent(*as_type, 1))
                 }
                 Output::Tag { .. } => tag_column(series.tag(at), 1),
             });
@@ -352,7 +352,7 @@ impl OutputRows {
 }
 
 fn tag_column(value: Option<&[u8]>, rows: usize) -> Column {
-    let Some(value) = value else { return Column::absent_rows(FieldType::String, rows) };
+    let Some(value) = value else { return Column::absent(FieldType::String, rows) };
     let ends = (1..=rows).map(|row| (row * value.len()) as u32).collect();
     let data = ColumnData::String(StringColumn { ends, bytes: value.repeat(rows) });
     Column { data, present: None }

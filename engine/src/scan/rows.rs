@@ -231,13 +231,14 @@ impl SeriesReader {
 
 fn reversed(rows: &OutputRows) -> OutputRows {
     let order: Vec<usize> = (0..rows.len()).rev().collect();
-    pick_rows(rows, &order)
+    pick_rows(&rows.times, &rows.columns, &order)
 }
 
-fn pick_rows(rows: &OutputRows, order: &[usize]) -> OutputRows {
+/// Returns the rows at the positions in `order`.
+pub(super) fn pick_rows(times: &[i64], columns: &[Column], order: &[usize]) -> OutputRows {
     OutputRows {
-        times: order.iter().map(|row| rows.times[*row]).collect(),
-        columns: rows.columns.iter().map(|column| take_rows(column, order)).collect(),
+        times: order.iter().map(|row| times[*row]).collect(),
+        columns: columns.iter().map(|column| take_rows(column, order)).collect(),
     }
 }
 

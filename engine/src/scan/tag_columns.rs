@@ -2,7 +2,7 @@
 //! neither buffered nor copied while series are merged, and are never looked up for series that are skipped.
 
 use super::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
-use crate::model::{Bitmap, Column, ColumnData, StringColumn, TagNames};
+use crate::model::{Column, ColumnData, StringColumn, TagNames};
 
 /// With more tags, they are read with the fields, so that they count toward the size limit of a chunk.
 const TAGS_MAX: usize = 64;
@@ -51,11 +51,8 @@ impl TagColumns {
             let range = |series: &u32| ranges[*series as usize];
             let values =
                 series.iter().map(|series| (self.bytes.as_slice(), range(series).unwrap_or_default()));
-            let present = ranges.contains(&None).then(|| {
-                let mut present = Bitmap::default();
-                series.iter().for_each(|series| present.push(range(series).is_some()));
-                present
-            });
+            let present =
+                ranges.contains(&None).then(|| series.iter().map(|at| range(at).is_some()).collect());
             columns.push(Column { data: ColumnData::String(StringColumn::from_ranges(values)), present });
         }
         columns.extend(fields);

@@ -80,8 +80,7 @@ impl CacheView {
     /// Returns the series of one measurement in key order, given the result of
     /// [`sorted_series`](Self::sorted_series).
     pub(crate) fn measurement_series(&self, sorted: &[SeriesIndex], measurement: &[u8]) -> Vec<SeriesIndex> {
-        let mut escaped = Vec::new();
-        series_key::escape_measurement_into(&mut escaped, measurement);
+        let mut escaped = series_key::escape_measurement(measurement);
         let index = self.index.borrow();
         // Other measurements such as `m!` can sort between `m` and `m,…`, so look up the key without tags
         // separately.

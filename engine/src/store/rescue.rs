@@ -148,7 +148,6 @@ fn remove_superseded(Chunk { rows, provenance }: &mut Chunk, is_backed_up: &[boo
         || rows.fields.iter().zip(&rows.columns).filter(|(field, _)| !is_version_column(&field.name));
     let has_value = |row: &u32| values().any(|(_, column)| column.is_present(*row as usize));
     let kept: Vec<u32> = (0..rows.len() as u32).filter(has_value).collect();
-    rows.times = kept.iter().map(|row| rows.times[*row as usize]).collect();
-    rows.columns.iter_mut().for_each(|column| *column = column.gather(&kept));
+    rows.retain_positions(&kept);
     has_superseded
 }

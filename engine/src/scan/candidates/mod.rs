@@ -16,12 +16,11 @@ use hashbrown::HashMap;
 
 pub(crate) use self::read::read_series;
 use self::window::{Batch, Candidate, Rank, WindowCandidates};
-use super::filter::take_rows;
 use super::gather::gather;
 use super::order_key;
 use super::projection::OutputRows;
 use super::request::{Ranking, ScanChunk, ScanGroup, Selection};
-use super::rows::chunk_rows;
+use super::rows::{chunk_rows, pick_rows};
 use super::window::{runs, window_bounds};
 use crate::error::Result;
 use crate::model::{Column, kernel, series_key};
@@ -106,10 +105,7 @@ impl CandidateTable {
 
     fn store(&mut self, series_key: &[u8], times: &[i64], columns: &[Column], picks: &[Pick]) -> Result<()> {
         let rows: Vec<usize> = picks.iter().map(|pick| pick.row).collect();
-        let rows = OutputRows {
-            times: rows.iter().map(|row| times[*row]).collect(),
-            columns: columns.iter().map(|column| take_rows(column, &rows)).collect(),
-        };
+        let rows = pick_rows(times, columns, &rows);
         let batch = Batch::new(rows, vec![0; picks.len()], vec![series_key.to_vec()], &self.batch_bytes);
         for (pick, row) in picks.iter().zip(0..) {
             let window = self.windows.entry(pick.window).or_default();

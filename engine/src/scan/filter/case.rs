@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::operate::{ConditionResult, Operand, OperandValues, to_bitmap};
-use crate::model::{Bitmap, FieldType, StringColumn, Value};
+use crate::model::{Bitmap, FieldType, StringColumn};
 
 /// Evaluates `arguments`, which are pairs of a condition and a value, then an optional default value.
 ///
@@ -82,14 +82,7 @@ impl Picker {
     fn pick_strings(&mut self, values: &[Operand<'_>]) -> StringColumn {
         let mut strings = StringColumn::default();
         for (row, choice) in self.choices.iter().enumerate() {
-            let text = match values.get(*choice) {
-                Some(Operand::String(column, _)) => Some(column.get(row)),
-                Some(Operand::Constant(value)) => match value.as_ref() {
-                    Value::String(text) => Some(text.as_slice()),
-                    _ => None,
-                },
-                _ => None,
-            };
+            let text = values.get(*choice).and_then(|value| value.string_at(row));
             self.present[row] &= text.is_some();
             strings.push(text.unwrap_or_default());
         }

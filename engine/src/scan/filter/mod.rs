@@ -24,6 +24,7 @@ use tidemark_calendar::time_zone::Zone;
 
 use super::request::{BinaryOp, Expr};
 use crate::error::{Error, Result};
+use crate::index::tag_filter::compile_pattern;
 #[cfg(test)]
 use crate::model::FieldType;
 use crate::model::{Bitmap, Column, ColumnData, StringColumn, Value};
@@ -35,9 +36,6 @@ mod operate;
 pub use case::result_type as case_type;
 pub use operate::IntegerDivision;
 use operate::{Operand, is_comparison, is_logical, to_bitmap};
-
-/// Size limit of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 10 << 20;
 
 /// A compiled expression that can be specialized for each series. One per query and core.
 #[derive(Debug, Clone)]
@@ -209,11 +207,8 @@ pub fn take_rows(column: &Column, rows: &[usize]) -> Column {
             rows.iter().map(|row| (values.bytes.as_slice(), values.range(*row))),
         )),
     };
-    let present = column.present.as_ref().map(|bits| {
-        let mut picked = Bitmap::default();
-        rows.iter().for_each(|row| picked.push(bits.get(*row)));
-        picked
-    });
+    let present =
+        column.present.as_ref().map(|bits| Bitmap::from_iter(rows.iter().map(|row| bits.get(*row))));
     Column { data, present: present.filter(|bits| bits.count() != rows.len()) }
 }
 
@@ -420,13 +415,6 @@ fn mirrored(op: BinaryOp) -> BinaryOp {
         BinaryOp::GreaterEqual => BinaryOp::LessEqual,
         other => other,
     }
-}
-
-fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
-    regex::bytes::RegexBuilder::new(pattern)
-        .size_limit(REGEX_BYTES_MAX)
-        .build()
-        .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }
 
 #[cfg(test)]

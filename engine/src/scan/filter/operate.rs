@@ -174,7 +174,7 @@ impl<'a> Operand<'a> {
         })
     }
 
-    fn string_at(&self, row: usize) -> Option<&[u8]> {
+    pub(super) fn string_at(&self, row: usize) -> Option<&[u8]> {
         match self {
             Self::Constant(value) => match value.as_ref() {
                 Value::String(text) => Some(text),

@@ -223,11 +223,8 @@ impl State {
 
     /// Builds the result column, with one row for each slot in `order`. The state is unusable afterward.
     pub(super) fn build_column(&mut self, order: &[usize]) -> PartialColumn {
-        let present = order.iter().any(|slot| !self.is_present(*slot)).then(|| {
-            let mut bits = Bitmap::default();
-            order.iter().for_each(|slot| bits.push(self.is_present(*slot)));
-            bits
-        });
+        let bits = || order.iter().map(|slot| self.is_present(*slot));
+        let present = bits().any(|is_present| !is_present).then(|| Bitmap::from_iter(bits()));
         let (data, times) = match self {
             Self::Count(counts) => (ColumnData::Integer(pick(counts, order)), Vec::new()),
             Self::SumFloat(totals) => (ColumnData::Float(totals.values_in_order(order)), Vec::new()),
@@ -418,12 +415,7 @@ impl<T: kernel::Scalar> SelectorState<T> {
 impl SelectorState<Vec<u8>> {
     pub(super) fn offer_string(&mut self, slot: usize, time: i64, value: &[u8]) {
         // Most values lose on their timestamp alone, so copy the string only if it can win or tie.
-        let can_win_by_time = match self.kind {
-            PartialKind::First => time <= self.times[slot],
-            PartialKind::Last => time >= self.times[slot],
-            _ => true,
-        };
-        if !self.present.get(slot) || can_win_by_time {
+        if self.could_win_at(slot, time, time) {
             self.offer(slot, time, value.to_vec());
         }
     }

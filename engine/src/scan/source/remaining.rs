@@ -30,8 +30,7 @@ impl<D: Disk> FileSource<D> {
     pub(crate) fn dropped_fields(&self, measurement: &[u8]) -> Vec<FieldSet> {
         let Some(masks) = &self.tombstones else { return Vec::new() };
         // Such a tombstone matches every series, including the one without tags.
-        let mut key = Vec::new();
-        series_key::escape_measurement_into(&mut key, measurement);
+        let key = series_key::escape_measurement(measurement);
         masks(&key).iter().filter_map(Mask::covered_fields).cloned().collect()
     }
 }

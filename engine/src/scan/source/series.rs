@@ -89,8 +89,7 @@ impl<D: Disk> SeriesInput<D> {
         measurement: &[u8],
         cached_fingerprint: Option<SeriesFingerprint>,
     ) -> Self {
-        let mut prefix = Vec::new();
-        series_key::escape_measurement_into(&mut prefix, measurement);
+        let mut prefix = series_key::escape_measurement(measurement);
         let untagged_key = prefix.clone();
         prefix.push(b',');
         let fingerprint_builder = cached_fingerprint.is_none().then(Box::default);
