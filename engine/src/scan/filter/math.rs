@@ -10,23 +10,13 @@ use super::operate::{Operand, map2, present_in_both};
 use crate::model::FieldType;
 use crate::model::Value;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Function {
     Abs,
-    Floor,
-    Ceil,
-    Round,
-    Sin,
-    Cos,
-    Tan,
-    Asin,
-    Acos,
-    Atan,
-    Exp,
-    Ln,
-    Log2,
-    Log10,
-    Sqrt,
+    /// Leaves integers unchanged.
+    Rounding(fn(f64) -> f64),
+    /// Returns a float for any number.
+    Unary(fn(f64) -> f64),
     Atan2,
     Pow,
     Log,
@@ -36,20 +26,20 @@ impl Function {
     pub(crate) fn by_name(name: &str) -> Option<Self> {
         Some(match name {
             "abs" => Self::Abs,
-            "floor" => Self::Floor,
-            "ceil" => Self::Ceil,
-            "round" => Self::Round,
-            "sin" => Self::Sin,
-            "cos" => Self::Cos,
-            "tan" => Self::Tan,
-            "asin" => Self::Asin,
-            "acos" => Self::Acos,
-            "atan" => Self::Atan,
-            "exp" => Self::Exp,
-            "ln" => Self::Ln,
-            "log2" => Self::Log2,
-            "log10" => Self::Log10,
-            "sqrt" => Self::Sqrt,
+            "floor" => Self::Rounding(f64::floor),
+            "ceil" => Self::Rounding(f64::ceil),
+            "round" => Self::Rounding(f64::round),
+            "sin" => Self::Unary(f64::sin),
+            "cos" => Self::Unary(f64::cos),
+            "tan" => Self::Unary(f64::tan),
+            "asin" => Self::Unary(f64::asin),
+            "acos" => Self::Unary(f64::acos),
+            "atan" => Self::Unary(f64::atan),
+            "exp" => Self::Unary(f64::exp),
+            "ln" => Self::Unary(f64::ln),
+            "log2" => Self::Unary(f64::log2),
+            "log10" => Self::Unary(f64::log10),
+            "sqrt" => Self::Unary(f64::sqrt),
             "atan2" => Self::Atan2,
             "pow" => Self::Pow,
             "log" => Self::Log,
@@ -65,7 +55,7 @@ impl Function {
     }
 
     fn preserves_type(self) -> bool {
-        matches!(self, Self::Abs | Self::Floor | Self::Ceil | Self::Round)
+        matches!(self, Self::Abs | Self::Rounding(_))
     }
 
     #[cfg(test)]
@@ -91,7 +81,7 @@ fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand
     // Rounding leaves integers unchanged, so only `abs` has any effect on them.
     if function.preserves_type() {
         match argument {
-            Operand::Integer(values, present) if function == Function::Abs => {
+            Operand::Integer(values, present) if matches!(function, Function::Abs) => {
                 let values = values.iter().map(|value| value.wrapping_abs()).collect();
                 return Operand::Integer(Cow::Owned(values), present);
             }
@@ -113,20 +103,7 @@ fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand
     let Some(numbers) = argument.floats() else { return Operand::Absent };
     let apply: fn(f64) -> f64 = match function {
         Function::Abs => f64::abs,
-        Function::Floor => f64::floor,
-        Function::Ceil => f64::ceil,
-        Function::Round => f64::round,
-        Function::Sin => f64::sin,
-        Function::Cos => f64::cos,
-        Function::Tan => f64::tan,
-        Function::Asin => f64::asin,
-        Function::Acos => f64::acos,
-        Function::Atan => f64::atan,
-        Function::Exp => f64::exp,
-        Function::Ln => f64::ln,
-        Function::Log2 => f64::log2,
-        Function::Log10 => f64::log10,
-        Function::Sqrt => f64::sqrt,
+        Function::Rounding(apply) | Function::Unary(apply) => apply,
         Function::Atan2 | Function::Pow | Function::Log => return Operand::Absent,
     };
     let values = map2(&numbers, &super::operate::OperandValues::Scalar(()), rows, |number, ()| apply(number));
