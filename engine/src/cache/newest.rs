@@ -274,15 +274,10 @@ impl<'a> GenerationSearch<'a> {
         Self { cache, generation, list, cursors: Vec::new(), next_chunk }
     }
 
+    /// Decodes or skips the next chunk. Short chunks have no back pointer, so they are decoded together from
+    /// the head of the list.
     fn visit_next_chunk(&mut self, time: TimeRange, candidates: &mut Candidates<'a>) {
-        if let Some((address, _)) = self.next_chunk {
-            self.visit_chunk(address, time, candidates);
-        }
-    }
-
-    /// Decodes or skips the chunk at `address`. Short chunks have no back pointer, so they are decoded
-    /// together from the head of the list.
-    fn visit_chunk(&mut self, address: u32, time: TimeRange, candidates: &mut Candidates<'a>) {
+        let Some((address, _)) = self.next_chunk else { return };
         let (cache, list) = (self.cache, self.list);
         let cursor = match cache.long_chunk(list, address) {
             None => {

@@ -287,9 +287,17 @@ impl<D: Disk> Scan<D> {
     async fn aggregate(&mut self, group: ScanGroup, mut tag_set_series: TagSetSeries<D>) -> Result<()> {
         let ScanOutput::Partials { window, calls } = &self.request.output else { return Ok(()) };
         let descending = self.request.descending;
+        let aggregator = PartialAggregator {
+            sources: &self.sources,
+            projection: &self.projection,
+            calls,
+            window: *window,
+            uses_stats: !calls.iter().all(|call| call.kind.has_summary()),
+            time: self.request.time,
+            budget: &self.budget,
+        };
         let mut state = None;
         while let Some(series) = self.next_series(&mut tag_set_series).await? {
-            let aggregator = self.aggregator(calls, *window);
             let state = state.get_or_insert_with(|| aggregator.new_state());
             self.sources.yield_budget.consume(COLUMN_NS * calls.len() as u64).await;
             aggregator.add_series(state, &series).await?;
@@ -316,22 +324,6 @@ impl<D: Disk> Scan<D> {
         self.tag_set_bytes += reserved_bytes;
         self.ready_chunks = table.finish(&group, &self.sources.yield_budget).await.into();
         Ok(())
-    }
-
-    fn aggregator<'a>(
-        &'a self,
-        calls: &'a [request::PartialCall],
-        window: Option<crate::model::Window>,
-    ) -> PartialAggregator<'a, D> {
-        PartialAggregator {
-            sources: &self.sources,
-            projection: &self.projection,
-            calls,
-            window,
-            uses_stats: !calls.iter().all(|call| call.kind.has_summary()),
-            time: self.request.time,
-            budget: &self.budget,
-        }
     }
 
     /// Returns the bytes currently reserved.

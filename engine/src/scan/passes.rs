@@ -115,13 +115,7 @@ impl MultiPassReader {
             rows.iter().map(|row| keys.get_or_insert(row.series, self.pass.key(row.series))).collect();
         let row_refs: Vec<RowRef> = rows.iter().map(|row| (row.chunk, row.row)).collect();
         let rows = gather_rows(&self.pass.chunks, &row_refs);
-        Ok(Some(ScanChunk::Rows {
-            group: group.clone(),
-            times: rows.times,
-            columns: rows.columns,
-            series,
-            series_keys: keys.keys,
-        }))
+        Ok(Some(rows.into_chunk(group.clone(), series, keys.keys)))
     }
 
     /// Runs one pass over all series and stores the next rows in `sorted_rows`.

@@ -9,7 +9,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
-use super::request::{ScanColumn, ScanRequest};
+use super::request::{ScanChunk, ScanColumn, ScanGroup, ScanRequest};
 use super::source::{Block, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -155,13 +155,10 @@ impl Projection {
             uses_tags.set(true);
             series_key::tag_value(key, name)
         };
-        let filter = match &self.filter {
-            None => None,
-            Some(program) => match program.match_series(&tag) {
-                SeriesMatch::All => None,
-                SeriesMatch::None => return None,
-                SeriesMatch::Rows(program) => Some(program),
-            },
+        let filter = match self.filter.as_ref().map(|program| program.match_series(&tag)) {
+            None | Some(SeriesMatch::All) => None,
+            Some(SeriesMatch::None) => return None,
+            Some(SeriesMatch::Rows(program)) => Some(program),
         };
         let mut tags = Vec::new();
         self.tags.for_each(key, |at, value| {
@@ -348,6 +345,10 @@ impl OutputRows {
         for column in &mut self.columns {
             *column = column.slice(start, end);
         }
+    }
+
+    pub(super) fn into_chunk(self, group: ScanGroup, series: Vec<u32>, keys: Vec<Vec<u8>>) -> ScanChunk {
+        ScanChunk::Rows { group, times: self.times, columns: self.columns, series, series_keys: keys }
     }
 }
 

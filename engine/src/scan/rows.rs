@@ -121,9 +121,8 @@ impl SeriesReader {
         // Every output column uses memory in every row, so wide rows need a lower limit.
         let batch_rows_max = rows_max_of(context.projection.outputs.len());
         loop {
-            let rest = self.buffered_rows.take().map(CursorItem::Rows);
-            let next = match rest {
-                Some(rest) => Some(rest),
+            let next = match self.buffered_rows.take() {
+                Some(rest) => Some(CursorItem::Rows(rest)),
                 None => self.cursor.next(context.sources, &self.key, fields).await?,
             };
             let Some(item) = next else { return Ok(None) };
@@ -275,6 +274,7 @@ impl ChunkKeys {
 }
 
 /// The first `limit` rows of a tag set among the series seen so far. Used for small limits.
+#[derive(Default)]
 pub(crate) struct TopRows {
     limit: usize,
     /// (directed time, series index, chunk, row) of each retained row, in output order.
@@ -292,15 +292,7 @@ const TOP_CHUNKS_MAX: usize = 64;
 
 impl TopRows {
     pub(crate) fn new(limit: u64) -> Self {
-        let limit = limit as usize;
-        Self {
-            limit,
-            entries: SmallVec::new(),
-            chunks: SmallVec::new(),
-            keys: SmallVec::new(),
-            next_series: 0,
-            reserved_bytes: 0,
-        }
+        Self { limit: limit as usize, ..Self::default() }
     }
 
     /// Returns the directed time of the last retained row, once `limit` rows are retained. A series added
@@ -400,11 +392,10 @@ impl TopRows {
         let chunk_rows = chunk_rows(rows.columns.len());
         if self.keys.len() == 1 && (1..=chunk_rows).contains(&rows.len()) {
             let series_keys = vec![Rc::unwrap_or_clone(self.keys.remove(0).1)];
-            let (series, OutputRows { times, columns }) = (vec![0; rows.len()], rows);
-            return chunks.push_back(ScanChunk::Rows { group, times, columns, series, series_keys });
+            let series = vec![0; rows.len()];
+            return chunks.push_back(rows.into_chunk(group, series, series_keys));
         }
-        let mut start = 0;
-        while start < self.entries.len() {
+        for start in (0..self.entries.len()).step_by(chunk_rows) {
             let end = (start + chunk_rows).min(self.entries.len());
             let part = if end - start == rows.len() {
                 std::mem::take(&mut rows)
@@ -421,14 +412,7 @@ impl TopRows {
                     keys.get_or_insert(row.1, at.map_or(&[], |at| self.keys[at].1.as_slice()))
                 })
                 .collect();
-            chunks.push_back(ScanChunk::Rows {
-                group: group.clone(),
-                times: part.times,
-                columns: part.columns,
-                series,
-                series_keys: keys.keys,
-            });
-            start = end;
+            chunks.push_back(part.into_chunk(group.clone(), series, keys.keys));
         }
     }
 }

@@ -307,11 +307,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                 Ok(())
             };
             if self.needs_series_scan(&sources) {
-                self.for_each_series(&sources, |series| {
-                    add(&series.key, &mut values)?;
-                    Ok(true)
-                })
-                .await?;
+                self.for_each_series(&sources, |series| add(&series.key, &mut values).map(|()| true)).await?;
             } else {
                 let mut result = Ok(());
                 sources
@@ -344,12 +340,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
             cost.files = cost.files.max(sources.file_count());
             let mut stream = sources.series(self.filter(), AccessPattern::All).await?;
             while let Some(series) = stream.next(&sources).await? {
-                cost.series += 1;
-                cost.cached_values += sources.cached_rows(&series);
-                for (blocks, bytes) in sources.file_blocks(&series, self.request.time).await? {
-                    cost.blocks += blocks;
-                    cost.block_bytes += bytes;
-                }
+                sources.add_cost(&series, self.request.time, &mut cost).await?;
             }
         }
         Ok(cost)

@@ -80,31 +80,27 @@ impl<D: Disk> TagSets<D> {
                         .map(|stream| TagSetSeries::Stream { stream, counts_toward_limit: true });
                     return Ok(stream.map(|tag_set_series| (group, tag_set_series, 0)));
                 }
-                Self::Many { tag_sets, resume_after } => match (
-                    if request.descending { tag_sets.pop_last() } else { tag_sets.pop_first() },
-                    resume_after.take(),
-                ) {
-                    (Some((key, SeriesList { series, bytes })), more) => {
-                        *resume_after = more;
-                        let group = ScanGroup { values: key.values(request.dimensions.len()) };
-                        let tag_set_series = match series {
-                            Some(list) => TagSetSeries::List(list.into()),
-                            None => {
-                                let filter = TagSetFilter::new(request, &group);
-                                let stream = Box::pin(filter.series(sources, access_pattern(request)));
-                                TagSetSeries::Stream {
-                                    stream: Box::new(stream.await?),
-                                    counts_toward_limit: false,
-                                }
-                            }
-                        };
-                        return Ok(Some((group, tag_set_series, bytes)));
-                    }
-                    (None, Some(after)) => {
+                Self::Many { tag_sets, resume_after } => {
+                    let next = if request.descending { tag_sets.pop_last() } else { tag_sets.pop_first() };
+                    let Some((key, SeriesList { series, bytes })) = next else {
+                        let Some(after) = resume_after.take() else { return Ok(None) };
                         *self = Box::pin(Self::resolve(sources, request, budget, Some(after))).await?;
-                    }
-                    (None, None) => return Ok(None),
-                },
+                        continue;
+                    };
+                    let group = ScanGroup { values: key.values(request.dimensions.len()) };
+                    let tag_set_series = match series {
+                        Some(list) => TagSetSeries::List(list.into()),
+                        None => {
+                            let filter = TagSetFilter::new(request, &group);
+                            let stream = Box::pin(filter.series(sources, access_pattern(request)));
+                            TagSetSeries::Stream {
+                                stream: Box::new(stream.await?),
+                                counts_toward_limit: false,
+                            }
+                        }
+                    };
+                    return Ok(Some((group, tag_set_series, bytes)));
+                }
             }
         }
     }

@@ -19,6 +19,7 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use self::series::{MirrorFile, SeriesInput};
+use super::request::ScanCost;
 use super::select::matching_positions;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
@@ -99,7 +100,8 @@ impl<D: Disk> ShardSources<D> {
 impl<D: Disk> FileSource<D> {
     /// Returns a range that contains all of the file's timestamps.
     pub(crate) fn span(&self) -> TimeRange {
-        file_span(&self.reader)
+        let meta = self.reader.meta();
+        TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
     }
 
     fn tombstones_for_series(&self, key: &[u8]) -> Vec<Mask> {
@@ -453,32 +455,24 @@ impl<D: Disk> Sources<D> {
             .any(|source| matches!(source, Source::File { file, .. } if file.tombstones.is_some()))
     }
 
-    /// Returns the number of rows that a series has in caches.
-    pub(crate) fn cached_rows(&self, series: &MatchedSeries) -> u64 {
-        let rows = series.locations.iter().map(|location| {
-            match &self.sources[location.occurrence.source as usize] {
-                Source::Cache(cache) => cache.row_count(location.occurrence.position) as u64,
-                Source::File { .. } => 0,
-            }
-        });
-        rows.sum()
-    }
-
-    /// Returns the number and total size of the series' blocks within `time`, for each file that has the
-    /// series.
-    pub(crate) async fn file_blocks(
+    /// Adds to `cost` the series, its cached rows, and its blocks in files that overlap `time`.
+    pub(crate) async fn add_cost(
         &self,
         series: &MatchedSeries,
         time: TimeRange,
-    ) -> Result<Vec<(u64, u64)>> {
-        let mut counts = Vec::new();
+        cost: &mut ScanCost,
+    ) -> Result<()> {
+        cost.series += 1;
         for location in &series.locations {
-            if let Source::File { .. } = &self.sources[location.occurrence.source as usize] {
+            if let Source::Cache(cache) = &self.sources[location.occurrence.source as usize] {
+                cost.cached_values += cache.row_count(location.occurrence.position) as u64;
+            } else {
                 let blocks = self.list_blocks(location, &series.key, &[], time, None).await?.blocks;
-                counts.push((blocks.len() as u64, blocks.iter().map(Block::file_bytes).sum()));
+                cost.blocks += blocks.len() as u64;
+                cost.block_bytes += blocks.iter().map(Block::file_bytes).sum::<u64>();
             }
         }
-        Ok(counts)
+        Ok(())
     }
 
     /// Calls `visit` with the key of every series of the measurement that has rows in a cache.
@@ -531,11 +525,6 @@ impl Block {
             BlockData::File { entries, at, .. } => entries[*at as usize].data_length,
         }
     }
-}
-
-fn file_span<D: Disk>(reader: &TsmReader<D>) -> TimeRange {
-    let meta = reader.meta();
-    TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
 }
 
 #[cfg(all(test, feature = "sim"))]
