@@ -133,28 +133,23 @@ impl Footer {
             }
         };
         let (top, schema) = (take_section(bytes)?, take_section(bytes)?);
-        let (min_time, max_time) = (take_u64(bytes)? as i64, take_u64(bytes)? as i64);
-        let (series, index_pages) = (take_u32(bytes)?, take_u32(bytes)?);
-        let (blocks, rows, values) = (take_u64(bytes)?, take_u64(bytes)?, take_u64(bytes)?);
-        let version_min = (take_u64(bytes)?, take_u64(bytes)?);
-        let version_max = (take_u64(bytes)?, take_u64(bytes)?);
-        if take_u64(bytes)? != length {
-            return Err(DecodeError("footer: file length mismatch"));
-        }
         let meta = FileMeta {
-            min_time,
-            max_time,
-            series,
-            index_pages,
-            blocks,
-            rows,
-            values,
-            version_min,
-            version_max,
+            min_time: take_u64(bytes)? as i64,
+            max_time: take_u64(bytes)? as i64,
+            series: take_u32(bytes)?,
+            index_pages: take_u32(bytes)?,
+            blocks: take_u64(bytes)?,
+            rows: take_u64(bytes)?,
+            values: take_u64(bytes)?,
+            version_min: (take_u64(bytes)?, take_u64(bytes)?),
+            version_max: (take_u64(bytes)?, take_u64(bytes)?),
             has_versions: format == FORMAT_VERSIONS,
-            bytes: length,
+            bytes: take_u64(bytes)?,
             is_cold,
         };
+        if meta.bytes != length {
+            return Err(DecodeError("footer: file length mismatch"));
+        }
         Ok(Self { meta, top, schema })
     }
 }

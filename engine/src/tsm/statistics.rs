@@ -136,13 +136,9 @@ fn put_offsets<T: Copy>(
 }
 
 fn put_floats(aggregates: &Aggregates<f64>, decimal_places: Option<DecimalPlaces>, out: &mut Vec<u8>) {
-    let digits = |decimal_places: DecimalPlaces| {
-        Some((
-            decimal_places.digits(aggregates.min)?,
-            decimal_places.digits(aggregates.max)?,
-            decimal_places.digits(aggregates.first)?,
-            decimal_places.digits(aggregates.last)?,
-        ))
+    let digits = |places: DecimalPlaces| {
+        let Aggregates { min, max, first, last, .. } = *aggregates;
+        Some((places.digits(min)?, places.digits(max)?, places.digits(first)?, places.digits(last)?))
     };
     if let Some(decimal_places) = decimal_places
         && let Some((min, max, first, last)) = digits(decimal_places)

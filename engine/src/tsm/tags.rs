@@ -200,8 +200,13 @@ impl TagBuilder {
     /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
     /// checksum.
     pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
-        let mut entries =
-            Entries { tag_keys: RemainingTagKeys::new(self.postings_by_tag_key), ..Entries::default() };
+        let mut tag_keys = Vec::new();
+        for (measurement, columns) in (0..).zip(self.postings_by_tag_key) {
+            for (column, values) in columns.into_iter().enumerate() {
+                tag_keys.push((key_prefix(measurement, column.checked_sub(1).map(|at| at as u16)), values));
+            }
+        }
+        let mut entries = Entries { tag_keys: tag_keys.into_iter(), ..Entries::default() };
         let mut has_entry = entries.next();
         std::iter::from_fn(move || {
             if !has_entry {
@@ -224,34 +229,14 @@ impl TagBuilder {
 /// A cursor over all keys and posting lists of a builder, in key order.
 #[derive(Default)]
 struct Entries {
-    tag_keys: RemainingTagKeys,
+    /// The key prefix and the postings of the builder's remaining tag keys, in order.
+    tag_keys: std::vec::IntoIter<([u8; KEY_PREFIX_BYTES], ValuePostings)>,
     current: Option<ValueCursor>,
     prefix: [u8; KEY_PREFIX_BYTES],
     /// The current key and its encoded posting list.
     key: Vec<u8>,
     encoded: Vec<u8>,
     positions: Vec<u32>,
-}
-
-/// The builder's remaining tag keys, in order.
-#[derive(Default)]
-struct RemainingTagKeys {
-    rest: std::vec::IntoIter<(u32, Option<u16>, ValuePostings)>,
-}
-
-impl RemainingTagKeys {
-    fn new(columns: Vec<Vec<ValuePostings>>) -> Self {
-        let tag_keys: Vec<_> = columns
-            .into_iter()
-            .enumerate()
-            .flat_map(|(measurement, columns)| {
-                columns.into_iter().enumerate().map(move |(column, values)| {
-                    (measurement as u32, column.checked_sub(1).map(|tag_key| tag_key as u16), values)
-                })
-            })
-            .collect();
-        Self { rest: tag_keys.into_iter() }
-    }
 }
 
 /// A cursor over the remaining values of one tag key.
@@ -290,8 +275,8 @@ impl Entries {
     fn next(&mut self) -> bool {
         loop {
             let Some(current) = &mut self.current else {
-                let Some((measurement, tag_key, values)) = self.tag_keys.rest.next() else { return false };
-                self.prefix = key_prefix(measurement, tag_key);
+                let Some((prefix, values)) = self.tag_keys.next() else { return false };
+                self.prefix = prefix;
                 self.current = Some(ValueCursor::new(values));
                 continue;
             };

@@ -346,20 +346,11 @@ fn select_columns<'a>(
     groups: &'a [GroupChunks],
     selection: ColumnSelection<'_>,
 ) -> Vec<(&'a GroupChunks, Vec<&'a ColumnChunk>)> {
-    groups
-        .iter()
-        .map(|group| {
-            (
-                group,
-                group
-                    .columns
-                    .iter()
-                    .filter(|column| selection.contains(column.layout.field))
-                    .collect::<Vec<_>>(),
-            )
-        })
-        .filter(|(_, columns)| !columns.is_empty())
-        .collect()
+    let select = |group: &'a GroupChunks| {
+        let columns = Vec::from_iter(group.columns.iter().filter(|it| selection.contains(it.layout.field)));
+        (!columns.is_empty()).then_some((group, columns))
+    };
+    groups.iter().filter_map(select).collect()
 }
 
 fn decode_selected<'b>(

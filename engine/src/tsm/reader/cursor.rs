@@ -88,14 +88,22 @@ impl<D: Disk> SeriesCursor<D> {
     /// Reads the next series into `series`, reusing its buffers. Returns false at the end.
     pub async fn next_into(&mut self, series: &mut SeriesEntry) -> Result<bool> {
         let Some((page, entries)) = self.advance(series).await? else { return Ok(false) };
-        self.list_blocks(&page, entries, series).await?;
+        let is_last = entries.end >= page.series_end();
+        self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
+        if is_last {
+            self.list_continuation(series).await?;
+        }
         Ok(true)
     }
 
     /// Skips the current index page, so that the rest of a corrupt file can be salvaged. Only a cursor from
     /// [`TsmReader::cursor`], which reads one page at a time, is guaranteed to lose no other page.
     pub fn skip_page(&mut self) {
-        self.next_page();
+        // If the page is skipped without having been loaded, discard its prefetched copy.
+        if self.page.take().is_none() {
+            self.prefetched.pop_front();
+        }
+        self.page_index += 1;
     }
 
     /// Reads the next series' key and position into `series`, and returns its block entries undecoded.
@@ -121,7 +129,7 @@ impl<D: Disk> SeriesCursor<D> {
             last += 1;
         }
         while self.page_index < last {
-            self.next_page();
+            self.skip_page();
         }
         let intermediate_pages = first..last;
         let Some(page) = self.current_page().await? else { return Ok(None) };
@@ -153,7 +161,7 @@ impl<D: Disk> SeriesCursor<D> {
             let Some(page) = self.page.clone() else { return Ok(None) };
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((entries, next)) = step else {
-                self.next_page();
+                self.skip_page();
                 continue;
             };
             let position = page.first_position + self.index_in_page;
@@ -169,20 +177,9 @@ impl<D: Disk> SeriesCursor<D> {
         }
     }
 
-    async fn list_blocks(
-        &mut self,
-        page: &Rc<IndexPage>,
-        entries: Range<usize>,
-        series: &mut SeriesEntry,
-    ) -> Result<()> {
-        let is_last = entries.end >= page.series_end();
-        self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
-        if is_last { self.list_continuation(series).await } else { Ok(()) }
-    }
-
     /// Appends the blocks of a series that continues in the following pages.
     async fn list_continuation(&mut self, series: &mut SeriesEntry) -> Result<()> {
-        self.next_page();
+        self.skip_page();
         loop {
             let pages = &self.reader.inner.top.pages;
             let Some(entry) = pages.get(self.page_index) else { return Ok(()) };
@@ -193,7 +190,7 @@ impl<D: Disk> SeriesCursor<D> {
             if entry.series == 0
                 && (entry.max_time < self.time_range.start || entry.min_time >= self.time_range.end)
             {
-                self.next_page();
+                self.skip_page();
                 continue;
             }
             let Some(page) = self.current_page().await? else { return Ok(()) };
@@ -203,7 +200,7 @@ impl<D: Disk> SeriesCursor<D> {
             if next < page.series_end() {
                 return Ok(());
             }
-            self.next_page();
+            self.skip_page();
         }
     }
 
@@ -242,13 +239,5 @@ impl<D: Disk> SeriesCursor<D> {
             Some(page) => Ok(page),
             None => self.reader.read_page(self.page_index).await,
         }
-    }
-
-    fn next_page(&mut self) {
-        // If the page is skipped without having been loaded, discard its prefetched copy.
-        if self.page.take().is_none() {
-            self.prefetched.pop_front();
-        }
-        self.page_index += 1;
     }
 }

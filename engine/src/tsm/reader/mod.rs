@@ -24,6 +24,7 @@ use super::tag_key::{KEY_PREFIX_BYTES, TagIndexKey, key_prefix};
 use super::tag_page::{TagPage, visit_page};
 use crate::checksum;
 use crate::codec::DecodeError;
+use crate::codec::varint::expect_end;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{FieldType, TimeRange};
@@ -143,22 +144,6 @@ impl ColumnSelection<'_> {
     }
 }
 
-/// An encoded posting list from a tag page: the positions of the series that have one tag value.
-struct EncodedPositions<'a> {
-    bytes: &'a [u8],
-    /// The number of series in the file. Every position must be below it.
-    series_count: u32,
-}
-
-impl EncodedPositions<'_> {
-    /// Appends the positions to `out` in ascending order.
-    fn decode(&self, out: &mut Positions) -> Result<(), DecodeError> {
-        let mut bytes = self.bytes;
-        postings::decode(&mut bytes, self.series_count, out)?;
-        if bytes.is_empty() { Ok(()) } else { Err(DecodeError("trailing bytes after a posting list")) }
-    }
-}
-
 impl<D: Disk> TsmReader<D> {
     /// Closes the file and waits for completion if this is the last handle. Dropping a handle closes the file
     /// asynchronously instead.
@@ -194,18 +179,10 @@ impl<D: Disk> TsmReader<D> {
             return Err(corrupted(section.offset, DecodeError("top-level index: checksum mismatch")));
         }
         let top = TopLevel::take(top, length).map_err(|error| corrupted(section.offset, error))?;
-        let cache_file = cache.open_file(path);
+        let cache_file_id = cache.open_file(path);
         let (schema, fingerprints) = Default::default();
-        let inner = Inner {
-            path: path.to_owned(),
-            file,
-            footer,
-            top,
-            schema,
-            fingerprints,
-            cache,
-            cache_file_id: cache_file,
-        };
+        let inner =
+            Inner { path: path.to_owned(), file, footer, top, schema, fingerprints, cache, cache_file_id };
         Ok(Self { inner: Rc::new(inner) })
     }
 
@@ -487,7 +464,7 @@ impl<D: Disk> TsmReader<D> {
                 return Err(DecodeError("tag page: unknown tag key"));
             }
             positions.clear();
-            EncodedPositions { bytes, series_count: self.meta().series }.decode(&mut positions)?;
+            self.decode_positions(bytes, &mut positions)?;
             sum += visit(key, &positions);
             Ok(true)
         });
@@ -516,10 +493,15 @@ impl<D: Disk> TsmReader<D> {
         let page = self.tag_page(schema, at).await?;
         let offset = schema.tag_pages[at].offset;
         if let Some(bytes) = self.or_corrupt(offset, page.find(key))? {
-            let series = self.meta().series;
-            self.or_corrupt(offset, EncodedPositions { bytes, series_count: series }.decode(&mut positions))?;
+            self.or_corrupt(offset, self.decode_positions(bytes, &mut positions))?;
         }
         Ok(positions)
+    }
+
+    /// Appends the positions of an encoded posting list to `out`.
+    fn decode_positions(&self, mut bytes: &[u8], out: &mut Positions) -> Result<(), DecodeError> {
+        postings::decode(&mut bytes, self.meta().series, out)?;
+        expect_end(bytes, "trailing bytes after a posting list")
     }
 
     // ---- verification ----
@@ -574,7 +556,7 @@ impl<D: Disk> TsmReader<D> {
             let bytes = self.read_verified(page.offset, page.length, page.crc, "tag page").await?;
             let visited = visit_page(&bytes, |_, bytes| {
                 positions.clear();
-                EncodedPositions { bytes, series_count: self.meta().series }.decode(&mut positions)?;
+                self.decode_positions(bytes, &mut positions)?;
                 Ok(true)
             });
             self.or_corrupt(page.offset, visited)?;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::{EncodedPositions, TsmReader, tag_prefix};
+use super::{TsmReader, tag_prefix};
 use crate::codec::DecodeError;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -78,8 +78,7 @@ impl<D: Disk> TagValues<D> {
     /// order.
     pub(crate) fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
-        let series = self.reader.meta().series;
-        self.or_corrupt(EncodedPositions { bytes, series_count: series }.decode(out))
+        self.or_corrupt(self.reader.decode_positions(bytes, out))
     }
 
     /// Advances to the page's next entry and returns whether it belongs to the tag key. If the entry belongs
