@@ -92,7 +92,7 @@ pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
         let is_dir = metadata.is_dir();
         entries.push(DirEntry { name, is_dir, length: if is_dir { 0 } else { metadata.len() } });
     }
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    entries.sort_unstable();
     ignore_not_found(sync_dir(path))?;
     Ok(entries)
 }

@@ -87,7 +87,7 @@ impl OverlayDisk {
             base_entries
                 .filter(|entry| !changed.contains(&entry.name) && !self.is_hidden(&path.join(&entry.name))),
         );
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.sort_unstable();
         Ok(entries)
     }
 }

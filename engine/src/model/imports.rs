@@ -89,7 +89,9 @@ impl BinaryCodec for Imports {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(Self { entries: Vec::<(u64, bool)>::take(bytes)?.into_iter().collect() })
+        let mut imports = Self::default();
+        imports.entries.extend(Vec::<(u64, bool)>::take(bytes)?);
+        Ok(imports)
     }
 }
 

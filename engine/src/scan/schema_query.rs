@@ -293,7 +293,9 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         keys: &[Vec<u8>],
     ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
         let mut tag_values = Vec::new();
-        let keys: BTreeSet<&Vec<u8>> = keys.iter().collect();
+        let mut keys = keys.to_vec();
+        keys.sort_unstable();
+        keys.dedup();
         for name in names {
             let sources = self.open(name).await?;
             let mut values =

@@ -84,8 +84,9 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
                 TagFilter::And(parts) => {
                     // Evaluate equalities first. Each needs only one lookup, and an empty result ends the
                     // loop early.
-                    let mut parts: Vec<&TagFilter> = parts.iter().collect();
-                    parts.sort_by_key(|part| !matches!(part, TagFilter::Equal { .. }));
+                    let (mut parts, others): (Vec<&TagFilter>, Vec<_>) =
+                        parts.iter().partition(|part| matches!(part, TagFilter::Equal { .. }));
+                    parts.extend(others);
                     let mut result: Option<Positions> = None;
                     for part in parts {
                         if result.as_ref().is_some_and(Vec::is_empty) {

@@ -11,8 +11,6 @@
 //! The next owner still has the tombstone of delete 2, because watermarks stop while the owners' import IDs
 //! differ.
 
-use std::collections::BTreeSet;
-
 use super::repair::deletes;
 use crate::binary_struct;
 use crate::compact::manifest::{FileEntry, Manifest};
@@ -91,7 +89,9 @@ impl ImportPosition {
     /// metadata, and stand in for the tombstones that some owners have dropped.
     pub(super) fn derive_id(&self, footer: &[u8], listed_deletes: &[Version]) -> u64 {
         let applied = self.deletes.spans().iter().map(|span| (span.start, span.stream.issuer));
-        let deletes = Vec::from_iter(BTreeSet::from_iter(applied.chain(listed_deletes.iter().copied())));
+        let mut deletes = Vec::from_iter(applied.chain(listed_deletes.iter().copied()));
+        deletes.sort_unstable();
+        deletes.dedup();
         series_key::hash(&encode(&(footer.to_vec(), deletes, Vec::from_iter(self.imports.ids()))))
     }
 }

@@ -62,8 +62,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         if !scrubbing.is_running {
             scrubbing.is_running = true;
-            scrubbing.shards = inner.shards.borrow().keys().copied().collect();
-            scrubbing.shards.sort_unstable_by(|a, b| b.cmp(a));
+            scrubbing.shards = inner.shards.borrow().keys().rev().copied().collect();
         }
         loop {
             if let Some(file) = &mut scrubbing.file {

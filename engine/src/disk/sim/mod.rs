@@ -511,7 +511,7 @@ impl Disk for SimDisk {
                 }
             });
         }
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.sort_unstable();
         Ok(entries)
     }
 

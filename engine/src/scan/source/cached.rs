@@ -87,7 +87,10 @@ impl<D: Disk> Sources<D> {
                 data: BlockData::Cached(Rc::new(rows)),
             })
         }));
-        listing.blocks.sort_unstable_by_key(|block| block.time_min);
+        // There are at most two blocks.
+        if !listing.blocks.is_sorted_by_key(|block| block.time_min) {
+            listing.blocks.reverse();
+        }
         listing
     }
 }
