@@ -133,7 +133,10 @@ impl Client {
 
 fn read_response(stream: &mut dyn BufRead, on_chunk: &mut dyn FnMut(&[u8])) -> io::Result<ResponseHead> {
     let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
+    while httparse::Response::new(&mut [httparse::EMPTY_HEADER; 64])
+        .parse(&head)
+        .is_ok_and(|it| it.is_partial())
+    {
         if stream.read_until(b'\n', &mut head)? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
