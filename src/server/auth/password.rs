@@ -41,6 +41,12 @@ mod tests {
     }
 
     #[test]
+    fn hash_of_an_earlier_release_is_verified() {
+        let hash = "$argon2id$v=19$m=19456,t=2,p=1$RwmcvcHitHvgzGjfoKHEbQ$hudwmNF7LEQ/T+ZX0pOzrN051lfY0jJc7Q4zp0RZE/E";
+        assert!(verify("secret", hash) && !verify("Secret", hash));
+    }
+
+    #[test]
     fn hash_matches_only_its_password() {
         let hash = hash("secret", [7; 16]).expect("failed to hash the password");
         assert!(hash.starts_with("$argon2id$"));
