@@ -15,7 +15,6 @@
 //! Parsing a valid line does not allocate once the buffers have grown.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
 use std::ops::Range;
 
 use memchr::memchr;
@@ -377,7 +376,7 @@ impl Line {
     pub(crate) fn deduplicate_fields(&mut self, line: &[u8]) {
         let name = |field: &Field| unescape_name(&line[field.name.clone()]);
         self.fields.retain(|field| &line[field.name.clone()] != b"time");
-        // Compare small field sets pairwise. Hash large ones to avoid quadratic time.
+        // Compare small field sets pairwise. Sort large ones to avoid quadratic time.
         const PAIRWISE_MAX: usize = 32;
         if self.fields.len() <= PAIRWISE_MAX {
             let mut at = 0;
@@ -391,10 +390,16 @@ impl Line {
             }
             return;
         }
-        let mut seen = HashSet::with_capacity(self.fields.len());
-        self.fields.reverse();
-        self.fields.retain(|field| seen.insert(name(field)));
-        self.fields.reverse();
+        let mut order: Vec<usize> = (0..self.fields.len()).collect();
+        order.sort_by(|&a, &b| name(&self.fields[a]).cmp(&name(&self.fields[b])).then(a.cmp(&b)));
+        let mut keep = vec![true; self.fields.len()];
+        for pair in order.windows(2) {
+            if name(&self.fields[pair[0]]) == name(&self.fields[pair[1]]) {
+                keep[pair[0]] = false;
+            }
+        }
+        let mut keep_flags = keep.into_iter();
+        self.fields.retain(|_| keep_flags.next() == Some(true));
     }
 
     /// Returns true if the measurement, tag keys and tag values are printable UTF-8.
