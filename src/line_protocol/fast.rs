@@ -41,14 +41,14 @@ pub(super) enum FastResult {
 /// Tries to parse the line at `at` and pass it to the sink. `line` is its line number, and `now` is the
 /// timestamp to use if it has none.
 #[inline(always)]
-pub(super) fn read_line<S: Sink>(
+pub(super) fn read_line(
     body: &[u8],
     at: usize,
     line: u32,
     now: i64,
     options: &Options,
     scratch: &mut Scratch,
-    sink: &mut S,
+    sink: &mut dyn Sink,
 ) -> FastResult {
     let Scratch {
         cache, fast: FastPath { scanner, values, last_timestamp, predictor, canonicalizer }, ..

@@ -91,7 +91,7 @@ impl Parser {
     ///
     /// `body` must be the same body or chunk in every step. It must be smaller than 4 GiB, which all inputs
     /// enforce.
-    pub fn step<S: Sink>(&mut self, body: &[u8], sink: &mut S, bytes_max: usize) -> Step {
+    pub fn step(&mut self, body: &[u8], sink: &mut dyn Sink, bytes_max: usize) -> Step {
         assert!(u32::try_from(body.len()).is_ok(), "BUG: body is 4 GiB or larger");
         if !self.is_encoding_checked && !body.is_empty() {
             self.is_encoding_checked = true;
@@ -106,7 +106,7 @@ impl Parser {
 
     /// Parses the lines that start before `stop`.
     #[inline(always)]
-    fn read_lines<S: Sink>(&mut self, cpu: impl Classifier, body: &[u8], sink: &mut S, stop: usize) -> Step {
+    fn read_lines(&mut self, cpu: impl Classifier, body: &[u8], sink: &mut dyn Sink, stop: usize) -> Step {
         while self.at < body.len() {
             if self.at >= stop {
                 return Step::More;
@@ -194,7 +194,7 @@ impl Parser {
     }
 
     /// Parses one line on the slow path.
-    fn read_line<S: Sink>(&mut self, text: &[u8], sink: &mut S) -> Result<SinkAction, ParseError> {
+    fn read_line(&mut self, text: &[u8], sink: &mut dyn Sink) -> Result<SinkAction, ParseError> {
         let mut parsed = std::mem::take(&mut self.scratch.line);
         let outcome = line::read(text, &self.options, &mut parsed)
             .and_then(|()| self.emit_line(text, &mut parsed, sink));
@@ -203,11 +203,11 @@ impl Parser {
     }
 
     /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
-    fn emit_line<S: Sink>(
+    fn emit_line(
         &mut self,
         text: &[u8],
         parsed: &mut Line,
-        sink: &mut S,
+        sink: &mut dyn Sink,
     ) -> Result<SinkAction, ParseError> {
         if parsed.has_time_tag(text) {
             sink.reject(self.line, &Rejection::TimeTag { measurement: &parsed.measurement_name(text) });

@@ -18,7 +18,7 @@ use super::{Options, Point, Scratch, Sink, SinkAction, UNCACHED_SERIES};
 
 /// Tries to parse the line at `at` and pass it to the sink. Returns `None` if it needs the slow path.
 #[inline(always)]
-pub(super) fn read_line<S: Sink>(
+pub(super) fn read_line(
     cpu: impl Classifier,
     body: &[u8],
     at: usize,
@@ -26,7 +26,7 @@ pub(super) fn read_line<S: Sink>(
     now: i64,
     options: &Options,
     scratch: &mut Scratch,
-    sink: &mut S,
+    sink: &mut dyn Sink,
 ) -> Option<FastResult> {
     let Scratch {
         cache, fast: FastPath { scanner, values, last_timestamp, predictor, canonicalizer }, ..

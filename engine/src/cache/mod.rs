@@ -203,6 +203,14 @@ impl BatchPositions {
     }
 }
 
+/// Selects either the late rows of a batch or the others. The default selects all rows.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TimeFilter {
+    /// The newest timestamp that is late.
+    pub late_until: Option<i64>,
+    pub is_late: bool,
+}
+
 /// Row and value counts of an insert.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct InsertCounts {
@@ -332,7 +340,7 @@ impl Cache {
 
     /// Inserts all rows of a batch without checking field types.
     pub fn insert(&mut self, index: &mut ActiveIndex, batch: &Batch) -> InsertCounts {
-        self.insert_filtered(batch, &BatchPositions::resolve(index, batch), |_| true)
+        self.insert_filtered(batch, &BatchPositions::resolve(index, batch), TimeFilter::default())
     }
 
     /// Inserts the rows whose timestamps pass `filter`. Other rows are not counted in the result.
@@ -340,7 +348,7 @@ impl Cache {
         &mut self,
         batch: &Batch,
         positions: &BatchPositions,
-        filter: impl Fn(i64) -> bool,
+        filter: TimeFilter,
     ) -> InsertCounts {
         let version = batch.version();
         self.record_version(version);
@@ -359,7 +367,7 @@ impl Cache {
         &mut self,
         batch: &Batch,
         positions: &BatchPositions,
-        filter: impl Fn(i64) -> bool,
+        filter: TimeFilter,
         batch_number: u64,
     ) -> InsertCounts {
         let mut inserted = InsertCounts::default();
@@ -373,7 +381,7 @@ impl Cache {
             let mut count = 0;
             while count < PREFETCH_GROUP_ROWS {
                 let Some(row) = rows.next() else { break };
-                if !filter(row.timestamp) {
+                if filter.late_until.is_some_and(|until| row.timestamp <= until) != filter.is_late {
                     continue;
                 }
                 let (layout, values) = layouts[row.layout as usize];

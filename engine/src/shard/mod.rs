@@ -28,7 +28,7 @@ use std::rc::Rc;
 use self::directory::remove_leftovers;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
-use crate::cache::{BatchPositions, FirstSeen, InsertCounts};
+use crate::cache::{BatchPositions, FirstSeen, InsertCounts, TimeFilter};
 use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::{Manifest, advance_sequence};
 use crate::compact::plan::FileSummary;
@@ -423,8 +423,8 @@ impl<D: Disk> Shard<D> {
             hot.track_versions();
         }
         let late_window = self.late_window.get();
-        let is_late = |time| late_window.is_some_and(|late_window: LateWindow| time <= late_window.time_max);
-        let mut inserted = hot.insert_filtered(batch, positions, |time| !is_late(time));
+        let late_until = late_window.map(|late_window| late_window.time_max);
+        let mut inserted = hot.insert_filtered(batch, positions, TimeFilter { late_until, is_late: false });
         // Each generation starts empty, so a series that is new to the generation usually has rows in files
         // already. Only the index knows whether the series is new to the shard.
         let mut is_new = false;
@@ -438,7 +438,7 @@ impl<D: Disk> Shard<D> {
             if tracks_versions {
                 sealed.track_versions();
             }
-            inserted += sealed.insert_filtered(batch, positions, is_late);
+            inserted += sealed.insert_filtered(batch, positions, TimeFilter { late_until, is_late: true });
             mark_seen(sealed.take_first_seen());
             let batches = late_window.batches_left.saturating_sub(1);
             let is_open = batches > 0 && inserted.dropped == 0;
