@@ -13,6 +13,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -36,8 +37,11 @@ const SAVE_INTERVAL_NS: i64 = DOWNTIME_MAX_NS / 2;
 
 /// The steady time minus the monotonic time. Only [`start`] and its thread write this.
 static OFFSET_NS: AtomicI64 = AtomicI64::new(NOT_STARTED);
+static AHEAD_NS: AtomicI64 = AtomicI64::new(0);
 static DOWNTIME_NS: AtomicI64 = AtomicI64::new(0);
 const NOT_STARTED: i64 = i64::MIN;
+/// Asks the thread for an early check.
+static CHECKS: OnceLock<flume::WeakSender<()>> = OnceLock::new();
 
 /// Returns nanoseconds since the Unix epoch, or `None` before [`start`].
 #[inline]
@@ -47,8 +51,15 @@ pub(crate) fn now_ns() -> Option<i64> {
 }
 
 /// Returns the steady time plus recent downtime: what the system clock would show if it had not stepped.
-pub fn likely_ns() -> Option<i64> {
-    Some(now_ns()?.saturating_add(DOWNTIME_NS.load(Ordering::Relaxed)))
+/// If `wall_ns` reveals a new step, that is saved at once.
+pub fn likely_ns(wall_ns: i64) -> Option<i64> {
+    let time_ns = now_ns()?;
+    if (wall_ns - time_ns).abs_diff(AHEAD_NS.load(Ordering::Relaxed)) > JITTER_MAX_NS as u64
+        && let Some(checks) = CHECKS.get().and_then(flume::WeakSender::upgrade)
+    {
+        let _ = checks.try_send(());
+    }
+    Some(time_ns.saturating_add(DOWNTIME_NS.load(Ordering::Relaxed)))
 }
 
 /// The thread that checks the clock. Dropping it waits for a last check, so that a restart hides no step.
@@ -73,6 +84,7 @@ pub fn start(dir: &Path) -> Result<ClockThread, String> {
         let (now_ns, wall_ns) = (monotonic_ns() as i64, wall_ns());
         state.advance(now_ns - std::mem::replace(&mut checked_ns, now_ns), wall_ns);
         OFFSET_NS.store(state.time_ns - now_ns, Ordering::Relaxed);
+        AHEAD_NS.store(state.ahead_ns, Ordering::Relaxed);
         DOWNTIME_NS.store(state.downtime_ns, Ordering::Relaxed);
         let ahead_ns = state.ahead_ns;
         if ahead_ns.abs_diff(std::mem::replace(&mut logged_ns, ahead_ns)) > JITTER_MAX_NS as u64
@@ -93,9 +105,10 @@ pub fn start(dir: &Path) -> Result<ClockThread, String> {
         }
     };
     check();
-    let (running, stopped) = flume::bounded(0);
+    let (running, checks) = flume::bounded(1);
+    CHECKS.get_or_init(|| running.downgrade());
     let check_loop = move || {
-        while stopped.recv_timeout(CHECK_INTERVAL) == Err(flume::RecvTimeoutError::Timeout) {
+        while checks.recv_timeout(CHECK_INTERVAL) != Err(flume::RecvTimeoutError::Disconnected) {
             check();
         }
         check();
@@ -128,9 +141,10 @@ impl State {
             return Self { time_ns: wall_ns, ..Self::default() };
         };
         let [step_ns, ahead_ns, downtime_ns] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
-        // A saved step either persists or has been corrected. The shorter downtime decides.
+        // A saved step either persists or has been corrected, whichever is closer to the system clock.
         let gaps = [ahead_ns, downtime_ns].map(|known_ns| (wall_ns - time_ns).saturating_sub(known_ns));
-        let gap_ns = gaps.into_iter().filter(|gap_ns| (0..=LIKELY_DOWNTIME_MAX_NS).contains(gap_ns)).min();
+        let gap_ns = gaps.into_iter().min_by_key(|gap_ns| gap_ns.unsigned_abs());
+        let gap_ns = gap_ns.filter(|gap_ns| (0..=LIKELY_DOWNTIME_MAX_NS).contains(gap_ns));
         let (time_ns, downtime_ns) = match downtime_ns.max(0).saturating_add(gap_ns.unwrap_or(0)) {
             short_ns @ ..=DOWNTIME_MAX_NS => (time_ns.saturating_add(short_ns), 0),
             long_ns => (time_ns, long_ns),
@@ -232,6 +246,7 @@ mod tests {
             (0, YEAR, 0),
             (0, -DAY, 0),
             (DAY, DAY, 2 * DAY),
+            (3 * DAY, 3 * DAY - MINUTE, 0),
             (30 * MINUTE, 30 * MINUTE, MINUTE),
             (YEAR, 0, 2 * DAY),
             (-DAY, 0, 2 * DAY),

@@ -332,7 +332,7 @@ impl Cores {
             return Now { possible, observed: TimeBounds::exactly(wall_ns) };
         }
         let distance = |time: TimeBounds| time.correct(wall_ns).abs_diff(wall_ns);
-        let own = TimeBounds::exactly(tidemark_runtime::steady_clock::likely_ns().unwrap_or(wall_ns));
+        let own = TimeBounds::exactly(tidemark_runtime::steady_clock::likely_ns(wall_ns).unwrap_or(wall_ns));
         let step_ns = distance(own).max(origin.map(current).map_or(0, distance));
         let earliest = possible.earliest.max(wall_ns.saturating_sub_unsigned(step_ns));
         let latest = possible.latest.min(wall_ns.saturating_add_unsigned(step_ns));

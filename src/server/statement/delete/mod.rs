@@ -36,7 +36,8 @@ pub(crate) fn check_clock(statement: &DeleteStatement, now: TimeBounds) -> Resul
     if uses_now && now.width_ns() > CLOCK_SKEW_MAX_NS {
         return Err(QueryError::statement(format!(
             "now() may be {} or {}, because this node's clock has jumped or differs from the others; \
-             delete by an absolute time until the clock is corrected or the jump is a day old",
+             delete by an absolute time; if the clock is right, wait a day, or stop the node and remove \
+             the file `clock` from its data directory",
             rfc3339(now.earliest),
             rfc3339(now.latest)
         )));
