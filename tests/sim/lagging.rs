@@ -141,7 +141,11 @@ fn delete_is_refused_for_a_field_that_only_an_unreachable_node_may_have() {
                 let outcome = first.query(0, &format!("DELETE FROM {sources} WHERE host != 'b'")).await;
                 assert!(outcome.is_err_and(|error| error.contains("node 3 is down")), "{sources}");
             }
-            for statement in ["DELETE WHERE state = 'ok'", "DELETE FROM job WHERE host != 'b'"] {
+            for statement in [
+                "DELETE WHERE state = 'ok'",
+                "DELETE FROM /none/ WHERE host::tag != 'b'",
+                "DELETE FROM job WHERE host != 'b'",
+            ] {
                 first.query(0, statement).await.expect("delete failed");
             }
         };

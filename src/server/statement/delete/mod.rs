@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use tidemark_engine::model::{TagFilter, TimeRange};
 use tidemark_influxql::ast::{
-    BinaryOp, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
+    BinaryOp, DataType, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
 };
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
@@ -140,9 +140,7 @@ async fn delete_matching(
             if let Some(name) =
                 compared_names(expr).iter().find(|name| !is_tag(name) && matches_without_tag(expr, name))
             {
-                require_all_writes(&format!(
-                    "{name:?} may be a field; name only measurements with this tag"
-                ))?;
+                require_all_writes(&format!("{name:?} may be a field; add ::tag if it is a tag"))?;
             }
             Some(tag_filter(expr, &|_| false)?)
         }
@@ -241,10 +239,15 @@ async fn compared_tags<'a>(
     Ok(tags)
 }
 
-/// Returns whether some comparison with `name` is true for a series that has no such tag.
+/// Returns whether some comparison with `name`, without `::tag`, is true for a series that lacks the tag.
 fn matches_without_tag(expr: &Expr, name: &str) -> bool {
     let Expr::Binary(binary) = expr.unparenthesized() else { return false };
     let sides = [binary.left.unparenthesized(), binary.right.unparenthesized()];
+    if !matches!(binary.op, BinaryOp::And | BinaryOp::Or)
+        && sides.iter().any(|side| matches!(side, Expr::VarRef(var) if var.data_type == Some(DataType::Tag)))
+    {
+        return false;
+    }
     let is_negated = matches!(binary.op, BinaryOp::NotEqual | BinaryOp::NotMatches);
     sides.into_iter().any(|side| match side {
         Expr::String(text) => compared_names(expr) == [name] && text.is_empty() != is_negated,
