@@ -4,5 +4,6 @@
 
 mod cycles;
 mod layers;
+mod profiles;
 mod source;
 mod text;
