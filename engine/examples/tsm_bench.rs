@@ -1,7 +1,7 @@
 //! Benchmarks the codecs and TSM files on TSBS-style random walks. Prints bytes per value and the CPU cost of
 //! encoding and decoding.
 //!
-//! `cargo run --release -p tidemark-engine --features sim --example tsm_bench`
+//! `cargo run --profile dist -p tidemark-engine --features sim --example tsm_bench`
 
 use std::hint::black_box;
 

@@ -109,7 +109,7 @@ impl Node {
             .expect("failed to set permissions");
         let bind_address = "127.0.0.1:0".to_owned();
         let (configuration, prepare) = (configuration.to_owned(), Box::new(|_: &mut Command| {}));
-        // `TIDEMARK_BINARY` selects another binary, such as a release build for measurements.
+        // `TIDEMARK_BINARY` selects another binary, such as a `dist` build for measurements.
         let binary_override = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
         let binary = binary_override.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
         let (host, port) = ("127.0.0.1".to_owned(), free_port());
