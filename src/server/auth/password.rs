@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn hash_of_an_earlier_release_is_verified() {
-        let hash = "$argon2id$v=19$m=19456,t=2,p=1$RwmcvcHitHvgzGjfoKHEbQ$hudwmNF7LEQ/T+ZX0pOzrN051lfY0jJc7Q4zp0RZE/E";
+        let hash = "$argon2id$v=19$m=19456,t=2,p=1$RwmcvcHitHvgzGjfoKHEbQ$\
+                    hudwmNF7LEQ/T+ZX0pOzrN051lfY0jJc7Q4zp0RZE/E";
         assert!(verify("secret", hash) && !verify("Secret", hash));
     }
 
