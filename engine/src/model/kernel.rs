@@ -196,25 +196,28 @@ fn add_in_lockstep<const N: usize>(
 
 /// Returns the exact sum of the present values within `rows`, or `None` if there are none. There must be
 /// fewer than 2^31 rows.
-pub fn sum_integers<T: Copy + Into<i128>>(
+pub fn sum_integers<T: Copy + Into<i128> + TryFrom<i8>>(
     values: &[T],
     present: Option<&Bitmap>,
     rows: Range<usize>,
 ) -> Option<i128> {
-    if count_present(present, rows.clone()) == 0 {
+    let count = count_present(present, rows.clone());
+    if count == 0 {
         return None;
     }
-    // Unlike one sum of 128 bits, these two vectorize.
-    let add = |(wrapped, upper_halves): (u64, i64), value: &T| {
-        let value: i128 = (*value).into();
-        (wrapped.wrapping_add(value as u64), upper_halves.wrapping_add((value >> 32) as i64))
+    // Unlike one sum of 128 bits, these two vectorize. AVX2 can shift only unsigned values of 64 bits, so
+    // signed ones get a bias.
+    let bias = || u64::from(T::try_from(-1).is_ok()) << 63;
+    let add = |(wrapped, upper_halves): (u64, u64), value: &T| {
+        let value = (*value).into() as u64 ^ bias();
+        (wrapped.wrapping_add(value), upper_halves.wrapping_add(value >> 32))
     };
     let mut sums = (0, 0);
     match present {
         None => sums = dispatch!(|| values[rows].iter().fold(sums, add)),
         Some(_) => for_each_present(present, rows, |at| sums = add(sums, &values[at])),
     }
-    Some(restore_sum(sums.0, i128::from(sums.1) << 32))
+    Some(restore_sum(sums.0, i128::from(sums.1) << 32) - count as i128 * i128::from(bias()))
 }
 
 /// Returns a sum, given its lowest 64 bits and a lower bound that is less than 2^64 below it.
@@ -423,6 +426,7 @@ mod tests {
     #[test]
     fn integer_sums_are_exact() {
         assert_eq!(sum_integers(&[i64::MAX, 1], None, 0..2), Some(1 << 63));
+        assert_eq!(sum_integers(&[i64::MIN, -1, i64::MIN], None, 0..3), Some(-(1 << 64) - 1));
         assert_eq!(sum_integers(&[u64::MAX, 2], None, 0..2), Some((1 << 64) + 1));
     }
 
