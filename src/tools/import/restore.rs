@@ -16,7 +16,7 @@ use super::{backups, create_services, progress, renamed_target};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::Backlog;
-use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
+use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::restore_target::{peek_target, retention_time, with_target};
 use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_time, parse_time};
@@ -214,12 +214,11 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
 /// Fails if retention would delete restored values at once, unless they may be left out.
 fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<()> {
     let expired = expired_groups(source, target, now);
-    let may_skip =
-        |database| args.skip_expired || database == MONITOR_DATABASE && args.selection.database().is_empty();
-    let refused: BTreeSet<_> = expired.keys().copied().filter(|(database, _)| !may_skip(*database)).collect();
-    if !refused.is_empty() {
-        return Err(expiry_error(&source.schema, &refused, target));
-    }
+    let remaining =
+        source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
+    let remaining = remaining.map(|group| group.database.as_str()).collect();
+    let expiry = Expiry { now, expired: expired.keys().copied().collect(), remaining };
+    expiry.check(args.skip_expired, non_empty(args.selection.database()), &source.schema, target)?;
     let notes = expired.iter().map(|((database, policy), count)| {
         format!(
             "skipped {count} shard groups of {database}.{policy}, which have expired as of {}",

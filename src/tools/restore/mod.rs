@@ -21,7 +21,6 @@ mod renames;
 mod schema;
 mod select;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -37,7 +36,7 @@ use self::plan::{NewNames, Task};
 use self::select::{Request, Selector};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
+use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{Backlog, Schema};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::restore_target::{early_temp_dir, peek_target, retention_time, with_target};
@@ -160,16 +159,12 @@ impl<'a> Restore<'a> {
         notes.iter().for_each(|note| outln!("note: {note}"));
         let parts = select::parts(self.snapshots, &self.request.scope);
         let tasks = plan::tasks(&parts, self.names, target).into_iter();
-        let (expired, tasks): (Vec<_>, _) = tasks.partition(|task| task.is_expired(&schema, target, now));
-        let may_skip = |database| {
-            self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
-        };
-        let policies =
-            expired.iter().map(|task| (task.target.database.as_str(), task.target.policy.as_str()));
-        let refused: BTreeSet<_> = policies.filter(|(database, _)| !may_skip(*database)).collect();
-        if !refused.is_empty() {
-            return Err(expiry_error(&schema, &refused, target));
-        }
+        let (expired, tasks): (Vec<_>, Vec<_>) =
+            tasks.partition(|task| task.is_expired(&schema, target, now));
+        let policies = expired.iter().map(|task| (&*task.target.database, &*task.target.policy));
+        let remaining = tasks.iter().filter(|task| task.bytes() > 0).map(|task| &*task.target.database);
+        let expiry = Expiry { now, expired: policies.collect(), remaining: remaining.collect() };
+        expiry.check(self.args.skip_expired, self.request.scope.database.as_deref(), &schema, target)?;
         expired.iter().for_each(|task| {
             outln!("note: skipped {}, which has expired as of {}", task.describe(), format_time(now))
         });

@@ -55,6 +55,22 @@ fn restore_skips_nothing_by_the_wrong_clock_of_a_stopped_server() {
 }
 
 #[test]
+fn restore_refuses_to_skip_everything_by_the_clock_of_a_new_server() {
+    let ((source, _), clock) = (node_with_recent_point(), Clock::new());
+    clock.set_ahead(365 * 86_400);
+    let target = Node::start_prepared(QUIET, clock.preload());
+    for format in ["", "-portable"] {
+        let repository = Repository::new();
+        repository.backup(&source, format).succeeds();
+        for flag in ["", "-dry-run"] {
+            let restore = format!("restore -host {} -skip-expired {flag}", target.client().address);
+            run_ahead(365, &repository, &restore).fails_with("correct the clock");
+        }
+    }
+    assert!(!execute(&target, "SHOW DATABASES").contains(r#""d""#));
+}
+
+#[test]
 fn later_backup_is_the_newer_one() {
     let (node, host) = node_with_recent_point();
     for (format, database) in [("-portable", "e"), ("", "f")] {

@@ -111,7 +111,8 @@ def restore(
         state,
         optional,
         must_fail=len(points) < len(selected) and not skips_expired,
-        may_fail=(has_expired_group and not skips_expired) or (not points and request != Scope()),
+        may_fail=(has_expired_group and not (skips_expired and points))
+        or (not points and request != Scope()),
     )
 
 

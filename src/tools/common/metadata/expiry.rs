@@ -1,4 +1,4 @@
-//! Explains how to restore points that their retention policy would delete at once.
+//! Refuses to restore points that their retention policy would delete at once, and says what to do.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,58 @@ use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
 use super::{Policy, Schema};
+use crate::Result;
+use crate::common::units::format_time;
 
 /// The database in which a server stores its own statistics. Its expired points never stop a restore that has
 /// not asked for it by name.
 pub(crate) const MONITOR_DATABASE: &str = "_internal";
 
-/// Returns the error for a refused restore. `expiring` has the database and name of each affected policy.
-pub(crate) fn expiry_error(
+/// The shard groups of a restore, divided by whether retention would delete them at time `now`.
+pub(crate) struct Expiry<'a> {
+    pub now: i64,
+    /// The database and policy of the expired groups.
+    pub expired: BTreeSet<(&'a str, &'a str)>,
+    /// The databases of the other groups that have data.
+    pub remaining: BTreeSet<&'a str>,
+}
+
+impl Expiry<'_> {
+    /// Fails unless the expired groups may be left out. `database` is the one that was selected, if any.
+    pub(crate) fn check(
+        mut self,
+        may_skip: bool,
+        database: Option<&str>,
+        schema: &Schema,
+        target: &ClusterMeta,
+    ) -> Result<()> {
+        if database.is_none() {
+            self.expired.retain(|(database, _)| *database != MONITOR_DATABASE);
+            self.remaining.remove(MONITOR_DATABASE);
+        }
+        // A new server has nothing to compare its clock with, so one that is far ahead shows only here.
+        let (points, advice) = match self.remaining.is_empty() {
+            _ if self.expired.is_empty() => return Ok(()),
+            true => ("all", format!("correct the clock if the time is not {}", format_time(self.now))),
+            false if may_skip => return Ok(()),
+            false => ("the older", "add -skip-expired to restore only the newer points".to_owned()),
+        };
+        let names = self.expired.iter().map(|(database, policy)| format!("{database}.{policy}"));
+        Err(format!(
+            "nothing was restored, because retention would delete {points} points of {} at once\n\
+             {advice}, or first run: {}",
+            Vec::from_iter(names).join(", "),
+            extending_statements(schema, &self.expired, target).join("; ")
+        ))
+    }
+}
+
+/// Returns the statements that make the `expiring` policies keep their points.
+fn extending_statements(
     schema: &Schema,
     expiring: &BTreeSet<(&str, &str)>,
     target: &ClusterMeta,
-) -> String {
+) -> Vec<String> {
     let mut statements = Vec::new();
     for database in &schema.databases {
         let is_expiring = |policy: &Policy| expiring.contains(&(&database.name, &policy.name));
@@ -47,12 +88,5 @@ pub(crate) fn expiry_error(
             });
         }
     }
-    let names: Vec<String> =
-        expiring.iter().map(|(database, policy)| format!("{database}.{policy}")).collect();
-    format!(
-        "nothing was restored, because retention would delete the older points of {} at once\n\
-         add -skip-expired to restore only the newer points, or first run: {}",
-        names.join(", "),
-        statements.join("; ")
-    )
+    statements
 }
