@@ -8,6 +8,7 @@ use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_config::Config;
@@ -19,6 +20,7 @@ use tidemark_meta::UserInfo;
 use tidemark_query::Limits;
 use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
+use tidemark_query::into::KeptWindows;
 use tidemark_query::result::ResultSink;
 use tidemark_runtime::Priority;
 
@@ -69,6 +71,8 @@ pub struct RequestContext {
     pub received_ns: Option<u64>,
     /// Makes a statement fail, instead of warning, if it may miss rows.
     pub needs_current_replicas: bool,
+    /// Where `SELECT … INTO` must not replace results.
+    pub kept_windows: Option<Arc<KeptWindows>>,
 }
 
 impl RequestContext {
@@ -334,9 +338,8 @@ impl Executor {
                 && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
             let members: Option<Vec<_>> = is_drop_or_delete(statement)
                 .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
-            let user = request.user.as_ref();
             let outcome =
-                self.run_with_meta_retry(resolved, user, query_context.clone(), &source, sink).await;
+                self.run_with_meta_retry(resolved, request, query_context.clone(), &source, sink).await;
             // The queued rows come before the statement's error.
             sink.drain().await.and(outcome)?;
             if let Some(members) = members {
@@ -396,17 +399,17 @@ impl Executor {
     async fn run_with_meta_retry(
         &self,
         statement: &ResolvedStatement,
-        user: Option<&UserInfo>,
+        request: &RequestContext,
         query_context: QueryContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
-        match self.run(statement, user, query_context.clone(), source, sink).await {
+        match self.run(statement, request, query_context.clone(), source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
-                    true => self.run(statement, user, query_context, source, sink).await,
+                    true => self.run(statement, request, query_context, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -417,16 +420,18 @@ impl Executor {
     async fn run(
         &self,
         statement: &ResolvedStatement,
-        user: Option<&UserInfo>,
+        request: &RequestContext,
         query_context: QueryContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
-        let inner = &*self.0;
+        let (inner, user) = (&*self.0, request.user.as_ref());
         privilege::reauthorize(statement, user, &inner.cores.view().current())
             .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
         match statement.statement() {
-            Statement::Select(select) => self.select(select, query_context, source, sink).await,
+            Statement::Select(select) => {
+                self.select(select, request.kept_windows.as_deref(), query_context, source, sink).await
+            }
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
@@ -452,6 +457,7 @@ impl Executor {
     async fn select(
         &self,
         select: &SelectStatement,
+        kept: Option<&KeptWindows>,
         query_context: QueryContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
@@ -463,7 +469,7 @@ impl Executor {
             return tidemark_query::select(source, select, &context, sink).await;
         }
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
-        tidemark_query::into::select_into(source, select, &context, &mut writer, sink).await
+        tidemark_query::into::select_into(source, select, &context, kept, &mut writer, sink).await
     }
 
     fn context(&self, query_context: QueryContext) -> tidemark_query::StatementContext {

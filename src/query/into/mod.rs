@@ -1,5 +1,7 @@
 //! `SELECT … INTO`: converts result rows to points and passes them to the caller's [`PointWriter`].
 
+mod kept;
+
 use std::ops::Range;
 
 use tidemark_engine::model::{Column, Value};
@@ -12,6 +14,8 @@ use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{StatementContext, prepare};
 use super::source::{DataSource, PolicyName};
+use kept::KeptFilter;
+pub use kept::KeptWindows;
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
@@ -45,6 +49,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     source: &D,
     statement: &SelectStatement,
     context: &StatementContext,
+    kept: Option<&KeptWindows>,
     writer: &mut W,
     sink: &mut dyn ResultSink,
 ) -> Result<()> {
@@ -55,6 +60,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     let (plan, _) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
+    let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement));
     let mut written = 0i64;
     while let Some(mut batch) = stream.next_boxed().await? {
         let tag_columns = batch.columns.split_off(fields.len());
@@ -62,6 +68,9 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
             MeasurementName::Name(name) => name.clone().into_bytes(),
             _ => batch.series.name.clone(),
         };
+        if let Some(filter) = &mut filter {
+            Box::pin(filter.apply(&mut batch, &measurement, source, context)).await?;
+        }
         let tags: Vec<(Vec<u8>, Vec<u8>)> = plan
             .dimensions
             .iter()
@@ -104,6 +113,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
 #[cfg(test)]
 mod tests {
     use futures_lite::future::block_on;
+    use tidemark_engine::model::TimeRange;
     use tidemark_influxql::Statement;
 
     use super::*;
@@ -129,10 +139,23 @@ mod tests {
                 let fields: Vec<String> = fields
                     .filter_map(|(name, column)| Some(format!("{}={:?}", text(name), column.get(row)?)))
                     .collect();
-                self.0.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
+                if !fields.is_empty() {
+                    self.0.push(format!("{}{tags} {} {time}", text(rows.measurement), fields.join(",")));
+                }
             }
             Ok(())
         }
+    }
+
+    fn written(source: &MemorySource, query: &str, kept: Option<&KeptWindows>) -> String {
+        let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
+            panic!("not a SELECT: {query}");
+        };
+        let context = StatementContext { query: QueryContext::new(Limits::default()), now: 100 };
+        let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
+        block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink))
+            .expect("SELECT INTO failed");
+        writer.0.join("|").replace("Float(", "").replace(".0)", "")
     }
 
     /// Recorded from influxd 1.6.7.
@@ -156,15 +179,32 @@ mod tests {
                 "k,dc=x,host=a bottom=1 10|k,dc=y,host=a bottom=7 20",
             ),
         ] {
-            let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
-                panic!("not a SELECT: {query}");
-            };
-            let context = StatementContext { query: QueryContext::new(Limits::default()), now: 100 };
-            let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
-            block_on(select_into(&source, &select, &context, &mut writer, &mut sink))
-                .expect("SELECT INTO failed");
-            let actual = writer.0.join("|").replace("Float(", "").replace(".0)", "");
-            assert_eq!(actual, expected, "{query}");
+            assert_eq!(written(&source, query, None), expected, "{query}");
+        }
+    }
+
+    #[test]
+    fn kept_windows_get_only_the_results_that_they_lack() {
+        let mut source = MemorySource::default();
+        source.create_database("db");
+        write(&mut source, "db", "", 1, "m,host=a v=1 1\nm,host=b v=2 2\nm,host=a v=3 11\nm,host=a v=4 21");
+        write(&mut source, "db", "", 1, "k,host=a sum=9 0\nk,host=a sum=9 20\nk,host=c top=9 5");
+        for (fields, tags, expected, filled) in [
+            ("sum(v)", ", *", "k,host=a sum=3 10|k,host=a sum=4 20|k,host=b sum=2 0", &[10][..]),
+            ("sum(v)", "", "k sum=3 0|k sum=3 10|k sum=4 20", &[0, 10]),
+            (
+                "sum(v), max(v)",
+                ", host SLIMIT 1",
+                "k,host=a max=1 0|k,host=a sum=3,max=3 10|k,host=a sum=4,max=4 20",
+                &[10],
+            ),
+            ("top(v, host, 1)", "", "k,host=a top=3 11|k,host=a top=4 21", &[10]),
+        ] {
+            let kept = KeptWindows::new(vec![TimeRange::new(0, 20)]);
+            let query =
+                format!("{fields} INTO k FROM m WHERE time >= 0 AND time < 30 GROUP BY time(10ns){tags}");
+            assert_eq!(written(&source, &query, Some(&kept)), expected, "{query}");
+            assert_eq!(kept.filled(), filled, "{query}");
         }
     }
 }
