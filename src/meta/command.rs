@@ -7,7 +7,7 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege,
+    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Rewind,
     SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
@@ -274,6 +274,10 @@ pub enum Command {
         name: String,
     },
     /// Records the progress of continuous queries, ignoring those that no longer exist.
+    RecordRewoundQueryProgress {
+        runs: Vec<(RunProgress, Option<Rewind>)>,
+    },
+    /// Like `RecordRewoundQueryProgress`, for queries without a [`Rewind`].
     RecordContinuousQueryProgress {
         runs: Vec<RunProgress>,
     },

@@ -148,6 +148,28 @@ pub struct ContinuousQueryRun {
     pub replica_ranges: Vec<(TimeRange, Version)>,
     /// Error of the last run; empty if it succeeded.
     pub error: String,
+    pub rewind: Option<Rewind>,
+}
+
+/// The state of a continuous query whose schedule has gone back with the clock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rewind {
+    /// The last run before the step. The windows that were closed by then keep their results.
+    pub last_run: i64,
+    /// The exceptions, whose results may be replaced.
+    pub released: Vec<TimeRange>,
+}
+
+impl Rewind {
+    /// The feature level from which it can be recorded.
+    pub const LEVEL: u32 = 5;
+}
+
+impl ContinuousQueryRun {
+    /// Converts the run for a format without [`Rewind`]. Its reader sees the clock go back again.
+    pub fn undo_rewind(&mut self) {
+        self.last_run = self.rewind.take().map_or(self.last_run, |it| it.last_run.max(self.last_run));
+    }
 }
 
 /// A delete or drop. It may have removed any matching point with a lower version.

@@ -47,8 +47,8 @@ pub use container_id::ContainerId;
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
     MemberInfo, NodeInfo, OPERATIONS_LEVEL, OwnerState, PendingDelete, Privilege, Removal,
-    RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner, SubscriptionInfo,
-    SubscriptionMode, UserInfo,
+    RetentionPolicyInfo, Rewind, SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner,
+    SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
 pub use groups::ShardGroups;

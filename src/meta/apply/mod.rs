@@ -201,6 +201,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             let id = database.id;
             meta.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
         }
+        Command::RecordRewoundQueryProgress { runs } => {
+            let runs = runs.iter().cloned().map(|(run, rewind)| ContinuousQueryRun { rewind, ..run.0 });
+            record_continuous_query_runs(meta, Vec::from_iter(runs).iter())
+        }
         Command::RecordContinuousQueryProgress { runs } => {
             record_continuous_query_runs(meta, runs.iter().map(|progress| &progress.0))
         }

@@ -171,6 +171,7 @@ fn dropping_a_continuous_query_removes_its_progress() {
         recompute: Vec::new(),
         replica_ranges: Vec::new(),
         error: String::new(),
+        rewind: None,
     };
     let create_query = Command::CreateContinuousQuery {
         database: "db".to_owned(),

@@ -8,7 +8,7 @@ use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange,
 use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::command::{DropTarget, RunProgress};
-use crate::data::{ClusterMeta, ContinuousQueryRun, Removal};
+use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, Rewind};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 use crate::topology::Topology;
@@ -39,11 +39,15 @@ struct Tail {
     write_limits: Vec<(RetentionPolicyId, WriteLimits)>,
     unconfirmed_types: Vec<(NodeId, ShardGroupId)>,
     last_type_resets: Vec<(NodeId, u64)>,
+    /// The `rewind` of each continuous query run, in order.
+    rewinds: Vec<Option<Rewind>>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_types = !self.unconfirmed_types.is_empty() || !self.last_type_resets.is_empty();
+        let has_rewinds = self.rewinds.iter().any(Option::is_some);
+        let has_types =
+            !self.unconfirmed_types.is_empty() || !self.last_type_resets.is_empty() || has_rewinds;
         let has_limits = !self.write_limits.is_empty() || has_types;
         let has_recoveries = !self.recoveries.is_empty() || has_limits;
         let has_topology = self.topology != Topology::default() || has_recoveries;
@@ -63,6 +67,9 @@ impl BinaryCodec for Tail {
             self.unconfirmed_types.put(out);
             self.last_type_resets.put(out);
         }
+        if has_rewinds {
+            self.rewinds.put(out);
+        }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
@@ -73,6 +80,7 @@ impl BinaryCodec for Tail {
             write_limits: take_if_present(bytes)?,
             unconfirmed_types: take_if_present(bytes)?,
             last_type_resets: take_if_present(bytes)?,
+            rewinds: take_if_present(bytes)?,
         })
     }
 }
@@ -93,6 +101,7 @@ binary_struct!(Additions {
     tail
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
+binary_struct!(Rewind { last_run, released });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });
@@ -160,6 +169,7 @@ impl Additions {
                 write_limits: write_limits(meta),
                 unconfirmed_types: meta.unconfirmed_types.iter().copied().collect(),
                 last_type_resets: meta.last_type_resets.clone().into_iter().collect(),
+                rewinds: meta.continuous_query_runs.iter().map(|run| run.rewind.clone()).collect(),
             },
         }
     }
@@ -175,6 +185,9 @@ impl Additions {
         }
         for (run, ranges) in meta.continuous_query_runs.iter_mut().zip(self.replica_ranges) {
             run.replica_ranges = ranges;
+        }
+        for (run, rewind) in meta.continuous_query_runs.iter_mut().zip(self.tail.rewinds) {
+            run.rewind = rewind;
         }
         let queries = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).continuous_queries);
         for (query, created_at) in queries.zip(self.tail.creation_times) {

@@ -44,6 +44,7 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     let (mut meta, mut out) = (meta.clone(), vec![FORMAT_WITHOUT_ADDITIONS]);
     for run in &mut meta.continuous_query_runs {
         run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
+        run.undo_rewind();
     }
     // This format has no creation times, so a query that has not run gets its starting point as progress.
     let runs = &mut meta.continuous_query_runs;
@@ -57,6 +58,7 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
                 recompute: Vec::new(),
                 replica_ranges: Vec::new(),
                 error: String::new(),
+                rewind: None,
             })
         });
         runs.extend(starts.filter(|run| !recorded.contains(&(run.database, run.name.clone()))));
@@ -121,7 +123,7 @@ binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
 format_3_struct!(ContinuousQueryInfo { name, query; created_at });
-format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges });
+format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges, rewind });
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
@@ -313,6 +315,7 @@ binary_command! {
     77 => Rename { plan },
     78 => StartNamedDelete { version, coordinator, target, name },
     79 => ConfirmTypes { node, groups },
+    80 => RecordRewoundQueryProgress { runs },
 }
 
 #[cfg(test)]
@@ -380,6 +383,7 @@ pub(super) mod tests {
                     recompute: vec![TimeRange::new(-10, 0), TimeRange::new(20, 30)],
                     replica_ranges: Vec::new(),
                     error: string("database not found: x"),
+                    rewind: None,
                 }],
             },
             Command::CreateSubscription {
@@ -444,12 +448,15 @@ pub(super) mod tests {
             recompute: Vec::new(),
             replica_ranges: vec![(TimeRange::new(0, 10), (7, 1))],
             error: String::new(),
+            rewind: None,
         };
+        let rewind = Some(crate::Rewind { last_run: 90, released: vec![TimeRange::new(60, 70)] });
         let drop = |target| Command::Drop { version: (9, 1), target };
         let (database, name, query) = ("db".to_owned(), "new".to_owned(), "SELECT".to_owned());
         let added = [
             Command::CreateContinuousQueryAt { database, name, query, now: 5 },
-            Command::RecordContinuousQueryProgress { runs: vec![RunProgress(run)] },
+            Command::RecordContinuousQueryProgress { runs: vec![RunProgress(run.clone())] },
+            Command::RecordRewoundQueryProgress { runs: vec![(RunProgress(run), rewind.clone())] },
             drop(DropTarget::Database { name: "missing".to_owned() }),
             drop(DropTarget::RetentionPolicy { database: "db".to_owned(), name: "missing".to_owned() }),
             drop(DropTarget::Shard { id: ShardId(99), now: 9 }),
@@ -463,6 +470,7 @@ pub(super) mod tests {
             apply(&mut meta, command).expect("failed to apply the command");
         }
         (meta.feature_level, meta.members[0].incarnation, meta.members[0].feature_level) = (1, 2, 3);
+        assert_eq!(meta.continuous_query_runs[0].rewind, rewind);
         assert!(meta.losses.count() == 1 && meta.live_shards().all(|(group, _)| group.last_delete == (8, 1)));
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
     }

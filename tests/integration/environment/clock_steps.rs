@@ -86,7 +86,7 @@ fn restart_does_not_hide_a_step() {
 fn wait_for_scheduled_round(node: &Node, name: &str) {
     let select = "SELECT sum(v) INTO unused FROM absent GROUP BY time(1h)";
     execute(node, &format!("CREATE CONTINUOUS QUERY {name} ON d RESAMPLE FOR 2h BEGIN {select} END"));
-    wait_until("the query has run", || node.log().contains(&format!("name={name}")));
+    wait_until("the query has run", || node.log().contains(&format!("name={name} database")));
 }
 
 #[test]
@@ -135,4 +135,81 @@ fn windows_are_computed_after_a_fast_clock_is_corrected() {
     write(&node, "d", &["m v=7"]);
     clock.set_ahead(7_200);
     node.client().query_until("d", "SELECT * FROM n", ",7]");
+}
+
+/// Sets the clock to `minutes` after the start of `hour`.
+fn set_time(clock: &Clock, hour: i64, minutes: i64) {
+    clock.set_ahead(hour * 3_600 + minutes * 60 - chrono::Utc::now().timestamp());
+}
+
+#[test]
+fn corrected_clock_computes_the_points_from_before_the_correction_or_a_restart() {
+    let clock = Clock::new();
+    clock.set_ahead(86_400);
+    let (mut node, hour) = start(&clock);
+    let select = "SELECT cumulative_sum(sum(v)) INTO n FROM m GROUP BY time(1h)";
+    execute(&node, &format!("CREATE DATABASE d; CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
+    wait_for_scheduled_round(&node, "fast");
+    write(&node, "d", &[&format!("m v=42 {hour}")]);
+    set_time(&clock, hour, 30);
+    wait_for_scheduled_round(&node, "corrected");
+    set_time(&clock, hour + 1, 30);
+    node.client().query_until("d", "SELECT * FROM n", ",42]");
+    wait_for_scheduled_round(&node, "persisted");
+    write(&node, "d", &["m v=7"]);
+    node.kill();
+    set_time(&clock, hour + 3, 30);
+    node.restart();
+    node.client().query_until("d", "SELECT * FROM n", ",7]");
+}
+
+#[test]
+fn corrected_clock_updates_an_open_window_that_has_expired_by_the_fast_one() {
+    let clock = Clock::new();
+    clock.set_ahead(YEAR_SECONDS);
+    let (node, hour) = start(&clock);
+    execute(&node, "CREATE DATABASE d WITH DURATION 7d");
+    let select = "SELECT sum(v) INTO n FROM m GROUP BY time(1h)";
+    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d RESAMPLE EVERY 10m BEGIN {select} END"));
+    set_time(&clock, hour, 1);
+    wait_for_scheduled_round(&node, "corrected");
+    for count in 1..4 {
+        write(&node, "d", &[&format!("m,id={count} v=1")]);
+        set_time(&clock, hour, count * 10 + 1);
+        node.client().query_until("d", "SELECT * FROM n", &format!(",{count}]"));
+    }
+}
+
+#[test]
+fn wrong_clock_replaces_only_results_with_new_points_and_their_whole_source() {
+    let clock = Clock::new();
+    let (mut node, hour) = start(&clock);
+    execute(&node, "CREATE DATABASE d; CREATE RETENTION POLICY raw ON d DURATION 1d REPLICATION 1");
+    let write_raw = |node: &Node, value: i64, age: i64| {
+        let line = format!("m v={value} {}", hour - age);
+        assert_eq!(node.client().write("db=d&rp=raw&precision=h", &line).status, 204);
+    };
+    for age in [100, 12, 11, 6] {
+        write(&node, "d", &[&format!("n q=100,r=100 {}", hour - age)]);
+    }
+    // The results of the last of these windows were deleted.
+    [12, 11, 6, 5].into_iter().for_each(|age| write_raw(&node, 1, age));
+    for (name, field) in [("q", "sum(v)"), ("r", "cumulative_sum(sum(v))")] {
+        let select = format!("SELECT {field} AS {name} INTO autogen.n FROM raw.m GROUP BY time(1h)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d RESAMPLE FOR 2h BEGIN {select} END"));
+    }
+    for (age, name) in [(100, "expired"), (11, "retained")] {
+        set_time(&clock, hour - age, 30);
+        wait_for_scheduled_round(&node, name);
+        write_raw(&node, 2, age);
+    }
+    write_raw(&node, 7, 6);
+    // The operator stops the server to correct the clock.
+    node.stop();
+    clock.set_ahead(0);
+    node.restart();
+    wait_for_scheduled_round(&node, "returned");
+    let results = node.client().query("d", "SELECT q, r FROM n");
+    let values = results.split("000000000,").skip(1).filter_map(|row| row.split(']').next());
+    assert_eq!(Vec::from_iter(values), ["100,100", "100,100", "2,3", "7,100"], "{results}");
 }

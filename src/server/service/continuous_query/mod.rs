@@ -27,11 +27,13 @@ mod cycles;
 mod late_reports;
 mod pass;
 mod progress;
+mod rewind;
 pub(crate) mod schedule;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -39,12 +41,13 @@ use std::time::Duration;
 use tidemark_engine::Error;
 use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, RunProgress};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
 use tidemark_query::error::QueryError;
+use tidemark_query::into::KeptWindows;
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
-use crate::cores::{Cores, counters};
+use crate::cores::{Cores, Now, counters};
 use crate::read::STALE_REPLICA_ERROR;
 use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
@@ -121,11 +124,20 @@ struct Job {
     is_due: bool,
 }
 
+/// The state of the replicas that a successful statement has read.
+enum Outcome {
+    /// `filled` has the windows that got their first results during a [`rewind`].
+    Current {
+        filled: Vec<TimeRange>,
+    },
+    Stale,
+}
+
 /// The continuous query service. A node creates a new one each time it becomes the leader.
 pub(crate) struct Service {
     pub cores: Cores,
     pub executor: Executor,
-    pub writer: std::rc::Rc<Writer<WriteBackend>>,
+    pub writer: Rc<Writer<WriteBackend>>,
     pub settings: Settings,
     progress: BTreeMap<QueryKey, Progress>,
     /// The value of `progress` when it was last persisted.
@@ -143,7 +155,7 @@ impl Service {
     pub(crate) fn new(
         cores: Cores,
         executor: Executor,
-        writer: std::rc::Rc<Writer<WriteBackend>>,
+        writer: Rc<Writer<WriteBackend>>,
         settings: Settings,
     ) -> Self {
         let meta = cores.view().current();
@@ -271,7 +283,7 @@ impl Service {
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
     fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64, request: Option<&RunRequest>) -> Vec<Job> {
-        let (mut jobs, bounds) = (Vec::new(), self.cores.now_at(now).possible);
+        let (mut jobs, Now { possible: bounds, observed }) = (Vec::new(), self.cores.now_at(now));
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
@@ -301,22 +313,22 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
-                let was_ahead = progress.is_ahead_of_clock();
-                let is_repeated = progress.repeat_run(&definition, now);
-                if progress.is_ahead_of_clock() && !was_ahead {
+                let reached = match progress.last_run {
+                    Some(last_run) => last_run.min(bounds.latest),
+                    None => observed.latest,
+                };
+                let previous_run = progress.last_run;
+                let is_set_back = progress.follow_clock(&definition, now, reached);
+                if is_set_back {
                     tracing::warn!(
                         name = %info.name,
-                        "the clock is behind the last run of a continuous query; until it catches up, only \
-                         windows that receive points are computed"
+                        "the clock is behind the last run of a continuous query; until it catches up, \
+                         results are replaced only in windows that receive points"
                     );
                 }
-                // The schedule does not go back with the clock. If the clock then returned, catching up would
-                // overwrite old results with what is left of their source data.
-                let now =
-                    progress.last_run.or(info.created_at).map_or(now, |at| at.clamp(now, bounds.latest));
                 let run = match (progress.last_run, info.created_at) {
                     (None, Some(created_at)) => Some(created_at.min(now)),
-                    (Some(_), _) if request.is_some() => None,
+                    (Some(_), _) if request.is_some() && !is_set_back => None,
                     (last_run, _) => definition.due_run(last_run, now),
                 };
                 if let Some(run) = run {
@@ -334,9 +346,10 @@ impl Service {
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
                 if let Some(RunRequest { time, .. }) = request {
                     progress.schedule(definition.range(*time, *time));
+                    progress.release([definition.range(*time, *time)]);
                     progress.pass = Pass::default();
                 }
-                let is_due = run.is_some() || is_repeated || request.is_some();
+                let is_due = run.is_some() || progress.last_run != previous_run || request.is_some();
                 jobs.push(Job { key, database: database.name.clone(), definition, is_due });
             }
         }
@@ -360,15 +373,18 @@ impl Service {
             late_ranges
                 .extend(self.late_reports.collect_from_peers(&**nodes, runtime, members, &watches).await);
         }
-        let meta = self.cores.view().current();
+        let (meta, latest) = (self.cores.view().current(), self.cores.now().possible.latest);
         for job in jobs {
             let is_redefined = self.is_redefined(job, &meta);
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
             let id = watches::watch_id(&job.key);
-            for late in late_ranges.iter().filter(|late| late.watch_id == id) {
-                progress.add_late(late, &job.definition);
+            for late in late_ranges.iter().filter(|late| [id, !id].contains(&late.watch_id)) {
+                let recomputes = late.watch_id == id;
+                if recomputes {
+                    progress.add_late(late, &job.definition);
+                }
+                progress.release_written(late, recomputes, &job.definition, &meta, latest);
             }
-            progress.add_repeated(late_ranges.iter().filter(|late| late.watch_id == !id));
             if !is_redefined {
                 progress.remove_deleted(&job.definition, &meta);
             }
@@ -393,8 +409,11 @@ impl Service {
             // A retry needs the windows before `part` if they are its warm-up.
             let to_retry = if job.definition.warm_up_start(part.start) < part.start { range } else { part };
             match result {
-                Ok(true) => progress.remove_computed(part),
-                Ok(false) => {
+                Ok(Outcome::Current { filled }) => {
+                    progress.remove_computed(part);
+                    progress.release(filled);
+                }
+                Ok(Outcome::Stale) => {
                     progress.scheduled_ranges.remove(part);
                     progress.pass.record_stale_read(to_retry, now);
                     tracing::info!(
@@ -423,8 +442,7 @@ impl Service {
         }
     }
 
-    /// Computes `part`, the newest windows of `range`. Returns whether every replica was current, or `None`
-    /// if a delete has canceled a window.
+    /// Computes `part`, the newest windows of `range`. Returns `None` if a delete has canceled a window.
     ///
     /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
     /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
@@ -434,22 +452,25 @@ impl Service {
         range: TimeRange,
         part: TimeRange,
         now: i64,
-    ) -> Option<Result<bool, QueryError>> {
+    ) -> Option<Result<Outcome, QueryError>> {
         let statements = async {
             // Overlap consecutive statements, because a function such as `moving_average` produces no result
             // for the first windows of a statement (its warm-up).
             let start = job.definition.warm_up_start(part.start).max(range.start);
             match self.execute(job, TimeRange::new(start, part.end), now, true).await {
                 Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
-                result => return result.map(|()| true),
+                result => return result.map(|filled| Outcome::Current { filled }),
             }
             let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
             for windows in
                 scheduled.map(|windows| windows.intersect(&part)).filter(|windows| !windows.is_empty())
             {
-                self.execute(job, windows, now, false).await?;
+                // A stale replica may also lack the results that must be kept.
+                if self.progress[&job.key].kept_ranges(&job.definition, windows).is_empty() {
+                    self.execute(job, windows, now, false).await?;
+                }
             }
-            Ok(false)
+            Ok(Outcome::Stale)
         };
         futures_lite::future::or(self.until_overtaken(job, part), async { Some(statements.await) }).await
     }
@@ -505,18 +526,20 @@ impl Service {
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
 
-    /// Runs the query's `SELECT INTO` over `range`.
+    /// Runs the query's `SELECT INTO` over `range`. Returns the kept windows that had no result.
     async fn execute(
         &self,
         job: &Job,
         range: TimeRange,
         now: i64,
         needs_current_replicas: bool,
-    ) -> Result<(), QueryError> {
+    ) -> Result<Vec<TimeRange>, QueryError> {
+        let kept = self.progress[&job.key].kept_ranges(&job.definition, range);
         let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),
             needs_current_replicas,
+            kept_windows: (!kept.is_empty()).then(|| Arc::new(KeptWindows::new(kept))),
             ..RequestContext::default()
         };
         let statement = context.resolve(statement);
@@ -540,7 +563,8 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
-        Ok(())
+        let filled = context.kept_windows.iter().flat_map(|kept| kept.filled());
+        Ok(filled.map(|start| job.definition.widen(TimeRange::new(start, start + 1))).collect())
     }
 
     /// Writes a `cq_query` point if `query-stats-enabled` is set.
@@ -587,17 +611,20 @@ impl Service {
 
     /// Persists the progress that has changed (step 4). Returns false on failure; the next round retries.
     async fn persist_progress(&mut self) -> bool {
-        let current: BTreeMap<_, _> =
+        let mut current: BTreeMap<_, _> =
             self.progress.iter().map(|(key, progress)| (key.clone(), progress.to_run(key))).collect();
-        // Dropping a query removes its record, even if it is created again at once.
         let meta = self.cores.view().current();
+        if meta.feature_level < Rewind::LEVEL {
+            current.values_mut().for_each(ContinuousQueryRun::undo_rewind);
+        }
+        // Dropping a query removes its record, even if it is created again at once.
         let recorded: BTreeSet<_> =
             meta.continuous_query_runs.iter().map(|run| (run.database, &run.name)).collect();
         self.persisted_runs.retain(|(database, name), _| recorded.contains(&(*database, name)));
         let changed = current.iter().filter(|(key, run)| self.persisted_runs.get(*key) != Some(run));
         let runs: Vec<_> = changed.map(|(_, run)| RunProgress(run.clone())).collect();
         if !runs.is_empty()
-            && let Err(error) = self.cores.propose(Command::RecordContinuousQueryProgress { runs }).await
+            && let Err(error) = self.cores.propose(record_command(runs)).await
         {
             tracing::warn!(%error, "failed to persist continuous query progress");
             return false;
@@ -605,6 +632,17 @@ impl Service {
         self.persisted_runs = current;
         true
     }
+}
+
+fn record_command(runs: Vec<RunProgress>) -> Command {
+    if runs.iter().all(|run| run.0.rewind.is_none()) {
+        return Command::RecordContinuousQueryProgress { runs };
+    }
+    let runs = runs.into_iter().map(|mut run| {
+        let rewind = run.0.rewind.take();
+        (run, rewind)
+    });
+    Command::RecordRewoundQueryProgress { runs: runs.collect() }
 }
 
 /// Returns whether a statement over fewer windows may succeed.

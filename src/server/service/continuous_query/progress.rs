@@ -8,7 +8,7 @@
 //! how the row was delivered, nor on what its replica knew, nor on which node is the leader.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal};
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal, Rewind};
 
 use super::QueryKey;
 use super::pass::Pass;
@@ -25,12 +25,8 @@ const NEVER: i64 = i64::MIN;
 pub(super) struct Progress {
     /// The scheduled time of the most recent run, in nanoseconds.
     pub last_run: Option<i64>,
-    /// The last scheduled time by the clock of the previous round. Not persisted.
-    clock_run: Option<i64>,
-    /// The windows of the run that is due again in this round. Not persisted.
-    repeated_range: Option<TimeRange>,
-    /// Where points have arrived since the clock was set back, if late points are ignored. Not persisted.
-    written_ranges: TimeRangeSet,
+    /// See [`super::rewind`].
+    pub rewind: Option<Rewind>,
     /// The windows that are due, received a late write or failed earlier.
     pub pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
@@ -52,6 +48,7 @@ impl Progress {
             pending_ranges: TimeRangeSet::new(&run.recompute),
             replica_ranges: VersionedRanges::restore(&run.replica_ranges),
             error: run.error.clone(),
+            rewind: run.rewind.clone(),
             ..Self::default()
         }
     }
@@ -65,6 +62,7 @@ impl Progress {
             recompute: self.pending_ranges.as_slice().to_vec(),
             replica_ranges: self.replica_ranges.as_slice().to_vec(),
             error: self.error.clone(),
+            rewind: self.rewind.clone(),
         }
     }
 
@@ -94,32 +92,6 @@ impl Progress {
     pub(super) fn schedule(&mut self, range: TimeRange) {
         self.pending_ranges.add(range);
         self.scheduled_ranges.add(range);
-    }
-
-    /// Returns whether a run is due again because the clock was set back. It must be called in every round,
-    /// before `last_run` advances.
-    pub(super) fn repeat_run(&mut self, definition: &Definition, now: i64) -> bool {
-        let run = definition.last_run(now);
-        let is_due = self.clock_run.replace(run).is_some_and(|previous| previous < run);
-        self.repeated_range = (is_due && self.last_run >= Some(run)).then(|| definition.range(run, now));
-        self.repeated_range.is_some()
-    }
-
-    /// Returns whether the clock has been set back before the last run.
-    pub(super) fn is_ahead_of_clock(&self) -> bool {
-        self.repeated_range.is_some() || self.clock_run.is_some_and(|run| self.last_run > Some(run))
-    }
-
-    /// Adds the windows of a repeated run if they have received points. Otherwise the clock may be wrong, and
-    /// the run would overwrite old results with what is left of their source data.
-    pub(super) fn add_repeated<'a>(&mut self, reports: impl Iterator<Item = &'a LatePointRanges>) {
-        reports.flat_map(|late| &late.ranges).for_each(|range| self.written_ranges.add(*range));
-        if let Some(range) = self.repeated_range.take() {
-            if self.written_ranges.as_slice().iter().any(|written| written.overlaps(&range)) {
-                self.pending_ranges.add(range);
-            }
-            self.written_ranges.remove(TimeRange::new(i64::MIN, range.start));
-        }
     }
 
     /// Returns the windows that are still to compute and that the current pass has not tried.
@@ -172,14 +144,13 @@ impl Progress {
         canceled.as_slice().iter().any(|windows| windows.overlaps(&range))
     }
 
-    /// Cancels the recomputation of every window whose source data may be incomplete because of retention,
-    /// and the computation of every window whose result is too old for the target.
-    pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: Now) {
+    /// Removes every window whose source data may be incomplete at `now` because of retention.
+    pub(super) fn remove_incomplete(&mut self, definition: &Definition, meta: &ClusterMeta, now: i64) {
         for source in definition.sources() {
             let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
                 continue;
             };
-            let cutoff = policy.retention_cutoff(now.possible.earliest);
+            let cutoff = policy.retention_cutoff(now);
             if cutoff > i64::MIN {
                 let end = definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end;
                 self.remove(TimeRange::new(i64::MIN, end));
@@ -192,6 +163,12 @@ impl Progress {
                 self.remove(definition.windows_reading(group.range()));
             }
         }
+    }
+
+    /// Cancels the recomputation of every window whose source data may be incomplete, and the computation of
+    /// every window whose result is too old for the target.
+    pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: Now) {
+        self.remove_incomplete(definition, meta, now.possible.earliest);
         self.scheduled_ranges.as_slice().iter().for_each(|range| self.pending_ranges.add(*range));
         let target = definition.target();
         let policy =

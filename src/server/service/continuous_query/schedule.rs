@@ -123,7 +123,7 @@ impl Definition {
     }
 
     /// Returns the time of the scheduled run that follows `last_run`.
-    fn run_after(&self, last_run: i64) -> i64 {
+    pub(super) fn run_after(&self, last_run: i64) -> i64 {
         self.run_schedule.bounds(last_run).1
     }
 

@@ -8,7 +8,7 @@ use super::{QueryKey, cycles};
 use crate::cores::LatePointsWatch;
 
 /// Returns the watches of `queries`. `meta` must be the metadata that their definitions came from. A query
-/// that ignores late points is watched only while the clock is set back, under the complement of its id.
+/// that ignores late points is watched only during a rewind, under the complement of its id.
 pub(super) fn of_queries<'a>(
     meta: &ClusterMeta,
     queries: impl Iterator<Item = (&'a QueryKey, &'a Definition, &'a Progress)>,
@@ -19,7 +19,8 @@ pub(super) fn of_queries<'a>(
     let mut watches = Vec::new();
     for (key, definition, progress) in queries {
         let recomputes = definition.recomputes_late_points() && in_cycle.next() == Some(false);
-        let Some(last_run) = progress.last_run.filter(|_| recomputes || progress.is_ahead_of_clock()) else {
+        let Some(last_run) = progress.furthest_run().filter(|_| recomputes || progress.rewind.is_some())
+        else {
             continue;
         };
         watches.extend(definition.sources().into_iter().map(|source| LatePointsWatch {

@@ -227,6 +227,7 @@ impl<'a> Applier<'a> {
             recompute: entry.recompute.clone(),
             replica_ranges: Vec::new(),
             error: String::new(),
+            rewind: None,
         };
         let description = describe_query(database, query);
         let is_present = move |meta: &ClusterMeta| has_progress(meta, database, query);
