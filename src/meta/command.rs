@@ -312,6 +312,12 @@ pub enum Command {
         target: DeleteTarget,
         name: ContainerName,
     },
+    /// Adds a delete to the removals of a standalone node, which `StartNamedDelete` does only in a cluster.
+    RecordDelete {
+        version: Version,
+        target: DeleteTarget,
+        retention_policy: Option<String>,
+    },
     /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
     /// `last_delete`.
     LegacyStartDelete {

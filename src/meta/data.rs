@@ -154,9 +154,11 @@ pub struct ContinuousQueryRun {
 /// The state of a continuous query whose schedule has gone back with the clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewind {
-    /// The last run before the step. The windows that were closed by then keep their results.
+    /// The last run before the step.
     pub last_run: i64,
-    /// The exceptions, whose results may be replaced.
+    /// Source data before this time may have expired without a trace.
+    pub expired_before: i64,
+    /// The windows whose results may be replaced even if they have lost points.
     pub released: Vec<TimeRange>,
 }
 

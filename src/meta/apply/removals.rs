@@ -3,7 +3,7 @@
 //! Replicas may receive a row long after it was written, or more than once. The leader uses this history to
 //! keep such a row from recomputing a window that has lost points since. The history covers every database,
 //! because a query that is created later may replace one that wrote results. A standalone node records
-//! nothing.
+//! only the deletes in databases that a query uses, for when its clock goes back.
 
 use std::sync::Arc;
 
@@ -40,6 +40,10 @@ impl Removal {
 /// Returns the points that `command` removes if it succeeds.
 pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> {
     match command {
+        Command::RecordDelete { version, target, retention_policy } => {
+            let (removal, retention_policy) = (of_delete(meta, *version, target), retention_policy.clone());
+            Vec::from_iter(removal.map(|removal| Removal { retention_policy, last_shard: None, ..removal }))
+        }
         _ if meta.nodes.len() < 2 => Vec::new(),
         Command::StartDelete { version, target, .. } => Vec::from_iter(of_delete(meta, *version, target)),
         Command::StartNamedDelete { version, target, name, .. } => {

@@ -101,7 +101,7 @@ binary_struct!(Additions {
     tail
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
-binary_struct!(Rewind { last_run, released });
+binary_struct!(Rewind { last_run, expired_before, released });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });

@@ -316,6 +316,7 @@ binary_command! {
     78 => StartNamedDelete { version, coordinator, target, name },
     79 => ConfirmTypes { node, groups },
     80 => RecordRewoundQueryProgress { runs },
+    81 => RecordDelete { version, target, retention_policy },
 }
 
 #[cfg(test)]
@@ -450,7 +451,8 @@ pub(super) mod tests {
             error: String::new(),
             rewind: None,
         };
-        let rewind = Some(crate::Rewind { last_run: 90, released: vec![TimeRange::new(60, 70)] });
+        let rewind =
+            Some(crate::Rewind { last_run: 90, expired_before: 7, released: vec![TimeRange::new(60, 70)] });
         let drop = |target| Command::Drop { version: (9, 1), target };
         let (database, name, query) = ("db".to_owned(), "new".to_owned(), "SELECT".to_owned());
         let added = [

@@ -41,6 +41,10 @@ impl KeptWindows {
         self.visited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub fn has_kept_results(&self) -> bool {
+        self.visited().values().any(|has_kept| *has_kept)
+    }
+
     /// Returns the start of each window in which the statement added results and found none to keep.
     pub fn filled(&self) -> Vec<i64> {
         self.visited().iter().filter(|(_, has_kept)| !**has_kept).map(|(start, _)| *start).collect()

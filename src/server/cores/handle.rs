@@ -35,7 +35,7 @@ use super::placement;
 use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
-use super::time_bounds::{ERROR_MAX_NS, Now, TimeBounds};
+use super::time_bounds::{Now, TimeBounds};
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.
@@ -328,7 +328,7 @@ impl Cores {
         let current = |origin: TimeBounds| origin.after(runtime.monotonic_ns());
         let possible =
             origin.map_or_else(|| TimeBounds::exactly(runtime.steady_ns()), current).including(wall_ns);
-        if possible.width_ns() <= ERROR_MAX_NS {
+        if possible.is_certain() {
             return Now { possible, observed: TimeBounds::exactly(wall_ns) };
         }
         let distance = |time: TimeBounds| time.correct(wall_ns).abs_diff(wall_ns);

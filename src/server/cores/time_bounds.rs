@@ -8,7 +8,7 @@
 use tidemark_meta::RetentionPolicyInfo;
 
 /// Exceeds the delay with which the clocks of other nodes are read.
-pub(super) const ERROR_MAX_NS: u64 = 10_000_000_000;
+const ERROR_MAX_NS: u64 = 10_000_000_000;
 
 /// Inclusive bounds in nanoseconds. Data is too old only if it is so at `earliest`, and too new only if it is
 /// so at `latest`.
@@ -35,6 +35,11 @@ impl TimeBounds {
 
     pub(crate) fn width_ns(self) -> u64 {
         self.latest.abs_diff(self.earliest)
+    }
+
+    /// Returns whether the clocks agree.
+    pub(crate) fn is_certain(self) -> bool {
+        self.width_ns() <= ERROR_MAX_NS
     }
 
     pub(super) fn after(self, elapsed_ns: u64) -> Self {

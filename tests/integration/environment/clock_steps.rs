@@ -213,3 +213,29 @@ fn wrong_clock_replaces_only_results_with_new_points_and_their_whole_source() {
     let values = results.split("000000000,").skip(1).filter_map(|row| row.split(']').next());
     assert_eq!(Vec::from_iter(values), ["100,100", "100,100", "2,3", "7,100"], "{results}");
 }
+
+#[test]
+fn step_back_recomputes_the_windows_that_have_lost_no_points() {
+    let clock = Clock::new();
+    let (mut node, hour) = start(&clock);
+    set_time(&clock, hour, 30);
+    execute(&node, "CREATE DATABASE d");
+    for name in ["whole", "cut"] {
+        let select = format!("SELECT cumulative_sum(sum(v)) AS {name} INTO n FROM {name} GROUP BY time(1h)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY q_{name} ON d BEGIN {select} END"));
+        write(&node, "d", &[&format!("{name},id=a v=1"), &format!("{name},id=b v=10")]);
+    }
+    set_time(&clock, hour + 10, 30);
+    node.client().query_until("d", "SELECT whole, cut FROM n", ",11,11]");
+    write(&node, "d", &[&format!("whole,id=c v=100 {hour}")]);
+    execute(&node, "DELETE FROM cut WHERE id = 'b'");
+    node.stop();
+    std::fs::remove_file(node.data_root().join("data/clock")).expect("failed to accept the time");
+    node.restart();
+    for (minutes, name) in [(40, "back"), (70, "ended")] {
+        set_time(&clock, hour, minutes);
+        wait_for_scheduled_round(&node, name);
+    }
+    node.client().query_until("d", "SELECT whole, cut FROM n", ",111,11]");
+    assert!(node.log().contains("kept results"));
+}

@@ -313,18 +313,13 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.clone(), definition.clone()));
                 }
-                let reached = match progress.last_run {
-                    Some(last_run) => last_run.min(bounds.latest),
-                    None => observed.latest,
-                };
                 let previous_run = progress.last_run;
-                let is_set_back = progress.follow_clock(&definition, now, reached);
-                if is_set_back {
-                    tracing::warn!(
-                        name = %info.name,
-                        "the clock is behind the last run of a continuous query; until it catches up, \
-                         results are replaced only in windows that receive points"
-                    );
+                let reached = previous_run.unwrap_or_else(|| definition.last_run(observed.latest));
+                // If the clocks agree, the step has only undone an earlier one.
+                let is_set_back = reached > now && !bounds.is_certain();
+                match is_set_back {
+                    true => progress.begin_rewind(reached, &definition, meta),
+                    false => progress.advance_rewind(now, &definition),
                 }
                 let run = match (progress.last_run, info.created_at) {
                     (None, Some(created_at)) => Some(created_at.min(now)),
@@ -373,7 +368,7 @@ impl Service {
             late_ranges
                 .extend(self.late_reports.collect_from_peers(&**nodes, runtime, members, &watches).await);
         }
-        let (meta, latest) = (self.cores.view().current(), self.cores.now().possible.latest);
+        let meta = self.cores.view().current();
         for job in jobs {
             let is_redefined = self.is_redefined(job, &meta);
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
@@ -383,7 +378,7 @@ impl Service {
                 if recomputes {
                     progress.add_late(late, &job.definition);
                 }
-                progress.release_written(late, recomputes, &job.definition, &meta, latest);
+                progress.release_written(late, recomputes, &job.definition, &meta);
             }
             if !is_redefined {
                 progress.remove_deleted(&job.definition, &meta);
@@ -466,7 +461,7 @@ impl Service {
                 scheduled.map(|windows| windows.intersect(&part)).filter(|windows| !windows.is_empty())
             {
                 // A stale replica may also lack the results that must be kept.
-                if self.progress[&job.key].kept_ranges(&job.definition, windows).is_empty() {
+                if self.kept_ranges(job, windows).is_empty() {
                     self.execute(job, windows, now, false).await?;
                 }
             }
@@ -526,6 +521,10 @@ impl Service {
         progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
 
+    fn kept_ranges(&self, job: &Job, range: TimeRange) -> Vec<TimeRange> {
+        self.progress[&job.key].kept_ranges(range, &job.definition, &self.cores.view().current())
+    }
+
     /// Runs the query's `SELECT INTO` over `range`. Returns the kept windows that had no result.
     async fn execute(
         &self,
@@ -534,7 +533,7 @@ impl Service {
         now: i64,
         needs_current_replicas: bool,
     ) -> Result<Vec<TimeRange>, QueryError> {
-        let kept = self.progress[&job.key].kept_ranges(&job.definition, range);
+        let kept = self.kept_ranges(job, range);
         let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),
@@ -563,6 +562,16 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
+        if context.kept_windows.as_ref().is_some_and(|kept| kept.has_kept_results()) {
+            tracing::warn!(
+                name = %job.key.1,
+                database = %job.database,
+                start = range.start,
+                end = range.end,
+                "continuous query kept results from before the clock went back, because their windows may \
+                 have lost points; SELECT INTO replaces them"
+            );
+        }
         let filled = context.kept_windows.iter().flat_map(|kept| kept.filled());
         Ok(filled.map(|start| job.definition.widen(TimeRange::new(start, start + 1))).collect())
     }

@@ -8,7 +8,7 @@
 //! how the row was delivered, nor on what its replica knew, nor on which node is the leader.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal, Rewind};
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
 
 use super::QueryKey;
 use super::pass::Pass;
@@ -34,7 +34,7 @@ pub(super) struct Progress {
     /// Not persisted.
     pub scheduled_ranges: TimeRangeSet,
     /// The windows to recompute because a replica stored a late row, with the row's version.
-    replica_ranges: VersionedRanges,
+    pub replica_ranges: VersionedRanges,
     /// The error of the last statement that failed, or empty if all windows have been computed since.
     pub error: String,
     pub pass: Pass,
@@ -109,7 +109,7 @@ impl Progress {
         }
     }
 
-    fn remove(&mut self, range: TimeRange) {
+    pub(super) fn remove(&mut self, range: TimeRange) {
         self.pending_ranges.remove(range);
         self.replica_ranges.remove(range, |_| true);
     }
@@ -144,13 +144,18 @@ impl Progress {
         canceled.as_slice().iter().any(|windows| windows.overlaps(&range))
     }
 
-    /// Removes every window whose source data may be incomplete at `now` because of retention.
-    pub(super) fn remove_incomplete(&mut self, definition: &Definition, meta: &ClusterMeta, now: i64) {
+    /// Removes every window whose source data begins before its policy's cutoff, or was in a deleted group.
+    pub(super) fn remove_incomplete(
+        &mut self,
+        definition: &Definition,
+        meta: &ClusterMeta,
+        cutoff_of: impl Fn(&RetentionPolicyInfo) -> i64,
+    ) {
         for source in definition.sources() {
             let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
                 continue;
             };
-            let cutoff = policy.retention_cutoff(now);
+            let cutoff = cutoff_of(policy);
             if cutoff > i64::MIN {
                 let end = definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end;
                 self.remove(TimeRange::new(i64::MIN, end));
@@ -168,7 +173,7 @@ impl Progress {
     /// Cancels the recomputation of every window whose source data may be incomplete, and the computation of
     /// every window whose result is too old for the target.
     pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: Now) {
-        self.remove_incomplete(definition, meta, now.possible.earliest);
+        self.remove_incomplete(definition, meta, |policy| policy.retention_cutoff(now.possible.earliest));
         self.scheduled_ranges.as_slice().iter().for_each(|range| self.pending_ranges.add(*range));
         let target = definition.target();
         let policy =

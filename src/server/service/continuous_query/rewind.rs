@@ -1,11 +1,12 @@
 //! Protects a query's results after the clock has gone back before its last run.
 //!
 //! Either a fast clock was corrected, and the coming windows need results, or the clock is now wrong, and
-//! they have results that may have outlived their source data. The schedule follows the clock in both cases,
-//! but in the windows that were already closed, a statement only adds the results that the target lacks.
+//! they have results that may have outlived their source data. The schedule follows the clock in both cases.
+//! A window is *kept* if it may have lost points: to a delete, to retention, or before the query existed. In
+//! a kept window, a statement only adds the results that the target lacks.
 //!
-//! A window is *released* from this rule if it had no result, or if it receives points and none of its source
-//! data may have expired. The [`Rewind`] is persisted, and lasts until the schedule is back where it was.
+//! A window is *released* from this rule if it had no result, or if a late point would recompute it. The
+//! [`Rewind`] is persisted, and lasts until the schedule is back where it was.
 
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Rewind};
@@ -16,7 +17,7 @@ use crate::cores::LatePointRanges;
 use crate::write::late_points::TimeRangeSet;
 
 /// Runs that are overdue by up to this time may have been delayed, for example by an election. The clock has
-/// jumped over any others.
+/// jumped over any others, or the server was down.
 const DELAY_MAX_NS: i64 = 600_000_000_000;
 
 impl Progress {
@@ -25,41 +26,58 @@ impl Progress {
         self.last_run.max(self.rewind.as_ref().map(|rewind| rewind.last_run))
     }
 
-    /// Begins or ends a rewind. `reached` is the time that the schedule has reached, or the latest time that
-    /// it can be now if that is earlier. Returns whether the clock has gone back.
-    pub(super) fn follow_clock(&mut self, definition: &Definition, now: i64, reached: i64) -> bool {
-        let reached = definition.last_run(reached);
-        if reached > now {
-            let mut released = self.all_ranges();
-            self.kept_ranges(definition, TimeRange::ALL).into_iter().for_each(|kept| released.remove(kept));
-            let last_run = self.rewind.as_ref().map_or(reached, |rewind| rewind.last_run.max(reached));
-            self.rewind = Some(Rewind { last_run, released: released.as_slice().to_vec() });
-            return true;
+    /// Records that the clock has gone back from `last_run`. Windows that are already due stay so.
+    pub(super) fn begin_rewind(&mut self, last_run: i64, definition: &Definition, meta: &ClusterMeta) {
+        let mut released = self.all_ranges();
+        for range in self.all_ranges().as_slice() {
+            self.kept_ranges(*range, definition, meta).into_iter().for_each(|kept| released.remove(kept));
         }
-        let (Some(rewind), Some(last_run)) = (self.rewind.clone(), self.last_run) else { return false };
-        let closed = definition.closed_before(rewind.last_run);
+        let expired_before = expired_before(last_run, definition, meta);
+        let rewind = self.rewind.get_or_insert(Rewind { last_run, expired_before, released: Vec::new() });
+        rewind.last_run = rewind.last_run.max(last_run);
+        rewind.expired_before = rewind.expired_before.max(expired_before);
+        rewind.released = released.as_slice().to_vec();
+    }
+
+    /// Schedules the runs that are due again, or ends the rewind. Of the windows that the clock has jumped
+    /// over, only those with new points are due.
+    pub(super) fn advance_rewind(&mut self, now: i64, definition: &Definition) {
+        let (Some(rewind), Some(last_run)) = (self.rewind.clone(), self.last_run) else { return };
+        let (run, reached) = (definition.run_after(last_run), definition.last_run(now).min(rewind.last_run));
+        let closed = definition.closed_before(reached);
         if last_run >= rewind.last_run {
             let is_done = self.all_ranges().as_slice().first().is_none_or(|range| range.start >= closed);
             self.rewind.take_if(|_| is_done);
-        } else if now >= rewind.last_run {
-            // The clock has returned. Of the windows that it jumped over, only those with new points are due.
-            let run = definition.run_after(last_run);
-            let due = definition.range(run, rewind.last_run.min(run.saturating_add(DELAY_MAX_NS)));
+        } else if run <= reached {
+            let due = definition.range(run, reached.min(run.saturating_add(DELAY_MAX_NS)));
             self.schedule(due);
-            for released in rewind.released {
-                self.pending_ranges.add(released.intersect(&TimeRange::new(due.start, closed)));
+            for released in &rewind.released {
+                let jumped = released.intersect(&TimeRange::new(due.end, closed));
+                if !jumped.is_empty() {
+                    self.pending_ranges
+                        .add(TimeRange::new(definition.warm_up_start(jumped.start), jumped.end));
+                }
             }
-            self.last_run = Some(rewind.last_run);
+            self.last_run = Some(reached);
         }
-        false
     }
 
-    /// Returns the windows in `range` whose results must not be replaced.
-    pub(super) fn kept_ranges(&self, definition: &Definition, range: TimeRange) -> Vec<TimeRange> {
+    /// Returns the kept windows in `range`.
+    pub(super) fn kept_ranges(
+        &self,
+        range: TimeRange,
+        definition: &Definition,
+        meta: &ClusterMeta,
+    ) -> Vec<TimeRange> {
         let Some(rewind) = &self.rewind else { return Vec::new() };
-        let closed = TimeRange::new(i64::MIN, definition.closed_before(rewind.last_run));
-        let mut kept = TimeRangeSet::new(&[closed.intersect(&range)]);
-        rewind.released.iter().for_each(|released| kept.remove(*released));
+        let closed = range.intersect(&TimeRange::new(i64::MIN, definition.closed_before(rewind.last_run)));
+        // A row with the lowest version recomputes exactly the windows that have lost no points.
+        let mut whole = Self::default();
+        whole.replica_ranges.add(closed, (0, 0));
+        whole.remove(TimeRange::new(i64::MIN, definition.first_window()));
+        whole.remove_lost(rewind, definition, meta);
+        let mut kept = TimeRangeSet::new(&[closed]);
+        whole.all_ranges().as_slice().iter().chain(&rewind.released).for_each(|range| kept.remove(*range));
         kept.as_slice().to_vec()
     }
 
@@ -72,29 +90,44 @@ impl Progress {
     }
 
     /// Releases the windows that the reported points would recompute by the old clock. For a query that
-    /// ignores late points, these are the open windows with points. `latest` is the latest possible time.
+    /// ignores late points, these are the open windows with points.
     pub(super) fn release_written(
         &mut self,
         report: &LatePointRanges,
         recomputes: bool,
         definition: &Definition,
         meta: &ClusterMeta,
-        latest: i64,
     ) {
-        let (Some(_), Some(last_run)) = (&self.rewind, self.last_run) else { return };
-        let mut written = Self::default();
+        let (Some(rewind), Some(last_run)) = (&self.rewind, self.last_run) else { return };
+        let mut written = Self { last_run: self.furthest_run(), ..Self::default() };
         if recomputes {
-            written.last_run = self.furthest_run();
             written.add_late(report, definition);
-            written.remove_deleted(definition, meta);
         } else {
             let begun = TimeRange::new(i64::MIN, definition.run_after(last_run));
             let ranges = report.ranges.iter().map(|range| range.intersect(&begun));
-            ranges
-                .filter(|range| !range.is_empty())
-                .for_each(|range| written.pending_ranges.add(definition.widen(range)));
+            for range in ranges.filter(|range| !range.is_empty()) {
+                written.pending_ranges.add(definition.widen(range));
+            }
         }
-        written.remove_incomplete(definition, meta, latest);
+        written.remove_lost(rewind, definition, meta);
         self.release(written.all_ranges().as_slice().iter().copied());
     }
+
+    /// Applies the rules for deletes and expiry without relying on either clock.
+    fn remove_lost(&mut self, rewind: &Rewind, definition: &Definition, meta: &ClusterMeta) {
+        self.remove_deleted(definition, meta);
+        self.remove_incomplete(definition, meta, |_| rewind.expired_before);
+    }
+}
+
+/// Returns the time before which source data may have been in shard groups that are now forgotten. Such a
+/// group had expired at `now`, and precedes the remembered group that was created first.
+fn expired_before(now: i64, definition: &Definition, meta: &ClusterMeta) -> i64 {
+    let sources = definition.sources().into_iter();
+    let policies = sources.filter_map(|it| meta.retention_policy(&it.database, &it.retention_policy));
+    let times = policies.map(|policy| {
+        let first = policy.shard_groups.iter().min_by_key(|group| group.id);
+        policy.retention_cutoff(now).min(first.map_or(i64::MAX, |group| group.start))
+    });
+    times.max().unwrap_or(i64::MIN)
 }

@@ -44,6 +44,7 @@ pub(crate) struct Definition {
     /// How many earlier windows a result depends on, or `None` if that is unbounded. Late points are then
     /// ignored.
     history: Option<History>,
+    created_at: Option<i64>,
 }
 
 /// A source or target of a continuous query.
@@ -91,7 +92,16 @@ impl Definition {
         let windows = |every| unbounded_windows(group_by.with_length(every), compiled.zone);
         let (windows, run_schedule) = (windows(interval), windows(every));
         let history = History::of(&select, interval);
-        Ok(Self { windows, run_schedule, select, interval, run_interval: every, look_back, history })
+        Ok(Self {
+            windows,
+            run_schedule,
+            select,
+            interval,
+            run_interval: every,
+            look_back,
+            history,
+            created_at: info.created_at,
+        })
     }
 
     /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has
@@ -120,6 +130,11 @@ impl Definition {
     /// Returns the time before which no future scheduled run computes any window.
     pub(crate) fn closed_before(&self, last_run: i64) -> i64 {
         self.range_start(self.run_after(last_run))
+    }
+
+    /// Returns the start of the oldest window that the schedule has computed, or `i64::MIN` if it is unknown.
+    pub(super) fn first_window(&self) -> i64 {
+        self.created_at.map_or(i64::MIN, |at| self.range_start(at))
     }
 
     /// Returns the time of the scheduled run that follows `last_run`.
