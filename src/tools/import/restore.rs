@@ -55,15 +55,15 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     if args.dry_run {
         let (meta, now) = peek_target(args)?;
         renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &meta)?;
-        check_retention(&mut source, &meta, now, args)?;
-        return Ok(progress::print_dry_run(&source));
+        let is_useful = check_retention(&mut source, &meta, now, args)?;
+        return Ok(progress::print_dry_run(&source) && is_useful);
     }
     with_target(args, |target, temp| {
         let before = target.metadata()?;
         renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &before)?;
-        check_retention(&mut source, &before, retention_time(target, args)?, args)?;
+        let is_useful = check_retention(&mut source, &before, retention_time(target, args)?, args)?;
         source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
-        restore(&source, target, temp)
+        restore(&source, target, temp, is_useful)
     })
 }
 
@@ -71,7 +71,7 @@ fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
 }
 
-fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool> {
+fn restore(source: &Source, target: &AdminClient, temp: &TempDir, is_useful: bool) -> Result<bool> {
     let work = &WorkDir::open(&temp.path().join("work"))?;
     let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
@@ -87,7 +87,7 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     metadata.merge(services);
     totals.print();
     outln!("{}", metadata.totals());
-    let is_complete = totals.is_complete() && metadata.failures.is_empty();
+    let is_complete = totals.is_complete() && metadata.failures.is_empty() && is_useful;
     match is_complete {
         true if source.is_partial() => outln!(
             "restore complete, except for the shards and files that the notes name; existing values were kept"
@@ -211,14 +211,15 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
     Ok(())
 }
 
-/// Fails if retention would delete restored values at once, unless they may be left out.
-fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<()> {
+/// Leaves out the groups that retention would delete at once. Returns the result of [`Expiry::check`].
+fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<bool> {
     let expired = expired_groups(source, target, now);
     let remaining =
         source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
-    let remaining = remaining.map(|group| group.database.as_str()).collect();
+    let remaining = remaining.map(|group| (&*group.database, &*group.policy)).collect();
     let expiry = Expiry { now, expired: expired.keys().copied().collect(), remaining };
-    expiry.check(args.skip_expired, non_empty(args.selection.database()), &source.schema, target)?;
+    let is_useful =
+        expiry.check(args.skip_expired, non_empty(args.selection.database()), &source.schema, target)?;
     let notes = expired.iter().map(|((database, policy), count)| {
         format!(
             "skipped {count} shard groups of {database}.{policy}, which have expired as of {}",
@@ -229,5 +230,5 @@ fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &R
     source.notes.extend(notes);
     let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target, now));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
-    Ok(())
+    Ok(is_useful)
 }

@@ -147,8 +147,9 @@ struct Restore<'a> {
 
 impl<'a> Restore<'a> {
     /// Returns the metadata and the shard groups to restore, under their names in the target. Fails if
-    /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous.
-    fn plan(&self, target: &ClusterMeta, now: i64) -> Result<(Schema, Vec<Task<'a>>)> {
+    /// retention would delete a group, unless it may be skipped, or if a destination is ambiguous. The flag
+    /// is false if every group is skipped.
+    fn plan(&self, target: &ClusterMeta, now: i64) -> Result<(Schema, Vec<Task<'a>>, bool)> {
         let mut schema = self.schema.clone();
         let later = self.repository.entries().unwrap_or_default().into_iter().rev();
         let later = later.take_while(|entry| entry.id != self.snapshots[0].id);
@@ -162,18 +163,22 @@ impl<'a> Restore<'a> {
         let (expired, tasks): (Vec<_>, Vec<_>) =
             tasks.partition(|task| task.is_expired(&schema, target, now));
         let policies = expired.iter().map(|task| (&*task.target.database, &*task.target.policy));
-        let remaining = tasks.iter().filter(|task| task.bytes() > 0).map(|task| &*task.target.database);
+        let remaining = tasks
+            .iter()
+            .filter(|task| task.bytes() > 0)
+            .map(|task| (&*task.target.database, &*task.target.policy));
         let expiry = Expiry { now, expired: policies.collect(), remaining: remaining.collect() };
-        expiry.check(self.args.skip_expired, self.request.scope.database.as_deref(), &schema, target)?;
+        let is_useful =
+            expiry.check(self.args.skip_expired, self.request.scope.database.as_deref(), &schema, target)?;
         expired.iter().for_each(|task| {
             outln!("note: skipped {}, which has expired as of {}", task.describe(), format_time(now))
         });
-        Ok((schema, tasks))
+        Ok((schema, tasks, is_useful))
     }
 
     /// Returns whether the snapshots list every shard that is needed. Does not read the files.
     fn print_plan(&self, target: &ClusterMeta, now: i64) -> Result<bool> {
-        let ((schema, tasks), mut is_complete) = (self.plan(target, now)?, true);
+        let (schema, tasks, mut is_complete) = self.plan(target, now)?;
         for database in &schema.databases {
             for policy in database
                 .policies
@@ -211,7 +216,7 @@ impl<'a> Restore<'a> {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
         let (started, before) = (Instant::now(), target.metadata()?);
-        let (mut schema, tasks) = self.plan(&before, retention_time(target, self.args)?)?;
+        let (mut schema, tasks, is_useful) = self.plan(&before, retention_time(target, self.args)?)?;
         let (repository, measurement) = (self.repository, self.request.measurement.as_deref());
         let check = TypeCheck { repository, measurement, temp_parent: temp.path() };
         let (conflicts, total) = (check.run(&tasks, target, &before)?, tasks.len());
@@ -233,7 +238,7 @@ impl<'a> Restore<'a> {
             metadata.merge(schema.create_services(target, &mut backlog)?);
             pinned.check(&target.metadata()?)?;
         }
-        let is_complete = metadata.print() && restored == total;
+        let is_complete = metadata.print() && restored == total && is_useful;
         if restored < total {
             self.print_next_step();
         }

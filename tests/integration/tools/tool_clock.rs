@@ -55,7 +55,7 @@ fn restore_skips_nothing_by_the_wrong_clock_of_a_stopped_server() {
 }
 
 #[test]
-fn restore_refuses_to_skip_everything_by_the_clock_of_a_new_server() {
+fn restore_fails_if_it_skips_everything_by_the_clock_of_a_new_server() {
     let ((source, _), clock) = (node_with_recent_point(), Clock::new());
     clock.set_ahead(365 * 86_400);
     let target = Node::start_prepared(QUIET, clock.preload());
@@ -67,7 +67,7 @@ fn restore_refuses_to_skip_everything_by_the_clock_of_a_new_server() {
             run_ahead(365, &repository, &restore).fails_with("correct the clock");
         }
     }
-    assert!(!execute(&target, "SHOW DATABASES").contains(r#""d""#));
+    assert!(execute(&target, "SHOW DATABASES").contains(r#""d""#));
 }
 
 #[test]

@@ -83,8 +83,10 @@ class Backups:
         expected = predict.restore(before, snapshot, request, replaces=replaces, skips_expired=skips_expired)
 
         result = self._run_to_completion("restore", flags)
-        has_failed = expected.must_fail or (expected.may_fail and result.status != 0)
-        result.expect(1 if has_failed else 0)
+        # A restore that skips every point still restores the metadata.
+        has_skipped_all = expected.may_fail and "MISSING: all points" in result.stdout
+        has_failed = expected.must_fail or (expected.may_fail and result.status != 0 and not has_skipped_all)
+        result.expect(1 if has_failed or has_skipped_all else 0)
         if self._random.random() < 0.25:
             self._journal.counts["kills of servers right after restore"] += 1
             self._source.kill_servers()

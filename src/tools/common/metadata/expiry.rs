@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
@@ -19,37 +20,43 @@ pub(crate) struct Expiry<'a> {
     pub now: i64,
     /// The database and policy of the expired groups.
     pub expired: BTreeSet<(&'a str, &'a str)>,
-    /// The databases of the other groups that have data.
-    pub remaining: BTreeSet<&'a str>,
+    /// The same of the other groups that have data.
+    pub remaining: BTreeSet<(&'a str, &'a str)>,
 }
 
 impl Expiry<'_> {
-    /// Fails unless the expired groups may be left out. `database` is the one that was selected, if any.
+    /// Fails unless the expired groups may be left out. Returns false if they are all that there is.
+    /// `database` is the one that was selected, if any.
     pub(crate) fn check(
         mut self,
         may_skip: bool,
         database: Option<&str>,
         schema: &Schema,
         target: &ClusterMeta,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         if database.is_none() {
             self.expired.retain(|(database, _)| *database != MONITOR_DATABASE);
-            self.remaining.remove(MONITOR_DATABASE);
+            self.remaining.retain(|(database, _)| *database != MONITOR_DATABASE);
+        }
+        let names = self.expired.iter().map(|(database, policy)| format!("{database}.{policy}"));
+        if !may_skip && !self.expired.is_empty() {
+            return Err(format!(
+                "nothing was restored, because retention would delete the older points of {} at once\n\
+                 add -skip-expired to restore only the newer points, or first run: {}",
+                Vec::from_iter(names).join(", "),
+                extending_statements(schema, &self.expired, target).join("; ")
+            ));
         }
         // A new server has nothing to compare its clock with, so one that is far ahead shows only here.
-        let (points, advice) = match self.remaining.is_empty() {
-            _ if self.expired.is_empty() => return Ok(()),
-            true => ("all", format!("correct the clock if the time is not {}", format_time(self.now))),
-            false if may_skip => return Ok(()),
-            false => ("the older", "add -skip-expired to restore only the newer points".to_owned()),
-        };
-        let names = self.expired.iter().map(|(database, policy)| format!("{database}.{policy}"));
-        Err(format!(
-            "nothing was restored, because retention would delete {points} points of {} at once\n\
-             {advice}, or first run: {}",
-            Vec::from_iter(names).join(", "),
-            extending_statements(schema, &self.expired, target).join("; ")
-        ))
+        let is_useful = self.expired.is_empty() || !self.remaining.is_empty();
+        for (database, policy) in self.expired.difference(&self.remaining) {
+            outln!(
+                "{}: all points of {database}.{policy} have expired; correct the clock if the time is not {}",
+                if is_useful { "note" } else { "MISSING" },
+                format_time(self.now)
+            );
+        }
+        Ok(is_useful)
     }
 }
 
