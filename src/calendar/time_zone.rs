@@ -92,18 +92,18 @@ fn system_offset_at(rules: &ZoneRules, time: i64) -> i64 {
     local_time_type.ut_offset().into()
 }
 
-/// Loads the system's zones and returns their version, if they are newer than the built-in ones.
-/// `override_dir` is searched before the standard locations.
-pub fn load_system_zones(override_dir: Option<PathBuf>) -> Option<String> {
+/// Loads the system's zones if they are newer than the built-in ones. Returns their version and the names of
+/// the invalid zone files. `override_dir` is searched before the standard locations.
+pub fn load_system_zones(override_dir: Option<PathBuf>) -> Option<(String, Vec<String>)> {
     let dirs = override_dir.into_iter().chain(ZONEINFO_DIRS.map(PathBuf::from));
     let (dir, version) = dirs.into_iter().find_map(|dir| read_version(&dir).map(|version| (dir, version)))?;
     if version.as_str() <= IANA_TZDB_VERSION {
         return None;
     }
     let mut zones = HashMap::new();
-    load_zone_dir(&dir, "", DEPTH_MAX, &mut zones);
+    let invalid = load_zone_dir(&dir, "", DEPTH_MAX, &mut zones);
     let _ = SYSTEM_ZONES.set(zones);
-    Some(version)
+    Some((version, invalid))
 }
 
 /// Reads the database version, such as `2026a`, from the first line of `tzdata.zi` or `+VERSION`.
@@ -117,23 +117,33 @@ fn read_version(dir: &Path) -> Option<String> {
 }
 
 /// Adds the zone files in `dir` to `zones`, descending at most `depth` levels. `prefix`, such as `America/`,
-/// is prepended to each file name to form the zone name. Unreadable and invalid files are skipped.
-fn load_zone_dir(dir: &Path, prefix: &str, depth: usize, zones: &mut HashMap<String, ZoneRules>) {
+/// is prepended to each file name to form the zone name. Returns the zones whose files are invalid.
+fn load_zone_dir(
+    dir: &Path,
+    prefix: &str,
+    depth: usize,
+    zones: &mut HashMap<String, ZoneRules>,
+) -> Vec<String> {
+    let mut invalid = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(name) = entry.file_name().into_string() else { continue };
         let Ok(metadata) = std::fs::metadata(entry.path()) else { continue };
         if metadata.is_dir() {
             // `posix` and `right` duplicate the zones, the latter with leap seconds.
             if depth > 0 && !matches!(name.as_str(), "posix" | "right") {
-                load_zone_dir(&entry.path(), &format!("{prefix}{name}/"), depth - 1, zones);
+                invalid.extend(load_zone_dir(&entry.path(), &format!("{prefix}{name}/"), depth - 1, zones));
             }
         } else if metadata.len() <= FILE_BYTES_MAX
             && let Ok(bytes) = std::fs::read(entry.path())
-            && let Ok(rules) = ZoneRules::from_tz_data(&bytes)
+            && bytes.starts_with(b"TZif")
         {
-            zones.insert(format!("{prefix}{name}"), rules);
+            match ZoneRules::from_tz_data(&bytes) {
+                Ok(rules) => _ = zones.insert(format!("{prefix}{name}"), rules),
+                Err(_) => invalid.push(format!("{prefix}{name}")),
+            }
         }
     }
+    invalid
 }
 
 #[cfg(test)]
@@ -193,6 +203,18 @@ mod tests {
         // The counts in the first header.
         file[20..44].fill(0xff);
         assert!(ZoneRules::from_tz_data(&file).is_err());
+    }
+
+    #[test]
+    fn invalid_zone_files_are_named() {
+        let (dir, mut zones) = (tempfile::tempdir().expect("failed to create a directory"), HashMap::new());
+        for (name, bytes) in
+            [("Good", zone_file("<-07>7")), ("Bad", zone_file("X")), ("zone.tab", vec![b'#'])]
+        {
+            std::fs::write(dir.path().join(name), bytes).expect("failed to write the file");
+        }
+        assert_eq!(load_zone_dir(dir.path(), "", 0, &mut zones), ["Bad"]);
+        assert_eq!(Vec::from_iter(zones.keys()), ["Good"]);
     }
 
     /// Checks that `local` converts to `utc`.

@@ -106,8 +106,16 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     validate_config(&config)?;
     let signals = Signals::watch().map_err(|error| format!("failed to install signal handlers: {error}"))?;
     let pidfile = options.pidfile.as_deref().map(Pidfile::write).transpose()?;
-    if let Some(version) = time_zone::load_system_zones(std::env::var_os("ZONEINFO").map(PathBuf::from)) {
+    if let Some((version, invalid)) =
+        time_zone::load_system_zones(std::env::var_os("ZONEINFO").map(PathBuf::from))
+    {
         tracing::info!(version, "using the system time zone database, which is newer than the built-in one");
+        if !invalid.is_empty() {
+            tracing::warn!(
+                zones = invalid.join(","),
+                "invalid zone files; using the built-in rules for them"
+            );
+        }
     }
 
     let host = host::detect();
