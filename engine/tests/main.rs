@@ -1,12 +1,14 @@
 //! Engine tests on a simulated disk. They share one binary because each additional binary would compile the
 //! generic store again.
 
+mod allocator;
 mod corruption;
 mod crash;
 mod drop_field;
 mod faults;
 mod formats;
 mod idle;
+mod memory;
 mod oracle;
 mod overwrites;
 mod portability;

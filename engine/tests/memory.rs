@@ -5,12 +5,6 @@
 //! in measurements with many fields, many rows with the same timestamp, narrow rows mixed with wide ones, and
 //! both ordered and unordered timestamps.
 
-#![cfg(feature = "sim")]
-
-mod support;
-
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::pin::pin;
 
 use futures_lite::future::{block_on, poll_once};
@@ -23,56 +17,11 @@ use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequ
 use tidemark_engine::store::{ShardWrite, Store};
 use tidemark_engine::tsm::ColumnSelection;
 
-use support::{
+use crate::allocator::measure_peak;
+use crate::support::{
     Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, register_types, run,
     run_until_idle, shard_writes, shards, write,
 };
-
-/// An allocator that tracks the bytes allocated by each thread.
-struct CountingAllocator;
-
-thread_local! {
-    static ALLOCATED: Cell<i64> = const { Cell::new(0) };
-    static PEAK: Cell<i64> = const { Cell::new(0) };
-}
-
-fn record_allocation(bytes: i64) {
-    let allocated = ALLOCATED.get() + bytes;
-    ALLOCATED.set(allocated);
-    PEAK.set(PEAK.get().max(allocated));
-}
-
-// SAFETY: every method delegates to the system allocator.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        record_allocation(layout.size() as i64);
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        record_allocation(layout.size() as i64);
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { System.alloc_zeroed(layout) }
-    }
-
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        record_allocation(-(layout.size() as i64));
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { System.dealloc(memory, layout) }
-    }
-}
-
-#[global_allocator]
-static COUNTING: CountingAllocator = CountingAllocator;
-
-/// Runs `work` and returns its result and the peak number of additional bytes that it allocated.
-fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
-    let before = ALLOCATED.get();
-    PEAK.set(before);
-    let result = work();
-    (result, (PEAK.get() - before) as u64)
-}
 
 /// Allowance for memory that no pool tracks, such as WAL buffers, plans and the current batch.
 const UNCOUNTED_BYTES: u64 = 12 << 20;
@@ -136,7 +85,7 @@ fn name(field: u64) -> Vec<u8> {
 }
 
 fn value(field: u64, seed: u64) -> Value {
-    support::value((field % 5) as u8, seed as u8)
+    crate::support::value((field % 5) as u8, seed as u8)
 }
 
 impl RowPattern {

@@ -1,8 +1,5 @@
 //! Limits the fixed cost of a scan per series, counted in allocations because they do not vary between runs.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use futures_lite::future::block_on;
 use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::Disk;
@@ -14,31 +11,10 @@ use tidemark_engine::scan::source::{FileSource, ShardSources};
 use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter};
 use tidemark_engine::{Error, Result};
 
+use crate::allocator::ALLOCATIONS;
+
 const SERIES: u64 = 200;
 const FIELDS: &[u8; 10] = b"0123456789";
-
-struct CountingAllocator;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-// SAFETY: every method delegates to the system allocator.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { System.dealloc(memory, layout) }
-    }
-}
-
-#[global_allocator]
-static COUNTING: CountingAllocator = CountingAllocator;
 
 /// Writes a file with one block per series.
 async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {

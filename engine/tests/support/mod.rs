@@ -1,7 +1,5 @@
 //! Helpers for running a store on the simulated disk and reading all of its data.
 
-#![allow(dead_code, reason = "the memory tests are a separate binary that uses only some helpers")]
-
 pub mod scan;
 pub mod workload;
 
