@@ -3,9 +3,10 @@
 //! The unit is one field of one series in one window, because selectors such as `top` store their rows at
 //! any time in the window.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tidemark_engine::model::{Bitmap, TimeRange};
 use tidemark_influxql::ast::{
@@ -29,25 +30,21 @@ const TAG_CONDITIONS_MAX: usize = 32;
 pub struct KeptWindows {
     ranges: Vec<TimeRange>,
     /// The start of each such window for which the statement had a row, and whether it kept any result.
-    visited: Mutex<BTreeMap<i64, bool>>,
+    visited: RefCell<BTreeMap<i64, bool>>,
 }
 
 impl KeptWindows {
     pub fn new(ranges: Vec<TimeRange>) -> Self {
-        Self { ranges, visited: Mutex::default() }
-    }
-
-    fn visited(&self) -> MutexGuard<'_, BTreeMap<i64, bool>> {
-        self.visited.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { ranges, visited: RefCell::default() }
     }
 
     pub fn has_kept_results(&self) -> bool {
-        self.visited().values().any(|has_kept| *has_kept)
+        self.visited.borrow().values().any(|has_kept| *has_kept)
     }
 
     /// Returns the start of each window in which the statement added results and found none to keep.
     pub fn filled(&self) -> Vec<i64> {
-        self.visited().iter().filter(|(_, has_kept)| !**has_kept).map(|(start, _)| *start).collect()
+        self.visited.borrow().iter().filter(|(_, has_kept)| !**has_kept).map(|(start, _)| *start).collect()
     }
 }
 
@@ -134,7 +131,7 @@ impl<'a> KeptFilter<'a> {
     }
 
     fn remove_stored(&self, batch: &mut RowBatch) {
-        let (mut visited, rows) = (self.kept.visited(), batch.times.len());
+        let (mut visited, rows) = (self.kept.visited.borrow_mut(), batch.times.len());
         for (row, time) in batch.times.iter().enumerate() {
             if !self.kept.ranges.iter().any(|range| (range.start..range.end).contains(time)) {
                 continue;

@@ -101,7 +101,7 @@ impl Http {
             user,
             read_only: head.parts.method == Method::GET,
             received_ns: Some(self.cores.runtime().monotonic_ns()),
-            ..RequestContext::default()
+            needs_current_replicas: false,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
         if self.config.http.auth_enabled {

@@ -8,7 +8,6 @@ use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_config::Config;
@@ -71,8 +70,6 @@ pub struct RequestContext {
     pub received_ns: Option<u64>,
     /// Makes a statement fail, instead of warning, if it may miss rows.
     pub needs_current_replicas: bool,
-    /// Where `SELECT … INTO` must not replace results.
-    pub kept_windows: Option<Arc<KeptWindows>>,
 }
 
 impl RequestContext {
@@ -291,14 +288,26 @@ impl Executor {
         request: &'a RequestContext,
         sink: &'a mut dyn ResultSink,
     ) -> Pin<Box<dyn Future<Output = Result<()>> + 'a>> {
+        self.execute_keeping(resolved, request, None, sink)
+    }
+
+    /// Like [`Self::execute`], but `SELECT … INTO` replaces no results in the `kept` windows.
+    pub(crate) fn execute_keeping<'a>(
+        &'a self,
+        resolved: &'a ResolvedStatement,
+        request: &'a RequestContext,
+        kept: Option<&'a KeptWindows>,
+        sink: &'a mut dyn ResultSink,
+    ) -> Pin<Box<dyn Future<Output = Result<()>> + 'a>> {
         // Without the box, each caller's codegen unit would compile all statements again.
-        Box::pin(self.admit_and_run(resolved, request, sink))
+        Box::pin(self.admit_and_run(resolved, request, kept, sink))
     }
 
     async fn admit_and_run(
         &self,
         resolved: &ResolvedStatement,
         request: &RequestContext,
+        kept: Option<&KeptWindows>,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
@@ -338,8 +347,9 @@ impl Executor {
                 && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
             let members: Option<Vec<_>> = is_drop_or_delete(statement)
                 .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
+            let user = request.user.as_ref();
             let outcome =
-                self.run_with_meta_retry(resolved, request, query_context.clone(), &source, sink).await;
+                self.run_with_meta_retry(resolved, user, kept, query_context.clone(), &source, sink).await;
             // The queued rows come before the statement's error.
             sink.drain().await.and(outcome)?;
             if let Some(members) = members {
@@ -399,17 +409,18 @@ impl Executor {
     async fn run_with_meta_retry(
         &self,
         statement: &ResolvedStatement,
-        request: &RequestContext,
+        user: Option<&UserInfo>,
+        kept: Option<&KeptWindows>,
         query_context: QueryContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
-        match self.run(statement, request, query_context.clone(), source, sink).await {
+        match self.run(statement, user, kept, query_context.clone(), source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
-                    true => self.run(statement, request, query_context, source, sink).await,
+                    true => self.run(statement, user, kept, query_context, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -420,18 +431,17 @@ impl Executor {
     async fn run(
         &self,
         statement: &ResolvedStatement,
-        request: &RequestContext,
+        user: Option<&UserInfo>,
+        kept: Option<&KeptWindows>,
         query_context: QueryContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
-        let (inner, user) = (&*self.0, request.user.as_ref());
+        let inner = &*self.0;
         privilege::reauthorize(statement, user, &inner.cores.view().current())
             .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
         match statement.statement() {
-            Statement::Select(select) => {
-                self.select(select, request.kept_windows.as_deref(), query_context, source, sink).await
-            }
+            Statement::Select(select) => self.select(select, kept, query_context, source, sink).await,
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;

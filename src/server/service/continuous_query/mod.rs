@@ -534,17 +534,17 @@ impl Service {
         needs_current_replicas: bool,
     ) -> Result<Vec<TimeRange>, QueryError> {
         let kept = self.kept_ranges(job, range);
+        let kept = (!kept.is_empty()).then(|| KeptWindows::new(kept));
         let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),
             needs_current_replicas,
-            kept_windows: (!kept.is_empty()).then(|| Arc::new(KeptWindows::new(kept))),
             ..RequestContext::default()
         };
         let statement = context.resolve(statement);
         let started_ns = self.cores.runtime().monotonic_ns();
         let mut result = CollectingSink::default();
-        self.executor.execute(&statement, &context, &mut result).await?;
+        self.executor.execute_keeping(&statement, &context, kept.as_ref(), &mut result).await?;
         let duration_ns = self.cores.runtime().monotonic_ns() - started_ns;
         let written = points_written(&result);
         let counters = self.cores.counters();
@@ -562,7 +562,7 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
-        if context.kept_windows.as_ref().is_some_and(|kept| kept.has_kept_results()) {
+        if kept.as_ref().is_some_and(|kept| kept.has_kept_results()) {
             tracing::warn!(
                 name = %job.key.1,
                 database = %job.database,
@@ -572,7 +572,7 @@ impl Service {
                  have lost points; SELECT INTO replaces them"
             );
         }
-        let filled = context.kept_windows.iter().flat_map(|kept| kept.filled());
+        let filled = kept.iter().flat_map(|kept| kept.filled());
         Ok(filled.map(|start| job.definition.widen(TimeRange::new(start, start + 1))).collect())
     }
 
