@@ -7,7 +7,7 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Rewind,
+    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal, Rewind,
     SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
@@ -312,11 +312,9 @@ pub enum Command {
         target: DeleteTarget,
         name: ContainerName,
     },
-    /// Adds a delete to the removals of a standalone node, which `StartNamedDelete` does only in a cluster.
-    RecordDelete {
-        version: Version,
-        target: DeleteTarget,
-        retention_policy: Option<String>,
+    /// Records removals on a standalone node. Deletes and drops do that themselves only in a cluster.
+    RecordRemovals {
+        removals: Vec<Removal>,
     },
     /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
     /// `last_delete`.

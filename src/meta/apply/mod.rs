@@ -267,8 +267,8 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::ReportLoss { node, cause, shards, now } => losses::report(meta, *node, *cause, shards, *now),
         Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id)?,
-        // `apply` records the removal.
-        Command::RecordDelete { .. } => {}
+        // `apply` records them.
+        Command::RecordRemovals { .. } => {}
         Command::RecordBackup { now } => meta.last_backup = meta.last_backup.max(*now),
     }
     Ok(Outcome::default())

@@ -3,7 +3,7 @@
 //! Replicas may receive a row long after it was written, or more than once. The leader uses this history to
 //! keep such a row from recomputing a window that has lost points since. The history covers every database,
 //! because a query that is created later may replace one that wrote results. A standalone node records
-//! only the deletes in databases that a query uses, for when its clock goes back.
+//! only those in databases that a query uses, for when its clock goes back.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tidemark_engine::model::{NodeId, ShardId, TimeRange, Version};
 
 use super::for_each_live_group;
 use crate::command::{Command, DropTarget};
-use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo, ShardGroupInfo};
+use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo, Rewind, ShardGroupInfo};
 
 /// Limit on the removals per database. Beyond it, the two oldest are merged into one that covers both.
 const REMOVALS_MAX: usize = 64;
@@ -37,14 +37,32 @@ impl Removal {
     }
 }
 
-/// Returns the points that `command` removes if it succeeds.
+/// Returns the removals that `command` records if it succeeds.
 pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> {
     match command {
-        Command::RecordDelete { version, target, retention_policy } => {
-            let (removal, retention_policy) = (of_delete(meta, *version, target), retention_policy.clone());
-            Vec::from_iter(removal.map(|removal| Removal { retention_policy, last_shard: None, ..removal }))
+        Command::RecordRemovals { removals } => removals.clone(),
+        _ if meta.nodes.len() > 1 => removed_by(meta, command),
+        Command::RaiseFeatureLevel { level }
+            if meta.feature_level < Rewind::LEVEL && *level >= Rewind::LEVEL =>
+        {
+            unrecorded(meta)
         }
-        _ if meta.nodes.len() < 2 => Vec::new(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns removals that stand for whatever a standalone node deleted before it began to record them.
+fn unrecorded(meta: &ClusterMeta) -> Vec<Removal> {
+    let Some(end) = meta.continuous_query_runs.iter().map(|run| run.last_run).max() else {
+        return Vec::new();
+    };
+    let used = policies(meta).filter(|(database, _)| meta.has_query_using(database));
+    used.map(|(database, policy)| of_drop(database, policy, TimeRange::new(i64::MIN, end), (1, 0))).collect()
+}
+
+/// Returns the points that `command` removes if it succeeds.
+fn removed_by(meta: &ClusterMeta, command: &Command) -> Vec<Removal> {
+    match command {
         Command::StartDelete { version, target, .. } => Vec::from_iter(of_delete(meta, *version, target)),
         Command::StartNamedDelete { version, target, name, .. } => {
             let retention_policy = name.retention_policy.clone();
@@ -95,6 +113,20 @@ pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
 }
 
 impl ClusterMeta {
+    /// Returns the command that a standalone node must log before `command`, to record what that removes from
+    /// the windows up to `now`.
+    pub fn removal_record(&self, command: &Command, now: i64) -> Option<Command> {
+        if self.nodes.len() > 1 || self.feature_level < Rewind::LEVEL {
+            return None;
+        }
+        let mut removals = removed_by(self, command);
+        removals.retain_mut(|removal| {
+            (removal.time.end, removal.last_shard) = (removal.time.end.min(now), None);
+            !removal.time.is_empty() && self.has_query_using(&removal.database)
+        });
+        (!removals.is_empty()).then_some(Command::RecordRemovals { removals })
+    }
+
     /// Returns whether a continuous query may use `database`. Searches their text, whose names are qualified,
     /// so that the state machine does not depend on the parser's version.
     pub fn has_query_using(&self, database: &str) -> bool {
@@ -257,6 +289,33 @@ mod tests {
         assert_eq!(versions(&meta), [1, 2, 3]);
         run(&mut meta, drop("unread", 4));
         assert!(meta.removals.is_empty());
+    }
+
+    #[test]
+    fn standalone_node_records_what_its_queries_may_have_lost() {
+        let mut meta = cluster();
+        meta.nodes.truncate(1);
+        let [past, future, unread] =
+            [("source", 70), ("source", 90), ("unread", 70)].map(|(name, at)| delete(&meta, name, at));
+        assert_eq!(meta.removal_record(&past, 80), None);
+        let (name, recompute, replica_ranges, error, rewind) = Default::default();
+        let (database, last_run) = (meta.databases[1].id, 60);
+        meta.continuous_query_runs.push(crate::ContinuousQueryRun {
+            database,
+            name,
+            last_run,
+            recompute,
+            replica_ranges,
+            error,
+            rewind,
+        });
+        run(&mut meta, Command::RaiseFeatureLevel { level: Rewind::LEVEL });
+        meta.feature_level = Rewind::LEVEL;
+        assert_eq!([future, unread].map(|command| meta.removal_record(&command, 80)), [None, None]);
+        let record = meta.removal_record(&past, 80).expect("the delete is not recorded");
+        run(&mut meta, record);
+        let times = Vec::from_iter(meta.removals.iter().map(|removal| removal.time));
+        assert_eq!(times, [TimeRange::new(i64::MIN, 60), TimeRange::new(70, 71)]);
     }
 
     #[test]

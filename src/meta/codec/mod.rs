@@ -316,7 +316,7 @@ binary_command! {
     78 => StartNamedDelete { version, coordinator, target, name },
     79 => ConfirmTypes { node, groups },
     80 => RecordRewoundQueryProgress { runs },
-    81 => RecordDelete { version, target, retention_policy },
+    81 => RecordRemovals { removals },
 }
 
 #[cfg(test)]

@@ -216,6 +216,14 @@ impl Cores {
 
     /// Proposes a metadata change. On success, every core of this node has the new metadata.
     pub async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
+        let record = self.view().current().removal_record(&command, self.now().possible.latest);
+        if let Some(record) = record {
+            self.propose_alone(record).await?;
+        }
+        self.propose_alone(command).await
+    }
+
+    async fn propose_alone(&self, command: Command) -> Result<Outcome, MetaError> {
         match self.call(0, CoreRequest::Propose(command)).await {
             Ok(CoreReply::Proposed(outcome)) => outcome,
             Ok(_) => Err(MetaError::Unavailable(unexpected_reply().to_string())),

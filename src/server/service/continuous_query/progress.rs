@@ -116,6 +116,19 @@ impl Progress {
 
     /// Cancels the recomputations for rows that are older than a delete or drop that affects their window.
     pub(super) fn remove_deleted(&mut self, definition: &Definition, meta: &ClusterMeta) {
+        // A window that ends after the removal gets its final result without the removed points anyway.
+        self.remove_deleted_in(definition, meta, |removal| {
+            definition.windows_ended_at(removal.version.0.try_into().unwrap_or(i64::MAX))
+        });
+    }
+
+    /// Like [`Self::remove_deleted`], where `limit` gives the windows that a removal can affect.
+    pub(super) fn remove_deleted_in(
+        &mut self,
+        definition: &Definition,
+        meta: &ClusterMeta,
+        limit: impl Fn(&Removal) -> TimeRange,
+    ) {
         let ranges = self.replica_ranges.as_slice().iter().map(|(range, _)| *range);
         let Some(span) = ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))) else {
             return;
@@ -127,10 +140,9 @@ impl Progress {
             // A result is stored at the start of its window.
             let written = target.as_ref().is_some_and(|target| affects(removal, target));
             let written = written.then(|| definition.windows_starting_in(removal.time, span));
-            // A window that ends after the removal gets its final result without the removed points anyway.
-            let ended = definition.windows_ended_at(removal.version.0.try_into().unwrap_or(i64::MAX));
+            let limit = limit(removal);
             for windows in [read, written].into_iter().flatten().flatten() {
-                self.replica_ranges.remove(windows.intersect(&ended), |version| version < removal.version);
+                self.replica_ranges.remove(windows.intersect(&limit), |version| version < removal.version);
             }
         }
     }

@@ -115,7 +115,7 @@ impl Progress {
 
     /// Applies the rules for deletes and expiry without relying on either clock.
     fn remove_lost(&mut self, rewind: &Rewind, definition: &Definition, meta: &ClusterMeta) {
-        self.remove_deleted(definition, meta);
+        self.remove_deleted_in(definition, meta, |_| TimeRange::ALL);
         self.remove_incomplete(definition, meta, |_| rewind.expired_before);
     }
 }

@@ -33,7 +33,7 @@ use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{
-    ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, PendingDelete, Rewind, SCHEMA_CHANGES_LEVEL,
+    ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, PendingDelete, SCHEMA_CHANGES_LEVEL,
 };
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
@@ -114,16 +114,10 @@ impl Deletes {
     async fn run_on_cluster(&self, target: DeleteTarget, name: &ContainerName) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.next_version());
         let in_flight = self.cores.in_flight().hold_promise(version);
-        let meta = self.cores.view().current();
-        if meta.nodes.len() < 2 && meta.feature_level >= Rewind::LEVEL && meta.has_query_using(&name.database)
-        {
-            let (target, retention_policy) = (target.clone(), name.retention_policy.clone());
-            self.cores.propose(Command::RecordDelete { version, target, retention_policy }).await?;
-        }
         // During an upgrade, the deletes that earlier releases support must keep working.
         let is_named = target.fields.is_some()
             || name.retention_policy.is_some()
-            || meta.feature_level >= SCHEMA_CHANGES_LEVEL;
+            || self.cores.view().current().feature_level >= SCHEMA_CHANGES_LEVEL;
         let start_command = match is_named {
             true => {
                 Command::StartNamedDelete { version, coordinator, target: target.clone(), name: name.clone() }
