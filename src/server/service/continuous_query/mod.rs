@@ -8,8 +8,8 @@
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
 //! 2. Send new watches (the source and progress of each query) to every core of every node, and collect the
 //!    time ranges that received late points since the previous round ([`late_reports`]).
-//! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
-//!    late points and those that failed earlier.
+//! 3. Run the due queries, newest windows first, in bounded batches ([`run`]). A due query also covers its
+//!    windows with late points and those that failed earlier.
 //! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. Then
 //!    acknowledge the collected ranges, and the cores discard them.
 //!
@@ -28,41 +28,27 @@ mod late_reports;
 mod pass;
 mod progress;
 mod rewind;
+mod run;
 pub(crate) mod schedule;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use tidemark_engine::Error;
 use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
-use tidemark_line_protocol::Precision;
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryInfo, ContinuousQueryRun, Rewind, RunProgress};
-use tidemark_query::error::QueryError;
-use tidemark_query::into::KeptWindows;
-use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, Now, counters};
-use crate::read::STALE_REPLICA_ERROR;
-use crate::statement::executor::{Executor, RequestContext};
-use crate::write::late_points::TimeRangeSet;
-use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
+use crate::statement::executor::Executor;
+use crate::write::{WriteBackend, Writer};
 use late_reports::ReportCollector;
 use pass::Pass;
 use progress::Progress;
 use schedule::Definition;
 pub(crate) use watches::initial_watches;
-
-/// Limit on the statements per query and round. The next round continues the work.
-const STATEMENTS_MAX: usize = 20;
-
-/// A run ends after this many ranges have failed, because the cause probably affects all of them.
-const FAILED_RANGES_MAX: usize = 2;
 
 /// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
@@ -122,15 +108,6 @@ struct Job {
     definition: Definition,
     /// Whether the schedule or a request calls for a run in this round.
     is_due: bool,
-}
-
-/// The state of the replicas that a successful statement has read.
-enum Outcome {
-    /// `filled` has the windows that got their first results during a [`rewind`].
-    Current {
-        filled: Vec<TimeRange>,
-    },
-    Stale,
 }
 
 /// The continuous query service. A node creates a new one each time it becomes the leader.
@@ -386,225 +363,6 @@ impl Service {
         }
     }
 
-    /// Computes the pending windows of one query (step 3).
-    async fn run_job(&mut self, job: &Job, now: i64) {
-        let Some(progress) = self.progress.get_mut(&job.key) else { return };
-        // Late ranges have a fixed granularity, but window lengths can vary, so align them to window
-        // boundaries.
-        let widened: Vec<_> =
-            progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
-        progress.pending_ranges = TimeRangeSet::new(&widened);
-        progress.pass.begin_run();
-        let mut failed_ranges = 0;
-        for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.prune_and_pick_range(job) else { break };
-            let part = job.definition.newest_part(range, self.progress[&job.key].pass.windows_max());
-            let Some(result) = self.compute(job, range, part, now).await else { continue };
-            let Some(progress) = self.progress.get_mut(&job.key) else { return };
-            // A retry needs the windows before `part` if they are its warm-up.
-            let to_retry = if job.definition.warm_up_start(part.start) < part.start { range } else { part };
-            match result {
-                Ok(Outcome::Current { filled }) => {
-                    progress.remove_computed(part);
-                    progress.release(filled);
-                }
-                Ok(Outcome::Stale) => {
-                    progress.scheduled_ranges.remove(part);
-                    progress.pass.record_stale_read(to_retry, now);
-                    tracing::info!(
-                        name = %job.key.1,
-                        database = %job.database,
-                        "continuous query read a stale replica; its windows will be computed again"
-                    );
-                }
-                Err(error) => {
-                    match job.definition.smaller_size(part).filter(|_| exceeds_limit(&error)) {
-                        Some(windows) => progress.pass.limit_windows(windows),
-                        None => {
-                            progress.pass.record_failure(to_retry);
-                            failed_ranges += 1;
-                        }
-                    }
-                    self.record_failure(&job.key, &job.database, error.to_string());
-                    if failed_ranges == FAILED_RANGES_MAX {
-                        break;
-                    }
-                }
-            }
-        }
-        if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.end_run(failed_ranges > 0);
-        }
-    }
-
-    /// Computes `part`, the newest windows of `range`. Returns `None` if a delete has canceled a window.
-    ///
-    /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
-    /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
-    async fn compute(
-        &self,
-        job: &Job,
-        range: TimeRange,
-        part: TimeRange,
-        now: i64,
-    ) -> Option<Result<Outcome, QueryError>> {
-        let statements = async {
-            // Overlap consecutive statements, because a function such as `moving_average` produces no result
-            // for the first windows of a statement (its warm-up).
-            let start = job.definition.warm_up_start(part.start).max(range.start);
-            match self.execute(job, TimeRange::new(start, part.end), now, true).await {
-                Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
-                result => return result.map(|filled| Outcome::Current { filled }),
-            }
-            let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
-            for windows in
-                scheduled.map(|windows| windows.intersect(&part)).filter(|windows| !windows.is_empty())
-            {
-                // A stale replica may also lack the results that must be kept.
-                if self.kept_ranges(job, windows).is_empty() {
-                    self.execute(job, windows, now, false).await?;
-                }
-            }
-            Ok(Outcome::Stale)
-        };
-        futures_lite::future::or(self.until_overtaken(job, part), async { Some(statements.await) }).await
-    }
-
-    /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`, or
-    /// the query is [redefined](Self::is_redefined).
-    ///
-    /// It must be polled before the statement in the same task, and needs no waker of its own. The leader
-    /// commits a delete before any replica applies it, so this completes before the statement can receive
-    /// rows that the delete has changed.
-    async fn until_overtaken<T>(&self, job: &Job, range: TimeRange) -> Option<T> {
-        let mut checked = Arc::clone(&self.cores.view().current().removals);
-        let mut checked_index = 0;
-        poll_fn(|_| {
-            let meta = self.cores.view().current();
-            if std::mem::replace(&mut checked_index, meta.index) != meta.index
-                && self.is_redefined(job, &meta)
-            {
-                return Poll::Ready(None);
-            }
-            if Arc::ptr_eq(&checked, &meta.removals) {
-                return Poll::Pending;
-            }
-            checked = Arc::clone(&meta.removals);
-            match self.progress[&job.key].is_overtaken(range, &job.definition, &meta) {
-                true => Poll::Ready(None),
-                false => Poll::Pending,
-            }
-        })
-        .await
-    }
-
-    /// Returns whether the query's text has changed during this round. After a rename, the names in the old
-    /// text may refer to other data.
-    fn is_redefined(&self, job: &Job, meta: &ClusterMeta) -> bool {
-        let mut queries = meta.database_by_id(job.key.0).into_iter().flat_map(|it| &it.continuous_queries);
-        let current = queries.find(|info| info.name == job.key.1);
-        current
-            .zip(self.definitions.get(&job.key))
-            .is_some_and(|(info, (known, _))| info.query != known.query)
-    }
-
-    /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
-    /// late point may have waited long for its run.
-    fn prune_and_pick_range(&mut self, job: &Job) -> Option<TimeRange> {
-        let meta = self.cores.view().current();
-        if self.is_redefined(job, &meta) {
-            return None;
-        }
-        let progress = self.progress.get_mut(&job.key)?;
-        progress.remove_expired(&job.definition, &meta, self.cores.now());
-        progress.remove_deleted(&job.definition, &meta);
-        progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
-    }
-
-    fn kept_ranges(&self, job: &Job, range: TimeRange) -> Vec<TimeRange> {
-        self.progress[&job.key].kept_ranges(range, &job.definition, &self.cores.view().current())
-    }
-
-    /// Runs the query's `SELECT INTO` over `range`. Returns the kept windows that had no result.
-    async fn execute(
-        &self,
-        job: &Job,
-        range: TimeRange,
-        now: i64,
-        needs_current_replicas: bool,
-    ) -> Result<Vec<TimeRange>, QueryError> {
-        let kept = self.kept_ranges(job, range);
-        let kept = (!kept.is_empty()).then(|| KeptWindows::new(kept));
-        let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
-        let context = RequestContext {
-            database: job.database.clone(),
-            needs_current_replicas,
-            ..RequestContext::default()
-        };
-        let statement = context.resolve(statement);
-        let started_ns = self.cores.runtime().monotonic_ns();
-        let mut result = CollectingSink::default();
-        self.executor.execute_keeping(&statement, &context, kept.as_ref(), &mut result).await?;
-        let duration_ns = self.cores.runtime().monotonic_ns() - started_ns;
-        let written = points_written(&result);
-        let counters = self.cores.counters();
-        counters::add(&counters.continuous_queries_ok, 1);
-        counters::add(&counters.continuous_query_points, written);
-        if self.settings.log_enabled {
-            tracing::info!(
-                name = %job.key.1,
-                database = %job.database,
-                start = range.start,
-                end = range.end,
-                written,
-                took_ms = duration_ns / 1_000_000,
-                "finished continuous query"
-            );
-        }
-        self.write_statistics(job, range, written, duration_ns).await;
-        if kept.as_ref().is_some_and(|kept| kept.has_kept_results()) {
-            tracing::warn!(
-                name = %job.key.1,
-                database = %job.database,
-                start = range.start,
-                end = range.end,
-                "continuous query kept results from before the clock went back, because their windows may \
-                 have lost points; SELECT INTO replaces them"
-            );
-        }
-        let filled = kept.iter().flat_map(|kept| kept.filled());
-        Ok(filled.map(|start| job.definition.widen(TimeRange::new(start, start + 1))).collect())
-    }
-
-    /// Writes a `cq_query` point if `query-stats-enabled` is set.
-    async fn write_statistics(&self, job: &Job, range: TimeRange, written: u64, duration_ns: u64) {
-        let Some(database) = &self.settings.statistics_database else { return };
-        let now = self.cores.runtime().wall_ns();
-        let mut line = b"cq_query".to_vec();
-        tidemark_line_protocol::format::put_tag(&mut line, b"cq", job.key.1.as_bytes());
-        tidemark_line_protocol::format::put_tag(&mut line, b"db", job.database.as_bytes());
-        line.extend_from_slice(
-            format!(
-                " durationNs={duration_ns}i,pointsWrittenOK={written}i,startTime={}i,endTime={}i {now}\n",
-                range.start, range.end
-            )
-            .as_bytes(),
-        );
-        let request = WriteRequest {
-            database,
-            retention_policy: "",
-            destination_id: None,
-            precision: Precision::Nanosecond,
-            consistency: Consistency::Any,
-            now,
-            unsigned: false,
-            validate_keys: false,
-        };
-        if let Err(error) = self.writer.write_lines(&request, &line).await {
-            tracing::warn!(%error, database, "failed to store continuous query statistics");
-        }
-    }
-
     fn record_failure(&mut self, key: &QueryKey, database: &str, error: String) {
         tracing::warn!(name = %key.1, database, %error, "continuous query failed");
         counters::add(&self.cores.counters().continuous_queries_failed, 1);
@@ -654,19 +412,6 @@ fn record_command(runs: Vec<RunProgress>) -> Command {
     Command::RecordRewoundQueryProgress { runs: runs.collect() }
 }
 
-/// Returns whether a statement over fewer windows may succeed.
-fn exceeds_limit(error: &QueryError) -> bool {
-    matches!(
-        error,
-        QueryError::TooManySeries { .. }
-            | QueryError::TooManyBuckets { .. }
-            | QueryError::TooManyPoints { .. }
-            | QueryError::MemoryLimitExceeded { .. }
-            | QueryError::Timeout
-            | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
-    )
-}
-
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.
 fn depends_on_now(text: &str) -> bool {
     text.contains("now()")
@@ -684,14 +429,4 @@ fn limit_catch_up(definition: &Definition, range: TimeRange, name: &str) -> Time
         );
     }
     limited
-}
-
-/// Extracts the number of written points from the result of a `SELECT INTO`.
-fn points_written(result: &CollectingSink) -> u64 {
-    let written =
-        result.series.first().and_then(|series| series.values.get(1)).filter(|cells| !cells.is_empty());
-    match written.map(|cells| cells.get(0)) {
-        Some(Cell::Integer(points)) => points as u64,
-        _ => 0,
-    }
 }
