@@ -15,8 +15,12 @@ fn now() -> i64 {
 /// Runs the continuous query `name` as if the current time were `time` (Unix nanoseconds).
 pub(crate) fn run_query_at(client: &Client, name: &str, time: i64) {
     let path = format!("/data/process_continuous_queries?db=db&name={name}&time={time}");
-    let reply = client.request("POST", &path, &[], b"");
-    assert_eq!(reply.status, 204, "{}", reply.body);
+    // Another core can answer a ping before core 0 has started the service.
+    wait_until("the service runs", || {
+        let reply = client.request("POST", &path, &[], b"");
+        assert!(reply.status == 204 || reply.body.contains("not running"), "{}", reply.body);
+        reply.status == 204
+    });
 }
 
 /// Returns the rows of a measurement as (window start in minutes, value).
