@@ -42,6 +42,7 @@ pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> 
     match command {
         Command::RecordRemovals { removals } => removals.clone(),
         _ if meta.nodes.len() > 1 => removed_by(meta, command),
+        // No release has logged this level, so every released entry keeps its effect.
         Command::RaiseFeatureLevel { level }
             if meta.feature_level < Rewind::LEVEL && *level >= Rewind::LEVEL =>
         {

@@ -192,7 +192,7 @@ fn wrong_clock_replaces_only_results_with_new_points_and_their_whole_source() {
     for age in [100, 12, 11, 6] {
         write(&node, "d", &[&format!("n q=100,r=100 {}", hour - age)]);
     }
-    // The results of the last of these windows were deleted.
+    // The last of these windows has no result yet.
     [12, 11, 6, 5].into_iter().for_each(|age| write_raw(&node, 1, age));
     for (name, field) in [("q", "sum(v)"), ("r", "cumulative_sum(sum(v))")] {
         let select = format!("SELECT {field} AS {name} INTO autogen.n FROM raw.m GROUP BY time(1h)");
@@ -211,7 +211,7 @@ fn wrong_clock_replaces_only_results_with_new_points_and_their_whole_source() {
     wait_for_scheduled_round(&node, "returned");
     let results = node.client().query("d", "SELECT q, r FROM n");
     let values = results.split("000000000,").skip(1).filter_map(|row| row.split(']').next());
-    assert_eq!(Vec::from_iter(values), ["100,100", "100,100", "2,3", "7,100"], "{results}");
+    assert_eq!(Vec::from_iter(values), ["100,100", "100,100", "2,2", "7,100", "1,1"], "{results}");
 }
 
 #[test]
@@ -238,4 +238,26 @@ fn step_back_recomputes_the_windows_that_have_lost_no_points() {
     }
     node.client().query_until("d", "SELECT whole, cut FROM n", ",111,11]");
     assert!(node.log().contains("kept results"));
+}
+
+#[test]
+fn corrected_clock_repeats_each_run_that_was_missed() {
+    let clock = Clock::new();
+    clock.set_ahead(86_400);
+    let (mut node, hour) = start(&clock);
+    let select = "SELECT cumulative_sum(sum(v)) AS v INTO o.autogen.n FROM m GROUP BY time(1h)";
+    execute(&node, "CREATE DATABASE d; CREATE DATABASE o");
+    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d RESAMPLE FOR 2h BEGIN {select} END"));
+    wait_for_scheduled_round(&node, "fast");
+    set_time(&clock, hour, 30);
+    wait_for_scheduled_round(&node, "corrected");
+    // Points in windows that have not begun are not reported to the service.
+    (0..4).for_each(|at| write(&node, "d", &[&format!("m v={} {}", at + 1, hour + at)]));
+    wait_for_scheduled_round(&node, "persisted");
+    node.stop();
+    set_time(&clock, hour + 5, 30);
+    node.restart();
+    wait_for_scheduled_round(&node, "returned");
+    let results = [0, 1, 2, 3].map(|at| format!("n v={} {}", at + 1, hour + at));
+    assert_points(&node, "o", &results.each_ref().map(String::as_str));
 }

@@ -296,7 +296,7 @@ impl Service {
                 let is_set_back = reached > now && !bounds.is_certain();
                 match is_set_back {
                     true => progress.begin_rewind(reached, &definition, meta),
-                    false => progress.advance_rewind(now, &definition),
+                    false => progress.advance_rewind(now, &definition, &info.name),
                 }
                 let run = match (progress.last_run, info.created_at) {
                     (None, Some(created_at)) => Some(created_at.min(now)),

@@ -101,6 +101,19 @@ impl Progress {
         ranges
     }
 
+    /// Returns the windows of the next statement for `range`, and those of them that it finishes.
+    ///
+    /// A rewind repeats the original runs in their order. One statement over all of them would change stored
+    /// results, such as those of `cumulative_sum` or `fill`.
+    pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> (TimeRange, TimeRange) {
+        let has_warm_up = definition.warm_up_start(range.start) < range.start;
+        if let Some(last_run) = self.last_run.filter(|_| self.rewind.is_some() && !has_warm_up) {
+            return definition.oldest_run(range, last_run);
+        }
+        let part = definition.newest_part(range, self.pass.windows_max());
+        (part, part)
+    }
+
     pub(super) fn end_run(&mut self, has_failed: bool) {
         let is_finished = self.untried_ranges().is_empty();
         self.pass.end_run(is_finished, has_failed);

@@ -11,14 +11,11 @@
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Rewind};
 
+use super::limit_catch_up;
 use super::progress::Progress;
 use super::schedule::Definition;
 use crate::cores::LatePointRanges;
 use crate::write::late_points::TimeRangeSet;
-
-/// Runs that are overdue by up to this time may have been delayed, for example by an election. The clock has
-/// jumped over any others, or the server was down.
-const DELAY_MAX_NS: i64 = 600_000_000_000;
 
 impl Progress {
     /// Returns the latest run by any clock.
@@ -39,9 +36,8 @@ impl Progress {
         rewind.released = released.as_slice().to_vec();
     }
 
-    /// Schedules the runs that are due again, or ends the rewind. Of the windows that the clock has jumped
-    /// over, only those with new points are due.
-    pub(super) fn advance_rewind(&mut self, now: i64, definition: &Definition) {
+    /// Schedules the runs that are due again, or ends the rewind.
+    pub(super) fn advance_rewind(&mut self, now: i64, definition: &Definition, name: &str) {
         let (Some(rewind), Some(last_run)) = (self.rewind.clone(), self.last_run) else { return };
         let (run, reached) = (definition.run_after(last_run), definition.last_run(now).min(rewind.last_run));
         let closed = definition.closed_before(reached);
@@ -49,7 +45,9 @@ impl Progress {
             let is_done = self.all_ranges().as_slice().first().is_none_or(|range| range.start >= closed);
             self.rewind.take_if(|_| is_done);
         } else if run <= reached {
-            let due = definition.range(run, reached.min(run.saturating_add(DELAY_MAX_NS)));
+            self.schedule(limit_catch_up(definition, definition.range(run, reached), name));
+            // However far the clock has jumped, the windows with new points are due.
+            let due = definition.range(run, run);
             self.schedule(due);
             for released in &rewind.released {
                 let jumped = released.intersect(&TimeRange::new(due.end, closed));

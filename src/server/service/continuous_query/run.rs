@@ -21,6 +21,8 @@ use crate::write::{Consistency, WriteRequest};
 
 /// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
+/// The same limit during a rewind, whose statements are small.
+const REPEATED_RUNS_MAX: usize = 100;
 
 /// A run ends after this many ranges have failed, because the cause probably affects all of them.
 const FAILED_RANGES_MAX: usize = 2;
@@ -45,16 +47,16 @@ impl Service {
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.pass.begin_run();
         let mut failed_ranges = 0;
-        for _ in 0..STATEMENTS_MAX {
+        for _ in 0..if progress.rewind.is_some() { REPEATED_RUNS_MAX } else { STATEMENTS_MAX } {
             let Some(range) = self.prune_and_pick_range(job) else { break };
-            let part = job.definition.newest_part(range, self.progress[&job.key].pass.windows_max());
+            let (part, finished) = self.progress[&job.key].next_statement(range, &job.definition);
             let Some(result) = self.compute(job, range, part, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
             // A retry needs the windows before `part` if they are its warm-up.
             let to_retry = if job.definition.warm_up_start(part.start) < part.start { range } else { part };
             match result {
                 Ok(Outcome::Current { filled }) => {
-                    progress.remove_computed(part);
+                    progress.remove_computed(finished);
                     progress.release(filled);
                 }
                 Ok(Outcome::Stale) => {
@@ -86,7 +88,7 @@ impl Service {
         }
     }
 
-    /// Computes `part`, the newest windows of `range`. Returns `None` if a delete has canceled a window.
+    /// Computes `part` of `range`. Returns `None` if a delete has canceled a window.
     ///
     /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
     /// result for as long as the replica stays stale. A recomputation keeps the earlier result.

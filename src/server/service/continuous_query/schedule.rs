@@ -147,6 +147,16 @@ impl Definition {
         self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1))
     }
 
+    /// Returns the part of `range` in the last run that computes its oldest window, and the windows that no
+    /// later run up to `last_run` computes.
+    pub(super) fn oldest_run(&self, range: TimeRange, last_run: i64) -> (TimeRange, TimeRange) {
+        let window_end = self.windows.bounds(range.start).1;
+        let run = self.last_run(window_end.saturating_add(self.look_back - self.interval));
+        let closed = if run < last_run { self.closed_before(run).max(window_end) } else { range.end };
+        let until = |end: i64| TimeRange::new(range.start, end.min(range.end));
+        (until(self.range(run, run).end.max(closed)), until(closed))
+    }
+
     /// Widens `range` to window boundaries.
     pub(crate) fn widen(&self, range: TimeRange) -> TimeRange {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
@@ -343,6 +353,23 @@ mod tests {
             (range.start / MINUTE, range.end / MINUTE, query.last_run(now) / MINUTE)
         });
         assert_eq!(actual, expected, "last run {last_run:?}, now {now}");
+    }
+
+    #[test]
+    fn missed_range_splits_into_the_scheduled_runs() {
+        let check = |resample: &str, expected: &[(i64, i64)]| {
+            let (mut range, mut runs) = (TimeRange::new(0, 4 * HOUR), Vec::new());
+            while !range.is_empty() {
+                let (run, finished) = query(resample, "time(1h)").oldest_run(range, 4 * HOUR);
+                runs.push((run.start / HOUR, run.end / HOUR));
+                range.start = finished.end;
+            }
+            assert_eq!(runs, expected, "{resample}");
+        };
+        check("", &[(0, 1), (1, 2), (2, 3), (3, 4)]);
+        check("RESAMPLE EVERY 10m", &[(0, 1), (1, 2), (2, 3), (3, 4)]);
+        check("RESAMPLE EVERY 2h", &[(0, 2), (2, 4)]);
+        check("RESAMPLE FOR 3h", &[(0, 3), (1, 4)]);
     }
 
     #[test]
