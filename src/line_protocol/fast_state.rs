@@ -58,39 +58,32 @@ impl Predictor {
     #[inline(always)]
     pub(crate) fn record_line_layout(&mut self, layout: u32) {
         if self.last_layout != layout + 1 {
-            self.record_layout_change(layout);
+            link(&mut self.next_line_layout, self.last_layout, layout);
+            self.last_layout = layout + 1;
         }
     }
 
-    #[inline]
-    fn record_layout_change(&mut self, layout: u32) {
-        if let Some(last) = self.last_layout.checked_sub(1) {
-            let last = last as usize;
-            if self.next_line_layout.len() <= last {
-                self.next_line_layout.resize(last + 1, 0);
-            }
-            self.next_line_layout[last] = layout + 1;
-        }
-        self.last_layout = layout + 1;
-    }
-
-    #[inline]
+    #[inline(always)]
     pub(crate) fn update(&mut self, cache: &mut ParseCache, raw_key_id: u32, layout: u32) {
         if let Some(last) = self.last_raw_key_id.checked_sub(1) {
             cache.predictions[last as usize].next = raw_key_id + 1;
         }
         let prediction = &mut cache.predictions[raw_key_id as usize];
         if prediction.layout != layout + 1 {
-            if let Some(previous) = prediction.layout.checked_sub(1) {
-                let previous = previous as usize;
-                if self.next_series_layout.len() <= previous {
-                    self.next_series_layout.resize(previous + 1, 0);
-                }
-                self.next_series_layout[previous] = layout + 1;
-            }
+            link(&mut self.next_series_layout, prediction.layout, layout);
             prediction.layout = layout + 1;
         }
         self.last_raw_key_id = raw_key_id + 1;
         self.last_layout = layout + 1;
     }
+}
+
+/// Records that `layout` follows `previous`, which is a layout plus 1, or 0 if there is none.
+#[inline(never)]
+fn link(successors: &mut Vec<u32>, previous: u32, layout: u32) {
+    let Some(previous) = (previous as usize).checked_sub(1) else { return };
+    if successors.len() <= previous {
+        successors.resize(previous + 1, 0);
+    }
+    successors[previous] = layout + 1;
 }

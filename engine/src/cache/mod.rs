@@ -427,7 +427,7 @@ impl Cache {
     }
 
     /// Appends one row. Returns false if the generation is full.
-    #[inline]
+    #[inline(always)]
     fn append<const NUMBERED: bool>(
         &mut self,
         position: SeriesIndex,
