@@ -11,13 +11,20 @@ use tidemark_cli::server::{Command, ConfigArgs, Request, RunArgs, config_file};
 use tidemark_cli::{errln, out, outln};
 use tidemark_config::{ConfigError, EffectiveConfig, Secrets};
 use tidemark_runtime::allocator::retain_freed_memory;
+#[cfg(feature = "sim")]
+use tidemark_runtime::heap::Counting;
 
 const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
 const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
 /// Buffers are often freed on another core than the one that allocated them. mimalloc makes that cheap.
+#[cfg(not(feature = "sim"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+#[cfg(feature = "sim")]
+#[global_allocator]
+static ALLOCATOR: Counting<mimalloc::MiMalloc> = Counting(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

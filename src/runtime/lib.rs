@@ -20,6 +20,8 @@ mod cpu_yielder;
 pub mod epoll;
 pub mod glommio;
 pub mod headroom;
+#[cfg(feature = "sim")]
+pub mod heap;
 mod heartbeat;
 mod helper;
 pub mod host;

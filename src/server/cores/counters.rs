@@ -135,6 +135,9 @@ pub struct CoreStats {
     pub body_pool_limit: u64,
     /// The number of Raft voters. Zero except on core 0, which runs the meta store.
     pub meta_voters: u64,
+    /// Bytes reserved for inbound RPCs, out of `rpc_pool_limit`.
+    pub rpc_pool_used: u64,
+    pub rpc_pool_limit: u64,
     /// The number of unacknowledged loss reports. Zero except on core 0.
     pub loss_reports: u64,
     /// When the last complete backup of the cluster ended, in nanoseconds, or 0 if there was none.

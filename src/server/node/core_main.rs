@@ -102,6 +102,7 @@ impl CoreMain {
         let bootstrap_peers = monitors_peers.then(|| {
             rpc_listener::bootstrap_peers(&runtime, &peers, &self.config.join, meta_requests, on_removed)
         });
+        let _ = registry.rpc_pool.set(rpc_server.memory.clone());
         let _ = registry.peers.set(peers.clone());
         let disks = Disks { data: SystemDisk::new(&self.data_dir), meta: SystemDisk::new(&self.meta_dir) };
         let StartedCore { core, meta } =

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use tidemark_engine::disk::system::SystemDisk;
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_meta::ContainerId;
+use tidemark_net::pool::Pool;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -36,6 +37,8 @@ pub(crate) struct ServiceRegistry {
     pub http: OnceCell<Rc<Http>>,
     /// The other nodes.
     pub peers: OnceCell<Peers>,
+    /// The memory pool for inbound RPCs.
+    pub rpc_pool: OnceCell<Pool>,
     /// Set on core 0 if continuous queries are enabled.
     pub continuous_queries: OnceCell<flume::Sender<Request>>,
     pub subscriber: OnceCell<Subscriber>,
@@ -61,6 +64,9 @@ impl ServiceRegistry {
 
 impl NodeServices for ServiceRegistry {
     fn fill_stats(&self, stats: &mut CoreStats) {
+        if let Some(pool) = self.rpc_pool.get() {
+            (stats.rpc_pool_used, stats.rpc_pool_limit) = (pool.used(), pool.limit());
+        }
         if let Some(services) = self.services.get() {
             stats.net = services.connections.stats();
             stats.body_pool_used = services.bodies.used();

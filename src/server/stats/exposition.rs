@@ -20,6 +20,10 @@ pub(crate) fn prometheus_text(cores: &[CoreStats], node: &NodeStats, names: Metr
             metric.append(&mut text);
         }
     }
+    #[cfg(feature = "sim")]
+    for metric in super::metrics::heap_metrics() {
+        metric.append(&mut text);
+    }
     for metric in &LATENCY_METRICS {
         metric.append(&mut text, cores);
     }

@@ -242,6 +242,10 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     for (name, help, value) in NETWORK_METRICS {
         push(name, help, &value);
     }
+    push("rpc_pool_bytes_now", "bytes held by requests from other nodes", &|core| core.rpc_pool_used);
+    push("rpc_pool_limit_bytes_now", "size limit of requests from other nodes in bytes", &|core| {
+        core.rpc_pool_limit
+    });
     push("loss_reports_now", "unacknowledged reports in SHOW LOSS, reported by core 0", &|core| {
         core.loss_reports
     });
@@ -268,6 +272,20 @@ pub(crate) fn process_metrics() -> Vec<Metric> {
         metric("process_cpu_seconds_total", "user and system CPU time in seconds", process::cpu_ns()),
         metric("process_open_fds", "open file descriptors", process::open_files()),
     ])
+}
+
+/// Returns the metrics that only test builds have.
+#[cfg(feature = "sim")]
+pub(super) fn heap_metrics() -> [Metric; 2] {
+    use tidemark_runtime::heap;
+    [
+        ("tidemark_heap_bytes", "bytes allocated and not yet freed", heap::live_bytes()),
+        ("tidemark_heap_peak_bytes", "peak bytes allocated and not yet freed", heap::peak_bytes()),
+    ]
+    .map(|(name, help, value)| Metric {
+        labels: Labels::None,
+        ..Metric::new(name.to_owned(), help, vec![value])
+    })
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub struct Server {
     handshaker: Handshaker,
     /// The memory budget for inbound requests.
-    memory: Pool,
+    pub(crate) memory: Pool,
     service: Rc<dyn Service>,
     pending_handshakes: Cell<usize>,
     /// Dropping this sender stops the accept loops.
