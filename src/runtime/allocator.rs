@@ -3,9 +3,19 @@
 //! Every snapshot frees the memory of a write cache, and the next writes allocate as much again. By default,
 //! mimalloc returns memory to the kernel once it has been free for a second, which is often just before it is
 //! needed again. Releasing a page and faulting it back in costs more than filling it.
+//!
+//! Freed memory is not always reused, because mimalloc keeps size classes apart. So while the cores work, a
+//! thread watches the resident heap, and returns all freed memory whenever that exceeds the budget. This
+//! needs transparent huge pages to be off ([`crate::host::detect`]), or the kernel would fill the gaps again.
 
 use std::ffi::{c_int, c_long};
-use std::time::Duration;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use crate::heartbeat::FAST_INTERVAL;
 
 /// Memory that stays free for this long, such as after a burst or a large query, is returned to the kernel.
 const RETENTION: Duration = Duration::from_secs(300);
@@ -13,11 +23,69 @@ const RETENTION: Duration = Duration::from_secs(300);
 /// `mi_option_purge_delay` in mimalloc 3. The Rust binding has no constant for it.
 const PURGE_DELAY: c_int = 15;
 
+/// About the rate at which the kernel gives new pages to one thread.
+const GROWTH_BYTES_PER_MS: u64 = 2 << 20;
+/// In this time, a core grows by less than a quarter of its smallest budget.
+const CHECK_INTERVAL_MIN_MS: u64 = 5;
+/// How long the checks continue after [`expect_growth`], which a working core calls on every heartbeat.
+const WATCH_TIME: Duration = FAST_INTERVAL.saturating_mul(2);
+
+static PURGER: OnceLock<Thread> = OnceLock::new();
+
 /// Makes the allocator retain freed memory for [`RETENTION`]. The `MIMALLOC_PURGE_DELAY` environment variable
 /// takes precedence.
 pub fn retain_freed_memory() {
     // SAFETY: mimalloc accepts any option and value, and ignores unknown options.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, RETENTION.as_millis() as c_long) }
+}
+
+/// Starts the thread that returns freed memory while the resident heap exceeds `budget_bytes`.
+pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), String> {
+    let statm = File::open("/proc/self/statm").ok();
+    let check = move || {
+        // Without `/proc`, nothing shows that there is room to retain memory.
+        let resident_bytes = statm.as_ref().and_then(anonymous_bytes).unwrap_or(budget_bytes);
+        let room_bytes = budget_bytes.saturating_sub(resident_bytes);
+        if room_bytes == 0 {
+            // SAFETY: any thread may call these at any time. The second does nothing without the first.
+            unsafe {
+                libmimalloc_sys::mi_thread_init();
+                libmimalloc_sys::mi_collect(true);
+            }
+        }
+        Duration::from_millis((room_bytes / GROWTH_BYTES_PER_MS / cores as u64).max(CHECK_INTERVAL_MIN_MS))
+    };
+    let watch = move || {
+        loop {
+            let until = Instant::now() + WATCH_TIME;
+            while Instant::now() < until {
+                thread::sleep(check());
+            }
+            thread::park();
+        }
+    };
+    let purger = thread::Builder::new().name("purger".to_owned()).spawn(watch);
+    let purger = purger.map_err(|error| format!("failed to start the purger thread: {error}"))?;
+    PURGER.get_or_init(|| purger.thread().clone());
+    Ok(())
+}
+
+/// Resumes the checks of [`limit_retention`], which pause while the server is idle.
+pub(crate) fn expect_growth() {
+    if let Some(purger) = PURGER.get() {
+        purger.unpark();
+    }
+}
+
+/// Returns the resident memory that no file backs.
+fn anonymous_bytes(statm: &File) -> Option<u64> {
+    let mut text = [0; 128];
+    let length = statm.read_at(&mut text, 0).ok()?;
+    let mut pages = str::from_utf8(&text[..length]).ok()?.split(' ').map(str::parse::<u64>);
+    let (resident, shared) = (pages.nth(1)?.ok()?, pages.next()?.ok()?);
+    // SAFETY: `sysconf` takes no pointers.
+    let page_bytes = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
+    Some(resident.saturating_sub(shared) * page_bytes)
 }
 
 #[cfg(test)]

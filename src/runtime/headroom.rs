@@ -13,8 +13,8 @@ use crate::host::{FILES_FREE_MIN, probe_descriptors};
 
 /// The core and four I/O threads on epoll. On io_uring, one blocking thread and the kernel's workers.
 const THREADS_PER_CORE: usize = 5;
-/// The clock, the access log, the watchdog, the helper, and the progress reporter or the shutdown timer.
-const SHARED_THREADS: usize = 5;
+/// The clock, access log, watchdog, helper and purger, and the progress reporter or the shutdown timer.
+const SHARED_THREADS: usize = 6;
 /// Three rings and an eventfd on io_uring (epoll needs one fewer), a WAL segment and a data file.
 const DESCRIPTORS_PER_CORE: usize = 6;
 

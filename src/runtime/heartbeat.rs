@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::{HOUSEKEEPING_INTERVAL, LocalFuture};
+use crate::{HOUSEKEEPING_INTERVAL, LocalFuture, allocator};
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
@@ -41,7 +41,10 @@ impl Heartbeat {
 
     /// Records that the core has work again after a pause.
     pub(crate) fn record_work(&self) {
-        self.set_idle_beats(0);
+        if self.idle_beats.get() > 0 {
+            self.set_idle_beats(0);
+            allocator::expect_growth();
+        }
     }
 
     /// Records traffic with other nodes, which expect a message every [`HOUSEKEEPING_INTERVAL`].
@@ -68,6 +71,9 @@ impl Heartbeat {
             expect_within(interval * 2);
             self.wait_aligned(interval).await;
             self.idle_beats.set(if is_working() { 0 } else { self.idle_beats.get().saturating_add(1) });
+            if self.idle_beats.get() == 0 {
+                allocator::expect_growth();
+            }
         }
     }
 

@@ -32,7 +32,7 @@ use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::journal::JournalOptions;
-use tidemark_runtime::{headroom, host, steady_clock};
+use tidemark_runtime::{allocator, headroom, host, steady_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
@@ -122,6 +122,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     let io = IoBackend::select(&config, &host)?;
     let resources = Resources::divide(&config, &host, io)?;
     headroom::prepare_threads(resources.cores)?;
+    allocator::limit_retention(resources.core_bytes * resources.cores as u64, resources.cores)?;
     let dirs = Dirs::open(&config)?;
     let _clock = steady_clock::start(&dirs.data)?;
     tracing::info!(
