@@ -377,6 +377,11 @@ impl ClusterMeta {
         self.policies().filter_map(|policy| policy.shard_groups.get(id)).find(|group| group.is_live())
     }
 
+    /// Returns whether a shard group was created and has since expired or been dropped.
+    pub fn has_deleted(&self, id: ShardGroupId) -> bool {
+        id.0 <= self.last_shard_group_id && self.live_group(id).is_none()
+    }
+
     pub fn last_type_reset(&self, node: NodeId) -> u64 {
         self.last_type_resets.get(&node).copied().unwrap_or(0)
     }

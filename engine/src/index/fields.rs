@@ -8,53 +8,28 @@
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
 //!
+//! The least recently used groups are evicted. Two rules keep that from admitting a conflicting type:
+//!
+//! 1. A write holds a [`GroupPin`] from finding a field unknown until it has checked the batch. It pins one
+//!    group at a time, so a request may span any number of them.
+//! 2. The authority answers only for a group that is *loaded*, meaning that the cache has all types in its
+//!    journal. It pins the group while it works, and loads it again after an eviction.
+//!
 //! A *row layout* is a measurement and the ordered list of fields that a row has.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use hashbrown::{HashMap, HashSet};
 
-use crate::limits::{FIELD_REQUEST_BYTES_MAX, FIELD_REQUEST_FIELDS_MAX, FIELDS_PER_MEASUREMENT_MAX};
-use crate::model::{Batch, FieldSet, FieldType, ShardGroupId};
+pub use super::group_types::{FieldDefinition, GroupTypes, UnknownFields};
+use super::group_types::{KnownType, MeasurementFields};
+use crate::limits::FIELDS_PER_MEASUREMENT_MAX;
+use crate::model::{Batch, FieldSet, FieldType, IdSet, ShardGroupId};
+use crate::pool::{MemoryCharge, Pool};
 
-/// One field of one measurement.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FieldDefinition {
-    pub measurement: Vec<u8>,
-    pub field: Vec<u8>,
-    pub field_type: FieldType,
-}
-
-crate::binary_struct!(FieldDefinition { measurement, field, field_type });
-
-/// The fields of a batch whose types are unknown, split into bounded requests to the field type authority.
-///
-/// Every `FieldDefinition` holds a copy of its measurement's name, so the definitions for one batch can be
-/// thousands of times larger than the batch. The iterator therefore builds only one request at a time.
-pub struct UnknownFields<'a>(std::vec::IntoIter<(&'a [u8], &'a [u8], FieldType)>);
-
-impl UnknownFields<'_> {
-    pub fn is_empty(&self) -> bool {
-        self.0.as_slice().is_empty()
-    }
-}
-
-impl Iterator for UnknownFields<'_> {
-    type Item = Vec<FieldDefinition>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (mut request, mut bytes) = (Vec::new(), 0);
-        for (measurement, field, field_type) in self.0.by_ref().take(FIELD_REQUEST_FIELDS_MAX) {
-            bytes += measurement.len() + field.len();
-            let (measurement, field) = (measurement.to_vec(), field.to_vec());
-            request.push(FieldDefinition { measurement, field, field_type });
-            if bytes >= FIELD_REQUEST_BYTES_MAX {
-                break;
-            }
-        }
-        (!request.is_empty()).then_some(request)
-    }
-}
+/// The cache keeps this fraction of the index pool, which leaves most of it to the active series. Its largest
+/// group does not count, so that one above the limit is not read again for every write.
+const POOL_DIVISOR: u64 = 4;
 
 /// A field written with a type other than its existing one. Holds the details for InfluxDB's error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,16 +42,69 @@ pub struct FieldTypeConflict {
     pub existing: FieldType,
 }
 
-/// Maps the field names of a measurement to their types.
-pub(crate) type MeasurementFields = HashMap<Vec<u8>, FieldType>;
-
-/// A core's cache of field types for the shard groups that it has seen.
+/// A core's cache of field types. The default has no size limit.
 #[derive(Debug, Default)]
 pub struct FieldTypes {
-    /// Field types by shard group, then by measurement name.
-    groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
+    groups: HashMap<ShardGroupId, CachedGroup>,
+    /// The groups that were deleted since startup. Late requests must not bring their types back.
+    dropped_groups: IdSet<ShardGroupId>,
+    /// The total size of `groups`.
+    bytes: u64,
+    charge: Option<MemoryCharge>,
+    /// Counts the uses of groups, to order them for eviction.
+    clock: Cell<u64>,
     /// Number of times that types were removed. See [`fetch_types`].
     removal_count: u64,
+    /// Number of calls to [`invalidate`](Self::invalidate).
+    invalidation_count: u64,
+}
+
+#[derive(Debug, Default)]
+struct CachedGroup {
+    types: GroupTypes,
+    /// This group's part of [`FieldTypes::bytes`].
+    bytes: u64,
+    is_loaded: bool,
+    pins: usize,
+    last_used: Cell<u64>,
+}
+
+/// Keeps a group's types from being evicted.
+pub struct GroupPin<'a> {
+    types: &'a RefCell<FieldTypes>,
+    group: ShardGroupId,
+}
+
+impl<'a> GroupPin<'a> {
+    pub fn new(types: &'a RefCell<FieldTypes>, group: ShardGroupId) -> Self {
+        types.borrow_mut().update(group, |cached| cached.pins += 1);
+        Self { types, group }
+    }
+
+    /// Caches the types of all fields in `batch`. `fetch` requests types from the field type authority.
+    pub async fn fetch_unknown<E, F: Future<Output = Result<Vec<FieldDefinition>, E>>>(
+        &self,
+        batch: &Batch,
+        fetch: impl Fn(Vec<FieldDefinition>) -> F,
+    ) -> Result<(), E> {
+        loop {
+            let invalidation_count = self.types.borrow().invalidation_count;
+            let unknown = self.types.borrow().unknown_fields(self.group, batch);
+            for requested in unknown {
+                let resolved = fetch_types(self.types, || fetch(requested.clone())).await?;
+                self.types.borrow_mut().insert(self.group, &resolved);
+            }
+            if self.types.borrow().invalidation_count == invalidation_count {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Drop for GroupPin<'_> {
+    fn drop(&mut self) {
+        self.types.borrow_mut().update(self.group, |cached| cached.pins -= 1);
+    }
 }
 
 /// The result of checking a batch for field type conflicts.
@@ -93,27 +121,54 @@ pub struct TypeCheck {
 }
 
 impl FieldTypes {
-    pub(crate) fn new() -> Self {
-        Self::default()
+    /// Creates a cache that is charged to the index pool.
+    pub(crate) fn new(pool: &Pool) -> Self {
+        Self { charge: Some(MemoryCharge::new(pool)), ..Self::default() }
     }
 
-    pub(crate) fn contains_group(&self, group: ShardGroupId) -> bool {
-        self.groups.contains_key(&group)
+    /// Returns a group's types, and marks them as recently used.
+    pub(crate) fn of_group(&self, group: ShardGroupId) -> Option<&GroupTypes> {
+        let cached = self.groups.get(&group)?;
+        cached.last_used.set(self.clock.replace(self.clock.get() + 1));
+        Some(&cached.types)
+    }
+
+    pub(super) fn is_loaded(&self, group: ShardGroupId) -> bool {
+        self.groups.get(&group).is_some_and(|cached| cached.is_loaded)
+    }
+
+    pub(crate) fn is_dropped(&self, group: ShardGroupId) -> bool {
+        self.dropped_groups.contains(&group)
     }
 
     pub fn field_type(&self, group: ShardGroupId, measurement: &[u8], field: &[u8]) -> Option<FieldType> {
-        self.groups.get(&group)?.get(measurement)?.get(field).copied()
+        Some(self.fields(group, measurement)?.get(field)?.field_type)
+    }
+
+    pub(super) fn is_journaled(&self, group: ShardGroupId, definition: &FieldDefinition) -> bool {
+        let fields = self.fields(group, &definition.measurement);
+        fields.and_then(|fields| fields.get(definition.field.as_slice())).is_some_and(|it| it.is_journaled)
     }
 
     /// Returns the fields of a measurement and their types, unsorted.
-    pub(crate) fn fields(&self, group: ShardGroupId, measurement: &[u8]) -> Option<&MeasurementFields> {
-        self.groups.get(&group)?.get(measurement)
+    pub(super) fn fields(&self, group: ShardGroupId, measurement: &[u8]) -> Option<&MeasurementFields> {
+        self.of_group(group)?.get(measurement)
+    }
+
+    /// Returns whether all fields of a batch are cached with the batch's types, which is the usual case.
+    pub fn accepts(&self, group: ShardGroupId, batch: &Batch) -> bool {
+        let Some(group) = self.of_group(group) else { return false };
+        (0..batch.layout_count() as u32).all(|at| {
+            let layout = batch.layout(at);
+            let Some(cached) = group.get(layout.measurement()) else { return false };
+            layout.fields().all(|(input, name)| cached.get(name).is_some_and(|it| it.field_type == input))
+        })
     }
 
     /// Returns the fields of a batch that are not cached, in batch order. The caller must request their types
     /// from the field type authority.
     pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
-        let group = self.groups.get(&group);
+        let group = self.of_group(group);
         let mut unknown = Vec::new();
         let mut seen: HashSet<(&[u8], &[u8])> = HashSet::new();
         for at in 0..batch.layout_count() as u32 {
@@ -131,63 +186,55 @@ impl FieldTypes {
         UnknownFields(unknown.into_iter())
     }
 
-    /// Returns a copy that has only the types of `group`.
-    pub(crate) fn of_group(&self, group: ShardGroupId) -> Self {
-        Self {
-            groups: self.groups.get(&group).map(|it| (group, it.clone())).into_iter().collect(),
-            ..Self::new()
-        }
-    }
-
-    /// Returns all fields of a group, sorted and split into bounded requests.
-    pub fn as_requests(&self, group: ShardGroupId) -> impl Iterator<Item = Vec<FieldDefinition>> {
-        let mut all = Vec::new();
-        for (measurement, fields) in self.groups.get(&group).into_iter().flatten() {
-            all.extend(fields.iter().map(|(name, field_type)| (&measurement[..], &name[..], *field_type)));
-        }
-        all.sort_unstable();
-        UnknownFields(all.into_iter())
-    }
-
     /// Caches definitions confirmed by the field type authority.
     pub fn insert(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
-        let measurements = self.groups.entry(group).or_default();
-        for definition in definitions {
-            let fields = measurements.entry_ref(definition.measurement.as_slice()).or_default();
-            fields.insert(definition.field.clone(), definition.field_type);
-        }
+        self.insert_as(group, definitions, false);
     }
 
-    /// Resolves the types of the `requested` fields. The first type to arrive wins.
+    /// Caches definitions that this core has made durable.
+    pub(super) fn insert_journaled(&mut self, group: ShardGroupId, definitions: &[FieldDefinition]) {
+        self.insert_as(group, definitions, true);
+    }
+
+    fn insert_as(&mut self, group: ShardGroupId, definitions: &[FieldDefinition], is_journaled: bool) {
+        self.update(group, |cached| {
+            for FieldDefinition { measurement, field, field_type } in definitions {
+                cached.types.insert(measurement, field, KnownType { field_type: *field_type, is_journaled });
+            }
+        });
+    }
+
+    /// Adds all types in a group's journal.
+    pub(super) fn set_loaded(&mut self, group: ShardGroupId, mut journaled: GroupTypes) {
+        self.update(group, |cached| {
+            journaled.fill_from(&cached.types);
+            (cached.types, cached.is_loaded) = (journaled, true);
+        });
+    }
+
+    /// Returns the effective definitions of the `requested` fields. The first type to arrive wins.
     ///
-    /// Returns the effective definitions and the subset that is new. Fields beyond the per-measurement limit
-    /// are omitted. The caller must make the new definitions durable before inserting them.
-    pub fn resolve(
-        &self,
-        group: ShardGroupId,
-        requested: &[FieldDefinition],
-    ) -> (Vec<FieldDefinition>, Vec<FieldDefinition>) {
+    /// Fields beyond the per-measurement limit are omitted. The caller must make new definitions durable
+    /// before inserting them.
+    pub fn resolve(&self, group: ShardGroupId, requested: &[FieldDefinition]) -> Vec<FieldDefinition> {
         let mut resolved = Vec::with_capacity(requested.len());
-        let mut new: Vec<FieldDefinition> = Vec::new();
         let mut pending: HashMap<&[u8], HashMap<&[u8], FieldType>> = HashMap::new();
         for definition in requested {
             let fields = self.fields(group, &definition.measurement);
             let new_fields = pending.entry(&definition.measurement).or_default();
             let existing = fields
-                .and_then(|fields| fields.get(&definition.field))
-                .or_else(|| new_fields.get(definition.field.as_slice()))
-                .copied();
+                .and_then(|fields| Some(fields.get(definition.field.as_slice())?.field_type))
+                .or_else(|| new_fields.get(definition.field.as_slice()).copied());
             if existing.is_none() {
                 if fields.map_or(0, HashMap::len) + new_fields.len() >= FIELDS_PER_MEASUREMENT_MAX {
                     continue;
                 }
                 new_fields.insert(&definition.field, definition.field_type);
-                new.push(definition.clone());
             }
             let field_type = existing.unwrap_or(definition.field_type);
             resolved.push(FieldDefinition { field_type, ..definition.clone() });
         }
-        (resolved, new)
+        resolved
     }
 
     /// Finds the rows of a batch that have a type conflict, and describes the first conflict. Rejects nothing
@@ -197,14 +244,14 @@ impl FieldTypes {
         if batch.are_types_checked() {
             return check;
         }
-        let group = self.groups.get(&group);
+        let group = self.of_group(group);
         let mut conflicts: Vec<Option<FieldTypeConflict>> = Vec::new();
         for at in 0..batch.layout_count() as u32 {
             let layout = batch.layout(at);
             let cached_fields = group.and_then(|group| group.get(layout.measurement()));
             let Some(cached_fields) = cached_fields else { continue };
             for (input_type, name) in layout.fields() {
-                let Some(&existing) = cached_fields.get(name) else { continue };
+                let Some(existing) = cached_fields.get(name).map(|it| it.field_type) else { continue };
                 if existing == input_type {
                     continue;
                 }
@@ -246,23 +293,66 @@ impl FieldTypes {
 
     pub(crate) fn remove_fields(&mut self, group: ShardGroupId, measurement: &[u8], fields: &FieldSet) {
         self.removal_count += 1;
-        let Some(types) = self.groups.get_mut(&group).and_then(|group| group.get_mut(measurement)) else {
-            return;
-        };
-        for name in fields.names() {
-            types.remove(name);
-        }
-    }
-
-    pub(crate) fn remove_group(&mut self, group: ShardGroupId) {
-        self.removal_count += 1;
-        self.groups.remove(&group);
+        self.update(group, |cached| cached.types.remove_fields(measurement, fields));
     }
 
     pub(crate) fn remove_measurement(&mut self, group: ShardGroupId, measurement: &[u8]) {
         self.removal_count += 1;
-        if let Some(measurements) = self.groups.get_mut(&group) {
-            measurements.remove(measurement);
+        self.update(group, |cached| cached.types.remove_measurement(measurement));
+    }
+
+    /// Forgets a group's types even if they are pinned, because they may be wrong.
+    pub(super) fn invalidate(&mut self, group: ShardGroupId) {
+        self.removal_count += 1;
+        self.invalidation_count += 1;
+        self.update(group, |cached| (cached.types, cached.is_loaded) = (GroupTypes::default(), false));
+    }
+
+    /// Forgets the types of a deleted group, as soon as they are not pinned.
+    pub(super) fn drop_group(&mut self, group: ShardGroupId) {
+        self.dropped_groups.insert(group);
+        self.update(group, |_| {});
+    }
+
+    /// Changes a group and accounts for its new size. Every change goes through here.
+    fn update(&mut self, group: ShardGroupId, change: impl FnOnce(&mut CachedGroup)) {
+        let cached = self.groups.entry(group).or_default();
+        change(cached);
+        cached.last_used.set(self.clock.replace(self.clock.get() + 1));
+        self.bytes -= cached.bytes;
+        let is_empty = cached.types.bytes() == 0 && !cached.is_loaded;
+        if cached.pins == 0 && (is_empty || self.dropped_groups.contains(&group)) {
+            self.groups.remove(&group);
+        } else {
+            // The table of groups may be half empty.
+            cached.bytes = (cached.types.bytes() + 2 * size_of::<CachedGroup>()) as u64;
+            self.bytes += cached.bytes;
+        }
+        if let Some(mut charge) = self.charge.take() {
+            self.evict_to(charge.pool().max() / POOL_DIVISOR, group);
+            charge.set(self.bytes);
+            self.charge = Some(charge);
+        }
+    }
+
+    /// Evicts groups other than `in_use` while all but the largest together exceed `bytes_max`.
+    fn evict_to(&mut self, bytes_max: u64, in_use: ShardGroupId) {
+        while self.bytes > bytes_max {
+            let largest = self.groups.values().map(|cached| cached.bytes).max().unwrap_or(0);
+            if self.bytes - largest <= bytes_max {
+                return;
+            }
+            let unused = self.groups.iter().filter(|(id, cached)| cached.pins == 0 && **id != in_use);
+            let mut unused = Vec::from_iter(unused.map(|(id, cached)| (cached.last_used.get(), *id)));
+            if unused.is_empty() {
+                return;
+            }
+            // An eighth of the groups share the cost of one search.
+            let last = unused.len() / 8;
+            unused.select_nth_unstable(last);
+            for (_, id) in &unused[..=last] {
+                self.bytes -= self.groups.remove(id).map_or(0, |cached| cached.bytes);
+            }
         }
     }
 }
@@ -271,7 +361,7 @@ impl FieldTypes {
 ///
 /// Retries once if a measurement was removed during the call, because the first response may contain one of
 /// that measurement's old types. If cached, that type would cause valid writes to be rejected.
-pub async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
+async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
     types: &RefCell<FieldTypes>,
     fetch: impl Fn() -> F,
 ) -> Result<T, E> {
@@ -309,14 +399,14 @@ mod tests {
 
     #[test]
     fn first_type_wins_and_conflicts_are_reported() {
-        let mut authority = FieldTypes::new();
-        let mut cache = FieldTypes::new();
+        let mut authority = FieldTypes::default();
+        let mut cache = FieldTypes::default();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
         let unknown: Vec<_> = cache.unknown_fields(GROUP, &batch).flatten().collect();
         assert_eq!(unknown.len(), 2, "each field is requested once, with its first type");
-        let (resolved, new) = authority.resolve(GROUP, &unknown);
-        assert_eq!((resolved.len(), new.len()), (2, 2));
-        authority.insert(GROUP, &new);
+        let resolved = authority.resolve(GROUP, &unknown);
+        assert_eq!(resolved.len(), 2);
+        authority.insert(GROUP, &resolved);
         cache.insert(GROUP, &resolved);
         assert!(cache.unknown_fields(GROUP, &batch).is_empty());
         let check = cache.check(GROUP, &batch);
@@ -337,13 +427,13 @@ mod tests {
             field: b"v".to_vec(),
             field_type: FieldType::Integer,
         };
-        let (resolved, new) = authority.resolve(GROUP, &[late]);
-        assert_eq!((resolved[0].field_type, new.len()), (FieldType::Float, 0));
+        let resolved = authority.resolve(GROUP, &[late]);
+        assert_eq!(resolved[0].field_type, FieldType::Float);
     }
 
     #[test]
     fn filtered_and_checked_batches_have_no_conflicts() {
-        let mut types = FieldTypes::new();
+        let mut types = FieldTypes::default();
         let (float, text) = (Value::Float(1.0), Value::String(b"x".to_vec()));
         let mixed = batch(&[("v", float.clone()), ("v", text), ("w", float)]);
         types.insert(GROUP, &types.unknown_fields(GROUP, &mixed).next().unwrap());
@@ -368,7 +458,7 @@ mod tests {
 
     #[test]
     fn fields_are_resolved_once_per_measurement() {
-        let authority = FieldTypes::new();
+        let authority = FieldTypes::default();
         let definition = |measurement: &str, field: &str, field_type| FieldDefinition {
             measurement: measurement.into(),
             field: field.into(),
@@ -380,16 +470,15 @@ mod tests {
             definition("m", "v", FieldType::String),
             definition("n", "w", FieldType::Boolean),
         ];
-        let (resolved, new) = authority.resolve(GROUP, &requested);
+        let resolved = authority.resolve(GROUP, &requested);
         let types: Vec<FieldType> = resolved.iter().map(|definition| definition.field_type).collect();
         assert_eq!(types, [FieldType::Float, FieldType::Integer, FieldType::Float, FieldType::Boolean]);
-        assert_eq!(new, [requested[0].clone(), requested[1].clone(), requested[3].clone()]);
     }
 
     #[test]
     fn fetch_is_retried_once_if_a_measurement_is_removed() {
         for (drops, expected) in [(false, 1), (true, 2)] {
-            let (types, calls) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
+            let (types, calls) = (RefCell::new(FieldTypes::default()), std::cell::Cell::new(0));
             let fetch = || async {
                 if drops {
                     types.borrow_mut().remove_measurement(GROUP, b"m");
@@ -403,7 +492,7 @@ mod tests {
 
     #[test]
     fn dropped_measurement_can_be_recreated_with_new_types() {
-        let mut types = FieldTypes::new();
+        let mut types = FieldTypes::default();
         let float = batch(&[("v", Value::Float(1.0))]);
         types.insert(GROUP, &types.unknown_fields(GROUP, &float).next().unwrap());
         let integer = batch(&[("v", Value::Integer(1))]);

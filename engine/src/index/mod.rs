@@ -10,6 +10,7 @@
 
 pub mod active;
 pub mod fields;
+mod group_types;
 mod slots;
 pub(crate) mod tag_filter;
 mod tag_filter_binary;

@@ -15,16 +15,20 @@ use std::rc::Rc;
 use crate::compact::tombstone::take_byte;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::fields::{FieldDefinition, FieldTypes};
+use crate::index::fields::{FieldDefinition, FieldTypes, GroupPin};
+use crate::index::group_types::{GroupTypes, KnownType};
 use crate::journal::{Corruption, Journal, JournalOptions, Replay, ReplayReport};
 use crate::model::binary::BinaryCodec;
 use crate::model::varint::{put_prefixed, take_prefixed};
 use crate::model::{FieldSet, FieldType, ShardGroupId};
-use crate::task::LocalMutex;
+use crate::task::{LocalMutex, YieldBudget};
 
 /// Maximum number of open journals. At the limit, the oldest group's journal is closed, because new fields
 /// usually arrive for one group after another.
 const JOURNALS_OPEN_MAX: usize = 32;
+
+/// Approximate cost of replaying one byte of a journal.
+const REPLAY_BYTE_NS: u64 = 10;
 
 /// Assigns field types for the shard groups that this core is responsible for. One per core.
 pub(crate) struct FieldTypeAuthority<D: Disk> {
@@ -45,7 +49,7 @@ pub(crate) type CorruptionLog = Rc<RefCell<Vec<Corruption>>>;
 /// Maximum number of corruptions retained for reporting.
 const CORRUPTIONS_MAX: usize = 1024;
 
-fn journal_dir(group: ShardGroupId) -> String {
+pub(crate) fn journal_dir(group: ShardGroupId) -> String {
     format!("data/{group}/fields")
 }
 
@@ -70,20 +74,65 @@ impl<D: Disk> FieldTypeAuthority<D> {
     }
 
     /// Assigns types to new fields and returns the effective definitions in request order. New definitions
-    /// are durable when this returns.
+    /// are durable when this returns. Fails with `Error::Closed` if the group was dropped.
     pub(crate) async fn register(
         &self,
         group: ShardGroupId,
         requested: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>> {
         let _guard = self.lock.lock().await;
-        let journal = self.journal(group).await?;
-        let (resolved, new) = self.types.borrow().resolve(group, requested);
-        if !new.is_empty() {
-            journal.append(&definitions_to_bytes(&new)).await?;
-            self.types.borrow_mut().insert(group, &new);
+        let _pin = self.load_locked(group).await?;
+        loop {
+            let resolved = self.types.borrow().resolve(group, requested);
+            let new = resolved.iter().filter(|field| !self.types.borrow().is_journaled(group, field));
+            let new: Vec<_> = new.cloned().collect();
+            if new.is_empty() {
+                return Ok(resolved);
+            }
+            let was_open = self.journals.borrow().contains_key(&group);
+            let journal = self.journal(group).await?;
+            // Opening the journal may have revealed the record of a canceled call.
+            if was_open {
+                journal.append(&definitions_to_bytes(&new)).await?;
+                self.types.borrow_mut().insert_journaled(group, &new);
+                return Ok(resolved);
+            }
         }
-        Ok(resolved)
+    }
+
+    /// Loads a group's journaled types into the cache and pins them. Any core may call this.
+    pub(crate) async fn load(&self, group: ShardGroupId) -> Result<GroupPin<'_>> {
+        // Skip the lock if possible, so that a slow disk write cannot delay a lookup.
+        if self.types.borrow().is_loaded(group) {
+            return Ok(GroupPin::new(&self.types, group));
+        }
+        let _guard = self.lock.lock().await;
+        self.load_locked(group).await
+    }
+
+    async fn load_locked(&self, group: ShardGroupId) -> Result<GroupPin<'_>> {
+        let pin = GroupPin::new(&self.types, group);
+        if !self.types.borrow().is_loaded(group) && !self.types.borrow().is_dropped(group) {
+            // An open journal would supersede the record of a canceled append, which the replay may find.
+            self.close_journal(group).await?;
+            self.replay(group).await?;
+        }
+        Ok(pin)
+    }
+
+    /// Reads a group's journal to its end. The cache gets only the final state, because writes are checked
+    /// against it in the meantime.
+    async fn replay(&self, group: ShardGroupId) -> Result<Replay<D>> {
+        let (dir, mut types, yield_budget) = (journal_dir(group), GroupTypes::default(), YieldBudget::new());
+        let mut replay =
+            Replay::open(self.disk.clone(), &dir, JournalOptions::without_preallocation()).await?;
+        while let Some(record) = replay.next().await? {
+            apply(&mut types, record.body).ok_or_else(|| malformed(&dir, record.sequence))?;
+            yield_budget.consume(REPLAY_BYTE_NS * record.body.len() as u64).await;
+        }
+        record_corruptions(&self.corruptions, replay.report());
+        self.types.borrow_mut().set_loaded(group, types);
+        Ok(replay)
     }
 
     /// Returns the requested fields that already have a type, with that type.
@@ -92,11 +141,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
         group: ShardGroupId,
         mut requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
-        // If the journal is already loaded, skip the lock so that a slow disk write cannot delay the lookup.
-        if !self.journals.borrow().contains_key(&group) {
-            let _guard = self.lock.lock().await;
-            self.journal(group).await?;
-        }
+        let _pin = self.load(group).await?;
         let types = self.types.borrow();
         requested.retain_mut(|field| {
             let existing_type = types.field_type(group, &field.measurement, &field.field);
@@ -109,13 +154,10 @@ impl<D: Disk> FieldTypeAuthority<D> {
     /// Durably removes a measurement's types.
     pub(crate) async fn remove_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let _guard = self.lock.lock().await;
-        let journal = self.journal(group).await?;
-        if self.types.borrow().fields(group, measurement).is_none() {
-            return Ok(());
+        let _pin = self.load_locked(group).await?;
+        if self.types.borrow().fields(group, measurement).is_some() {
+            self.append_removal(group, &[&[1], measurement].concat()).await?;
         }
-        let mut record = vec![1];
-        record.extend_from_slice(measurement);
-        journal.append(&record).await?;
         self.types.borrow_mut().remove_measurement(group, measurement);
         Ok(())
     }
@@ -128,7 +170,7 @@ impl<D: Disk> FieldTypeAuthority<D> {
         fields: &FieldSet,
     ) -> Result<()> {
         let _guard = self.lock.lock().await;
-        let journal = self.journal(group).await?;
+        let _pin = self.load_locked(group).await?;
         if fields
             .names()
             .iter()
@@ -137,9 +179,16 @@ impl<D: Disk> FieldTypeAuthority<D> {
             let mut record = vec![2];
             fields.put(&mut record);
             record.extend_from_slice(measurement);
-            journal.append(&record).await?;
+            self.append_removal(group, &record).await?;
         }
         self.types.borrow_mut().remove_fields(group, measurement, fields);
+        Ok(())
+    }
+
+    async fn append_removal(&self, group: ShardGroupId, record: &[u8]) -> Result<()> {
+        if !self.types.borrow().is_dropped(group) {
+            self.journal(group).await?.append(record).await?;
+        }
         Ok(())
     }
 
@@ -149,6 +198,9 @@ impl<D: Disk> FieldTypeAuthority<D> {
         if let Some(journal) = self.journals.borrow().get(&group) {
             return Ok(journal.clone());
         }
+        if self.types.borrow().is_dropped(group) {
+            return Err(Error::Closed);
+        }
         let evicted = {
             let mut journals = self.journals.borrow_mut();
             if journals.len() >= self.journals_open_max { journals.pop_first() } else { None }
@@ -156,25 +208,30 @@ impl<D: Disk> FieldTypeAuthority<D> {
         if let Some((_, journal)) = evicted {
             journal.close().await?;
         }
-        let dir = journal_dir(group);
-        self.disk.create_dir_all(&dir).await?;
-        let mut replay =
-            Replay::open(self.disk.clone(), &dir, JournalOptions::without_preallocation()).await?;
-        while let Some(record) = replay.next().await? {
-            apply(&mut self.types.borrow_mut(), group, record.body)
-                .ok_or_else(|| malformed(&dir, record.sequence))?;
-        }
-        let (journal, report) = replay.finish(0).await?;
-        record_corruptions(&self.corruptions, &report);
-        let journal = Rc::new(journal);
+        let journal = Rc::new(self.replay(group).await?.finish(0).await?.0);
         self.journals.borrow_mut().insert(group, journal.clone());
         Ok(journal)
     }
 
-    /// Removes a group's types from the cache. Closes its journal, so that the next use replays it.
+    /// Removes a group's types from the cache, so that the next use loads or fetches them again.
     pub(crate) async fn evict(&self, group: ShardGroupId) -> Result<()> {
         let _guard = self.lock.lock().await;
-        self.types.borrow_mut().remove_group(group);
+        self.types.borrow_mut().invalidate(group);
+        self.close_journal(group).await
+    }
+
+    /// Forgets a deleted group, and never opens its journal again.
+    pub(crate) async fn drop_group(&self, group: ShardGroupId) -> Result<()> {
+        let _guard = self.lock.lock().await;
+        self.types.borrow_mut().drop_group(group);
+        self.close_journal(group).await
+    }
+
+    pub(crate) fn open_groups(&self) -> Vec<ShardGroupId> {
+        self.journals.borrow().keys().copied().collect()
+    }
+
+    async fn close_journal(&self, group: ShardGroupId) -> Result<()> {
         let Some(journal) = self.journals.borrow_mut().remove(&group) else { return Ok(()) };
         journal.close().await
     }
@@ -187,24 +244,6 @@ impl<D: Disk> FieldTypeAuthority<D> {
         }
         Ok(())
     }
-}
-
-/// Loads a group's types into a core's cache without assigning any. WAL replay needs them before it applies
-/// its first entry.
-pub(crate) async fn read_types<D: Disk>(
-    disk: &D,
-    types: &RefCell<FieldTypes>,
-    corruptions: &CorruptionLog,
-    group: ShardGroupId,
-) -> Result<()> {
-    let dir = journal_dir(group);
-    let mut replay = Replay::open(disk.clone(), &dir, JournalOptions::without_preallocation()).await?;
-    types.borrow_mut().insert(group, &[]);
-    while let Some(record) = replay.next().await? {
-        apply(&mut types.borrow_mut(), group, record.body).ok_or_else(|| malformed(&dir, record.sequence))?;
-    }
-    record_corruptions(corruptions, replay.report());
-    Ok(())
 }
 
 /// Records the corruption found by a journal replay, skipping duplicates. Fields whose types were lost may be
@@ -234,23 +273,23 @@ fn definitions_to_bytes(definitions: &[FieldDefinition]) -> Vec<u8> {
 }
 
 /// Applies a journal record to `types`. Returns `None` if the record is malformed.
-fn apply(types: &mut FieldTypes, group: ShardGroupId, mut record: &[u8]) -> Option<()> {
+fn apply(types: &mut GroupTypes, mut record: &[u8]) -> Option<()> {
     match take_byte(&mut record)? {
         0 => {
-            let mut definitions = Vec::new();
             while !record.is_empty() {
-                definitions.push(FieldDefinition {
-                    measurement: take_prefixed(&mut record)?.to_vec(),
-                    field_type: FieldType::from_byte(take_byte(&mut record)?)?,
-                    field: take_prefixed(&mut record)?.to_vec(),
-                });
+                let measurement = take_prefixed(&mut record)?;
+                let field_type = FieldType::from_byte(take_byte(&mut record)?)?;
+                types.insert(
+                    measurement,
+                    take_prefixed(&mut record)?,
+                    KnownType { field_type, is_journaled: true },
+                );
             }
-            types.insert(group, &definitions);
         }
-        1 => types.remove_measurement(group, record),
+        1 => types.remove_measurement(record),
         2 => {
             let fields = FieldSet::take(&mut record).ok()?;
-            types.remove_fields(group, record, &fields);
+            types.remove_fields(record, &fields);
         }
         _ => return None,
     }
@@ -290,11 +329,8 @@ mod tests {
             assert_eq!(authority.register(group, &[late]).await, Ok(vec![float.clone()]));
             authority.remove_measurement(group, b"m").await.expect("failed to remove the measurement");
 
-            let disk = disk.crash();
-            let types = RefCell::default();
-            read_types(&disk, &types, &Rc::default(), group).await.expect("failed to read the journal");
-            assert_eq!(types.borrow().field_type(group, b"m", b"v"), None);
-            assert_eq!(types.borrow().field_type(group, b"n", b"v"), Some(FieldType::Integer));
+            let existing = open(&disk.crash()).existing_types(group, vec![float, other.clone()]).await;
+            assert_eq!(existing, Ok(vec![other]));
         });
     }
 
@@ -329,11 +365,11 @@ mod tests {
     fn truncated_or_corrupt_records_never_panic() {
         let bytes = definitions_to_bytes(&[definition("m", "field", FieldType::Boolean)]);
         for at in 0..bytes.len() {
-            apply(&mut FieldTypes::new(), ShardGroupId(1), &bytes[..at]);
+            apply(&mut GroupTypes::default(), &bytes[..at]);
             for bit in 0..8 {
                 let mut changed = bytes.clone();
                 changed[at] ^= 1 << bit;
-                apply(&mut FieldTypes::new(), ShardGroupId(1), &changed);
+                apply(&mut GroupTypes::default(), &changed);
             }
         }
     }

@@ -55,6 +55,13 @@ impl ChangeLog {
         shards.insert(self.last.get(), shard);
     }
 
+    /// Forgets a shard that no node has any more.
+    pub(crate) fn forget(&self, shard: ShardId) {
+        if let Some(number) = self.numbers.borrow_mut().remove(&shard) {
+            self.shards.borrow_mut().remove(&number);
+        }
+    }
+
     /// Returns the first change after `number`.
     pub(crate) fn next_after(&self, number: u64) -> Option<(u64, ShardId)> {
         let shards = self.shards.borrow();

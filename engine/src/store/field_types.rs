@@ -5,16 +5,35 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::Store;
+use super::{ShardWrite, Store, WriteOutcome};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::index::fields::{FieldDefinition, FieldTypes, UnknownFields};
+use crate::index::fields::{FieldDefinition, FieldTypes, GroupPin, GroupTypes, UnknownFields};
 use crate::journal::Corruption;
 use crate::model::{Batch, FieldSet, ShardGroupId};
 
 impl<D: Disk> Store<D> {
-    /// Returns the fields in `batch` whose types this core does not know. Register them with the group's
-    /// field type authority before calling `write`.
+    /// Returns whether `write` needs no [`resolve_types`](Self::resolve_types).
+    pub fn accepts_types(&self, write: &ShardWrite) -> bool {
+        // A delayed batch, such as one from hinted handoff, must not restore types that a delete has freed.
+        self.0.fields.borrow().accepts(write.group, &write.batch)
+            || write.batch.are_types_checked() && self.may_be_deleted(write)
+    }
+
+    /// Passes the unknown fields of `write` to `register`, which calls the field type authority. Then removes
+    /// the rows with a type conflict, because the types may be evicted before the batch is written.
+    pub async fn resolve_types<F: Future<Output = Result<Vec<FieldDefinition>>>>(
+        &self,
+        write: &mut ShardWrite,
+        register: impl Fn(Vec<FieldDefinition>) -> F,
+    ) -> Result<WriteOutcome> {
+        let pin = GroupPin::new(&self.0.fields, write.group);
+        pin.fetch_unknown(&write.batch, register).await?;
+        let has_conflict = self.0.fields.borrow().check(write.group, &write.batch).rejected_rows > 0;
+        Ok(if has_conflict { self.remove_type_conflicts(write) } else { WriteOutcome::default() })
+    }
+
+    /// Returns the fields in `batch` whose types this core does not know.
     pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         self.0.fields.borrow().unknown_fields(group, batch)
     }
@@ -46,10 +65,9 @@ impl<D: Disk> Store<D> {
     }
 
     /// Like [`registered_fields`](Self::registered_fields), for all fields of the group.
-    pub async fn journaled_types(&self, group: ShardGroupId) -> Result<FieldTypes> {
-        // Loads the journal.
-        self.0.type_authority.existing_types(group, Vec::new()).await?;
-        Ok(self.0.fields.borrow().of_group(group))
+    pub async fn journaled_types(&self, group: ShardGroupId) -> Result<GroupTypes> {
+        let _pin = self.0.type_authority.load(group).await?;
+        Ok(self.0.fields.borrow().of_group(group).cloned().unwrap_or_default())
     }
 
     /// Returns this core's copy of the field types, so that callers can validate batches before writing them.

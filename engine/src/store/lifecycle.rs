@@ -3,8 +3,6 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
-use hashbrown::HashSet;
-
 use super::background::state::BackgroundState;
 use super::state::Inner;
 use super::state::removal::Removals;
@@ -28,7 +26,7 @@ impl<D: Disk> Store<D> {
         let work_list = WorkList::new();
         let shards =
             options.shards.iter().map(|it| (it.shard, work_list.register(Shard::new(*it)))).collect();
-        let fields = Rc::new(RefCell::new(FieldTypes::new()));
+        let fields = Rc::new(RefCell::new(FieldTypes::new(&pools.index)));
         let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
             block_cache: BlockCache::new(options.pools.block_cache_bytes as usize),
@@ -43,7 +41,7 @@ impl<D: Disk> Store<D> {
             pools,
             wal: OnceCell::new(),
             shards: RefCell::new(shards),
-            dropped_shards: RefCell::new(HashSet::new()),
+            dropped_shards: RefCell::default(),
             unremoved_shards: RefCell::default(),
             fields,
             field_corruptions,

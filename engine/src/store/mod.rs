@@ -10,8 +10,7 @@
 //! * **The background task** calls [`Store::background_step`] until it returns `IdleUntil`, then sleeps until
 //!   that time or until [`Store::wait_for_background_work`] returns. Each call yields frequently.
 //!
-//! To write a batch, call `unknown_fields`, then `register_fields` on the core that is the group's field type
-//! authority, then `cache_field_types`, and finally `write`.
+//! To write a batch, call [`Store::resolve_types`] unless [`Store::accepts_types`], and then `write`.
 //!
 //! The *field type authority* is the core that decides a shard group's field types.
 
@@ -22,6 +21,7 @@ mod delete;
 mod digest;
 mod export;
 mod field_types;
+mod group_removal;
 mod import;
 mod import_position;
 mod lifecycle;

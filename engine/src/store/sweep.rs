@@ -1,7 +1,7 @@
 //! Removes the directories of dropped shards at startup.
 //!
-//! Such a directory remains if power is lost between dropping a shard and removing its files. A shard group's
-//! field types remain until the first startup after its last shard is gone.
+//! Such a directory remains if power is lost between dropping a shard and removing its files. Earlier
+//! releases also left the field types of every dropped shard group.
 //!
 //! A directory is removed only if the cluster metadata has allocated its ID and no longer lists it as live.
 //! Lost or outdated metadata therefore never causes data to be deleted. Files that the engine did not create

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
+use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::model::{FieldSet, NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
@@ -62,7 +62,7 @@ impl Cores {
     }
 
     /// Returns all types that are registered on this node for a shard group.
-    pub(crate) async fn journaled_types(&self, group: ShardGroupId) -> Result<FieldTypes> {
+    pub(crate) async fn journaled_types(&self, group: ShardGroupId) -> Result<GroupTypes> {
         let core = placement::type_authority_core(group, self.count());
         payload!(self.call(core, CoreRequest::JournaledTypes(group)).await?, Types)
     }
@@ -125,6 +125,10 @@ impl Cores {
     pub(crate) async fn broadcast(&self, request: impl Fn() -> CoreRequest) {
         let others = (0..self.count()).filter(|&core| core != self.this());
         let _ = join_all(others.map(|core| self.execute(core, request())).collect()).await;
+    }
+
+    pub(super) async fn unremoved_shards(&self, core: usize) -> Result<Vec<ShardId>> {
+        Ok(payload!(self.call(core, CoreRequest::UnremovedShards).await?, UnremovedShards))
     }
 
     pub(crate) async fn stats(&self, core: usize) -> Result<CoreStats> {

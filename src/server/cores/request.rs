@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::Error;
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
+use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{
     FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
@@ -52,6 +52,11 @@ pub enum CoreRequest {
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
+    /// Lists the dropped shards that still have files.
+    UnremovedShards,
+    /// Removes what remains of dropped shards whose files are gone, and of their deleted groups. Sent to
+    /// every core.
+    PurgeShards(Vec<ShardRef>),
     /// Frees a measurement's field types. Sent to every core when the measurement has lost its last series in
     /// the shard group.
     ForgetMeasurement {
@@ -275,7 +280,7 @@ pub enum KillOutcome {
 pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
     Fields(Result<Vec<FieldDefinition>, Error>),
-    Types(Result<FieldTypes, Error>),
+    Types(Result<GroupTypes, Error>),
     Done(Result<(), Error>),
     Schema(Result<SchemaQueryReply, Error>),
     SchemaLease(Option<u64>),
@@ -296,6 +301,7 @@ pub enum CoreReply {
     History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
+    UnremovedShards(Vec<ShardId>),
     ShardSizes(Vec<(ShardId, u64)>),
     File(Result<Vec<u8>, Error>),
 }
@@ -306,7 +312,9 @@ impl CoreRequest {
         match self {
             Self::Write { .. } => Priority::Ingest,
             Self::SchemaQuery(_) | Self::ShardStats(_) | Self::ShardSizes => Priority::Query,
-            Self::DropShards(_) | Self::File(_) => Priority::Background,
+            Self::DropShards(_) | Self::UnremovedShards | Self::PurgeShards(_) | Self::File(_) => {
+                Priority::Background
+            }
             Self::Delete(_) => Priority::Ingest,
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }

@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use tidemark_engine::disk::system::SystemDisk;
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_meta::ContainerId;
 use tidemark_net::pool::Pool;
 use tidemark_query::Reject;
@@ -164,6 +164,12 @@ impl NodeServices for ServiceRegistry {
                 None => Ok(Vec::new()),
             }
         })
+    }
+
+    fn forget_shards(&self, shards: &[ShardRef]) {
+        let Some(services) = self.services.get() else { return };
+        services.executor.fan_out().clear_schema_cache();
+        shards.iter().for_each(|it| services.writer.backend().forget_shard(it.shard));
     }
 
     fn metadata_changed(&self) {

@@ -145,6 +145,11 @@ impl FanOut {
         }
     }
 
+    /// Empties the schema cache. Its keys list shards, so the entries of a dropped one are never replaced.
+    pub(crate) fn clear_schema_cache(&self) {
+        self.cache.take();
+    }
+
     /// Returns a copy with fresh per-statement state that reaches the cores through `cores`. If
     /// `needs_current_replicas` is set, a read that may miss rows fails before it returns any.
     pub(crate) fn for_statement(&self, cores: Cores, needs_current_replicas: bool) -> Self {

@@ -7,7 +7,7 @@
 
 use std::cell::RefCell;
 
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, GroupPin};
 use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::store::WriteOutcome;
 
@@ -33,31 +33,27 @@ pub(crate) async fn remove_conflicting_rows(
     types: &RefCell<FieldTypes>,
     authority: &impl TypeAuthority,
 ) -> Result<WriteOutcome, WriteError> {
-    let group = routed.write.group;
-    fetch_unknown_types(routed, types, authority).await?;
-    let check = types.borrow().check(group, &routed.write.batch);
-    if check.rejected_rows == 0 {
+    if types.borrow().accepts(routed.write.group, &routed.write.batch) {
         routed.write.batch.mark_types_checked();
-        return Ok(check.into());
+        return Ok(WriteOutcome::default());
     }
-    // Clients discard rejected rows, so an outdated type must not reject any.
-    Box::pin(authority.wait_for_freed_types(group)).await?;
-    fetch_unknown_types(routed, types, authority).await?;
-    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
+    // New fields are rare, so their large future is kept out of the future of every write.
+    Box::pin(fetch_and_check(routed, types, authority)).await
 }
 
-async fn fetch_unknown_types(
-    routed: &RoutedBatch,
+async fn fetch_and_check(
+    routed: &mut RoutedBatch,
     types: &RefCell<FieldTypes>,
     authority: &impl TypeAuthority,
-) -> Result<(), WriteError> {
-    let group = routed.write.group;
-    let unresolved_fields = types.borrow().unknown_fields(group, &routed.write.batch);
-    for requested in unresolved_fields {
-        // New fields are rare, so their large future is kept out of the future of every write.
-        let resolved =
-            Box::pin(fetch_types(types, || authority.resolve_types(routed, requested.clone()))).await?;
-        types.borrow_mut().insert(group, &resolved);
+) -> Result<WriteOutcome, WriteError> {
+    let (group, unchecked) = (routed.write.group, &*routed);
+    let pin = GroupPin::new(types, group);
+    let fetch = |requested| authority.resolve_types(unchecked, requested);
+    pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
+    if types.borrow().check(group, &unchecked.write.batch).rejected_rows > 0 {
+        // Clients discard rejected rows, so an outdated type must not reject any.
+        authority.wait_for_freed_types(group).await?;
+        pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
     }
-    Ok(())
+    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
 }

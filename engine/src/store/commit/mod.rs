@@ -85,7 +85,7 @@ impl<D: Disk> Store<D> {
     /// Removes the rows with a type conflict before the batch is logged. The check must precede logging
     /// because the registered types may change before a replay, which could then reject rows that were
     /// acknowledged.
-    fn remove_type_conflicts(&self, write: &mut ShardWrite) -> WriteOutcome {
+    pub(super) fn remove_type_conflicts(&self, write: &mut ShardWrite) -> WriteOutcome {
         let type_check = self.0.fields.borrow().remove_conflicts(write.group, &mut write.batch);
         if type_check.rejected_rows > 0 {
             self.0.stats.borrow_mut().points_dropped += u64::from(type_check.rejected_rows);

@@ -16,10 +16,9 @@ use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::{Batch, BatchBuilder, ShardGroupId, ShardRef};
+use crate::model::{Batch, BatchBuilder, IdSet, ShardRef};
 use crate::task::join_all;
 use crate::wal::{Entry, EntryKind, WalReplay};
 
@@ -127,7 +126,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<WalReplay<D>> {
         let inner = &*self.0;
         let mut replay = WalReplay::open(inner.disk.clone(), wal_id, inner.options.wal()).await?;
-        let mut buffer = Vec::new();
+        let (mut buffer, mut verified_groups) = (Vec::new(), IdSet::default());
         while let Some(group) = replay.next().await? {
             let sequence = group.sequence;
             if let Some(unflushed) = &mut unflushed {
@@ -144,7 +143,11 @@ impl<D: Disk> Store<D> {
                     Placement::Here => {
                         if let Some(unflushed) = &mut unflushed {
                             if self.needs_replay(shard, wal_id, sequence).await? {
-                                self.load_field_types(shard.group).await?;
+                                // Report a corrupt field type journal now, not at the group's next write.
+                                if !verified_groups.contains(&shard.group) {
+                                    verified_groups.insert(shard.group);
+                                    inner.type_authority.load(shard.group).await?;
+                                }
                                 unflushed.add_entry(sequence, body.len());
                                 unflushed.has_non_writes |= kind != EntryKind::Write;
                             }
@@ -182,15 +185,6 @@ impl<D: Disk> Store<D> {
         Ok(sequence > file_set.manifest.replayed_up_to(wal_id))
     }
 
-    /// Loads a shard group's field types unless they are already loaded.
-    async fn load_field_types(&self, group: ShardGroupId) -> Result<()> {
-        let inner = &*self.0;
-        if inner.fields.borrow().contains_group(group) {
-            return Ok(());
-        }
-        read_types(&inner.disk, &inner.fields, &inner.field_corruptions, group).await
-    }
-
     /// Applies one entry unless the shard's files already contain it. Returns `body` so that the caller can
     /// reuse the buffer.
     async fn replay_entry(
@@ -213,17 +207,17 @@ impl<D: Disk> Store<D> {
         match kind {
             EntryKind::Write => {
                 let mut batch = Batch::from_bytes(body).map_err(|error| malformed(error.0))?;
-                self.load_field_types(shard.group).await?;
+                // Batches are type-checked before they are logged. Only WALs from earlier releases still
+                // contain rejected rows.
+                if !batch.are_types_checked() {
+                    inner.replay.has_unchecked.set(true);
+                    let _pin = inner.type_authority.load(shard.group).await?;
+                    inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
+                }
                 if inner.dropped_shards.borrow().contains(&shard.shard) {
                     return Ok(batch.into_bytes());
                 }
                 let shard = self.shard(shard);
-                // Batches are type-checked before they are logged, so this normally removes nothing. Only
-                // WALs from earlier releases still contain rejected rows.
-                if !batch.are_types_checked() {
-                    inner.replay.has_unchecked.set(true);
-                }
-                inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
                 // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
                 // cache rejects now was also rejected originally, and was never acknowledged.
                 let span = shard.replica().map(|replica| replica.span_of(&batch));

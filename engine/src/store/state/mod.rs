@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::error::Error;
 use crate::index::fields::FieldTypes;
 use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
-use crate::model::ShardId;
+use crate::model::{IdSet, ShardId};
 use crate::pool::Pools;
 use crate::shard::{CacheSize, ChangeLog, Shard};
 use crate::stats::Stats;
@@ -54,7 +54,7 @@ pub(super) struct Inner<D: Disk> {
     /// An ordered map keeps per-shard work deterministic for a given simulation seed.
     pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
     /// Shards dropped since startup. In-flight writes must not recreate them.
-    pub dropped_shards: RefCell<HashSet<ShardId>>,
+    pub dropped_shards: RefCell<IdSet<ShardId>>,
     /// The dropped shards that may still have files.
     pub unremoved_shards: RefCell<HashSet<ShardId>>,
     /// This core's copy of the field types.

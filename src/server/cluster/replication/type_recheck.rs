@@ -79,7 +79,7 @@ async fn check_group(cores: &Cores, nodes: &dyn Nodes, id: ShardGroupId) -> bool
     }
     let Ok(types) = cores.journaled_types(id).await else { return false };
     let mut is_confirmed = true;
-    for fields in types.as_requests(id) {
+    for fields in types.as_requests() {
         let requests = peers.iter().map(|node| call_peer(cores, nodes, *node, id, &fields, false));
         let responses = join_all(requests.collect()).await;
         if has_intact_holder && responses.iter().all(Option::is_none) {

@@ -165,7 +165,7 @@ impl<D: Disk> Server<D> {
     pub(super) async fn register_incoming(&self, shard: ShardRef, fields: &[FieldDefinition]) -> Result<()> {
         let mut conflict = None;
         for requested in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
-            let registered = self.register_fields(shard.group, requested).await?;
+            let registered = self.cores.register_fields(shard.group, requested.to_vec()).await?;
             conflict = conflict.or(requested
                 .iter()
                 .zip(registered)

@@ -9,6 +9,7 @@
 mod background;
 mod corruption;
 mod digest;
+mod dropped_shards;
 pub(crate) mod files;
 mod imports;
 mod moved_shards;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::index::fields::FieldTypes;
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
-use tidemark_runtime::{LocalFuture, Priority};
+use tidemark_runtime::LocalFuture;
 
 use super::digest::DigestThrottle;
 use super::opening_reads::OpeningReads;
@@ -130,6 +130,9 @@ impl<D: Disk> Server<D> {
     async fn dispatch(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         match request {
             CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
+            CoreRequest::RegisterFields { group, .. } if self.cores.view().current().has_deleted(group) => {
+                CoreReply::Fields(Err(Error::Closed))
+            }
             CoreRequest::RegisterFields { group, requested } => {
                 CoreReply::Fields(self.store.register_fields(group, requested).await)
             }
@@ -142,7 +145,9 @@ impl<D: Disk> Server<D> {
                 CoreReply::Done(type_resets::save(&self.cores, &self.disk, timestamp).await)
             }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
-            CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
+            CoreRequest::DropShards(shards) => CoreReply::Done(Box::pin(self.drop_shards(shards)).await),
+            CoreRequest::UnremovedShards => CoreReply::UnremovedShards(self.store.unremoved_shards()),
+            CoreRequest::PurgeShards(shards) => CoreReply::Done(Box::pin(self.purge_shards(shards)).await),
             CoreRequest::ForgetMeasurement { group, measurement, fields: Some(fields) } => {
                 CoreReply::Done(self.store.forget_fields(group, &measurement, &fields).await)
             }
@@ -236,18 +241,14 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().monotonic_ns()
     }
 
-    async fn write(&self, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
-        for write in &writes {
-            let unknown_fields = self.store.unknown_fields(write.group, &write.batch);
-            // A delayed batch, such as one from hinted handoff, must not restore field types that a delete
-            // has freed.
-            if unknown_fields.is_empty()
-                || write.batch.are_types_checked() && self.store.may_be_deleted(write)
-            {
-                continue;
-            }
-            for requested in unknown_fields {
-                self.register_fields(write.group, &requested).await?;
+    async fn write(&self, mut writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
+        let mut conflicts = Vec::new();
+        for (at, write) in writes.iter_mut().enumerate() {
+            if !self.store.accepts_types(write) {
+                let group = write.group;
+                let register = |fields| self.cores.register_fields(group, fields);
+                let outcome = Box::pin(self.store.resolve_types(write, register)).await?;
+                conflicts.extend((outcome.dropped > 0).then_some((at, outcome)));
             }
         }
         // If the write pool is full, wait up to the write timeout for snapshots to free memory. After that,
@@ -262,32 +263,12 @@ impl<D: Disk> Server<D> {
                 observers.push(observer);
             }
         }
-        let outcomes = self.write_to_open_shards(writes).await?;
+        let mut outcomes = self.write_to_open_shards(writes).await?;
+        for (at, conflict) in conflicts {
+            outcomes[at] = WriteOutcome { is_refused: outcomes[at].is_refused, ..conflict };
+        }
         observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
         Ok(outcomes)
-    }
-
-    /// Registers fields with the core that decides the shard group's field types (its type authority core).
-    /// Caches and returns the assigned types.
-    pub(super) async fn register_fields(
-        &self,
-        group: ShardGroupId,
-        requested: &[FieldDefinition],
-    ) -> Result<Vec<FieldDefinition>> {
-        let registered =
-            fetch_types(&self.store.field_types(), || self.cores.register_fields(group, requested.to_vec()))
-                .await?;
-        self.store.cache_field_types(group, &registered);
-        Ok(registered)
-    }
-
-    async fn drop_shards(&self, shards: Vec<ShardRef>) -> Result<()> {
-        let mut outcome = Ok(());
-        for shard in shards {
-            // Keep dropping the remaining shards after an error.
-            outcome = outcome.and(self.store.drop_shard(shard).await);
-        }
-        outcome
     }
 
     /// Commits a command. Returns once all local cores and all up-to-date nodes have applied it.
@@ -339,20 +320,10 @@ impl<D: Disk> Server<D> {
     /// Installs newer metadata on this core.
     fn install_metadata_locally(&self, meta: Arc<ClusterMeta>) {
         self.follow_moves(&meta);
+        self.purge_skipped_groups(&meta);
         self.update_replicas(&meta);
         self.cores.view().install(meta);
         self.services.metadata_changed();
-    }
-
-    pub(super) fn spawn_drop_shards(&self, dropped: Vec<ShardRef>) {
-        for core in 0..self.cores.count() {
-            let (cores, dropped) = (self.cores.clone(), dropped.clone());
-            self.cores.runtime().spawn(Priority::Background, async move {
-                if let Err(error) = cores.execute(core, CoreRequest::DropShards(dropped)).await {
-                    tracing::warn!(%error, core, "failed to remove dropped shards; startup will retry");
-                }
-            });
-        }
     }
 
     fn stats(&self) -> CoreStats {

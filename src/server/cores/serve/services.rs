@@ -1,7 +1,7 @@
 //! The interface through which a core serves requests that belong to higher layers.
 
 use tidemark_engine::Result;
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_meta::ContainerId;
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
@@ -22,6 +22,8 @@ pub trait NodeServices: 'static {
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
+    /// Called after these shards were deleted from the metadata, to forget what is cached about them.
+    fn forget_shards(&self, _: &[ShardRef]) {}
     /// Asks a node to give up its leases on this node's schema. Resolves to whether it has confirmed that.
     fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool>;
     /// Sets the time ranges to watch for late points, which make continuous queries recompute past windows.

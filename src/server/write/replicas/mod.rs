@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId, Version};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_meta::{ClusterMeta, MetaError};
@@ -176,6 +176,13 @@ impl WriteCoordinator<LocalCores> {
 impl<L: LocalReplica> WriteCoordinator<L> {
     pub(crate) fn standalone(local: L) -> Self {
         Self { local, peers: Rc::default(), retry_filter: Rc::default() }
+    }
+
+    /// Forgets a shard that was deleted from the metadata.
+    pub(crate) fn forget_shard(&self, shard: ShardId) {
+        if let Some(peers) = self.peers.get() {
+            peers.streams.forget(shard);
+        }
     }
 
     /// Enables replication to other nodes. Panics if called twice.

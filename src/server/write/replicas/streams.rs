@@ -23,6 +23,10 @@ impl Streams {
         Self { process: random | 1, ends: RefCell::default() }
     }
 
+    pub(super) fn forget(&self, shard: ShardId) {
+        self.ends.borrow_mut().remove(&shard);
+    }
+
     /// Returns the span of the next batch for `shard`, or `None` unless `version` is newer than the last.
     pub(super) fn next_span(&self, shard: ShardId, (timestamp, issuer): Version) -> Option<Span> {
         let mut ends = self.ends.borrow_mut();

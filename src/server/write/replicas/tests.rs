@@ -136,8 +136,8 @@ impl Nodes for Node {
                 let (group, request): (ShardGroupId, Vec<FieldDefinition>) =
                     binary::decode_exact(&body).expect("failed to decode the request");
                 let mut types = cluster.registered_types.borrow_mut();
-                let (resolved, new_fields) = types.resolve(group, &request);
-                types.insert(group, &new_fields);
+                let resolved = types.resolve(group, &request);
+                types.insert(group, &resolved);
                 response.push(0);
                 resolved.put(&mut response);
                 return Ok(response);
