@@ -17,7 +17,7 @@ pub(crate) const REQUEST_LINE_BYTES_MAX: usize = 60 << 10;
 /// headers.
 pub(crate) const QUERY_OVERFLOW_BYTES_MAX: usize = 1 << 20;
 
-/// A body of unknown length reserves memory in steps of this many bytes.
+/// A body's buffer quadruples until it grows by this many bytes at a time.
 pub(crate) const BODY_STEP_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of a rejected body that are discarded to keep the connection open. Matches Go's server,
@@ -31,8 +31,11 @@ pub(crate) const BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// can destroy the response.
 pub(crate) const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// Compressed bytes to inflate between two yields.
-pub(crate) const INFLATE_STEP_BYTES: usize = 32 << 10;
+/// Bytes of input and output to inflate between two yields.
+pub(crate) const INFLATE_STEP_BYTES: usize = 256 << 10;
+
+/// The memory of a gzip decoder: its window, its tables and its output buffers.
+pub(crate) const INFLATE_STATE_BYTES: u64 = 128 << 10;
 
 /// Time allowed from the first byte of a request to the end of its headers, so that a slow client cannot hold
 /// a connection indefinitely.

@@ -1,36 +1,76 @@
-//! Limits the memory that one core uses for request bodies.
+//! Limits the memory that one core uses for requests.
 //!
-//! Memory is reserved before a body is read. A first reservation may wait, in FIFO order. Growing a
-//! reservation fails instead of waiting, because two half-read bodies could otherwise deadlock.
+//! A request is charged as it grows, and declares a *claim*: the size that it expects to reach. It grows only
+//! while its whole claim fits. The request that grew last can therefore always finish, so half-read bodies
+//! wait for each other without deadlock, and a slow sender does not hold memory for bytes that it has not
+//! sent. If requests outgrow their claims and block each other, one of them fails.
+//!
+//! Requests that hold no memory yet start in FIFO order, after those that do.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use crate::error::{Error, Result};
 
+/// Claims up to this size do not queue behind larger ones.
+pub const SMALL_CLAIM_BYTES: u64 = 64 << 10;
+
+/// A wait fails after this many consecutive intervals of the pool's timer in which no waiter was served.
+pub const STALLED_INTERVALS_MAX: u32 = 4;
+
+/// A wait fails after this many intervals, even if the queue is moving.
+const WAIT_INTERVALS_MAX: u32 = 4 * STALLED_INTERVALS_MAX;
+
+/// Returns a future that completes after one interval.
+pub type Timer = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
+
 /// One per core, cheap to clone.
 #[derive(Clone)]
 pub struct Pool(Rc<Inner>);
 
+#[derive(Default)]
 struct Inner {
     limit: u64,
+    /// The maximum size of one reservation.
+    allowance: u64,
+    /// Any claim fits while the other reservations hold at most this much.
+    slack: u64,
+    timer: Option<Timer>,
     used: Cell<u64>,
     next_ticket: Cell<u64>,
-    /// Tickets and wakers of the waiters, in FIFO order.
+    /// Tickets and wakers of the waiters that are served in FIFO order.
     waiting: RefCell<VecDeque<(u64, Waker)>>,
+    /// The waiters that are served as soon as they fit, by ticket.
+    growing: RefCell<BTreeMap<u64, Growth>>,
+    /// The number of waits that have succeeded.
+    served: Cell<u64>,
+    is_stalled: Cell<bool>,
+}
+
+struct Growth {
+    held: u64,
+    claim: u64,
+    waker: Waker,
 }
 
 impl Pool {
     pub fn new(limit_bytes: u64) -> Self {
-        Self(Rc::new(Inner {
-            limit: limit_bytes,
-            used: Cell::new(0),
-            next_ticket: Cell::new(0),
-            waiting: RefCell::default(),
-        }))
+        Self(Rc::new(Inner { limit: limit_bytes, allowance: limit_bytes, ..Inner::default() }))
+    }
+
+    /// Creates a pool whose waits time out. One request may hold `allowance` bytes. If that exceeds `limit`,
+    /// such a request proceeds while the others hold at most an eighth of the pool.
+    pub fn for_requests(limit: u64, allowance: u64, timer: Timer) -> Self {
+        Self(Rc::new(Inner { limit, allowance, slack: limit / 8, timer: Some(timer), ..Inner::default() }))
+    }
+
+    /// Returns whether requests are waiting, and none has been served for an interval.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.0.is_stalled.get()
     }
 
     pub fn limit(&self) -> u64 {
@@ -56,44 +96,65 @@ impl Pool {
     /// Reserves `bytes`, waiting until they are available. Drop the future to stop waiting. Fails immediately
     /// if `bytes` exceeds the pool's size.
     pub async fn reserve(&self, bytes: u64) -> Result<Reservation> {
-        if bytes > self.0.limit {
-            return Err(Error::TooLarge { bytes_max: self.0.limit });
+        let mut reservation = self.empty();
+        if self.has_waiters() || reservation.grow(bytes).is_err() {
+            Box::pin(reservation.wait(bytes, bytes, Order::Fifo)).await?;
         }
-        if self.0.waiting.borrow().is_empty() && self.try_acquire(bytes) {
-            return Ok(Reservation { pool: self.clone(), bytes });
-        }
-        let ticket =
-            QueuePosition { pool: self, number: self.0.next_ticket.replace(self.0.next_ticket.get() + 1) };
-        poll_fn(|cx| {
-            let mut waiting = self.0.waiting.borrow_mut();
-            let is_first = waiting.front().is_some_and(|(number, _)| *number == ticket.number);
-            if (is_first || waiting.is_empty()) && self.try_acquire(bytes) {
-                return Poll::Ready(());
-            }
-            match waiting.iter_mut().find(|(number, _)| *number == ticket.number) {
-                Some((_, waker)) => waker.clone_from(cx.waker()),
-                None => waiting.push_back((ticket.number, cx.waker().clone())),
-            }
-            Poll::Pending
-        })
-        .await;
-        Ok(Reservation { pool: self.clone(), bytes })
+        Ok(reservation)
     }
 
-    fn try_acquire(&self, bytes: u64) -> bool {
-        let used = self.0.used.get();
-        if bytes > self.0.limit - used {
-            return false;
-        }
-        self.0.used.set(used + bytes);
-        true
+    /// Returns whether a reservation may grow to `claim` bytes while the others hold `others`.
+    fn fits(&self, others: u64, claim: u64) -> bool {
+        others <= self.0.limit.saturating_sub(claim).max(self.0.slack)
     }
 
-    fn wake_first(&self) {
+    fn has_waiters(&self) -> bool {
+        !self.0.waiting.borrow().is_empty() || !self.0.growing.borrow().is_empty()
+    }
+
+    /// Returns whether the waiters that hold memory would block each other even if all other memory was free.
+    fn is_deadlocked(&self) -> bool {
+        let growing = self.0.growing.borrow();
+        let held: u64 = growing.values().map(|growth| growth.held).sum();
+        !growing.values().any(|growth| growth.held > 0 && self.fits(held - growth.held, growth.claim))
+    }
+
+    #[cold]
+    fn wake_waiters(&self) {
+        let growing = self.0.growing.borrow();
+        for growth in growing.values().filter(|growth| self.fits(self.used() - growth.held, growth.claim)) {
+            growth.waker.wake_by_ref();
+        }
+        if let Some(oldest) = growing.values().find(|growth| growth.held > 0)
+            && self.is_deadlocked()
+        {
+            oldest.waker.wake_by_ref();
+        }
         if let Some((_, waker)) = self.0.waiting.borrow().front() {
             waker.wake_by_ref();
         }
     }
+
+    /// Completes when a waiter should give up.
+    async fn wait_timeout(&self) {
+        let Some(timer) = &self.0.timer else { return std::future::pending().await };
+        let mut stalled_intervals = 0;
+        for _ in 0..WAIT_INTERVALS_MAX {
+            let served = self.0.served.get();
+            timer().await;
+            stalled_intervals = if self.0.served.get() == served { stalled_intervals + 1 } else { 0 };
+            self.0.is_stalled.set(stalled_intervals > 0);
+            if stalled_intervals == STALLED_INTERVALS_MAX {
+                break;
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Fifo,
+    FirstFit,
 }
 
 /// A position in the wait queue, released when the waiting future completes or is dropped.
@@ -102,10 +163,26 @@ struct QueuePosition<'a> {
     number: u64,
 }
 
+impl QueuePosition<'_> {
+    /// Joins the FIFO queue, and returns whether no waiter is ahead.
+    fn poll_turn(&self, waker: &Waker) -> bool {
+        let mut waiting = self.pool.0.waiting.borrow_mut();
+        match waiting.iter_mut().find(|(number, _)| *number == self.number) {
+            Some((_, registered)) => registered.clone_from(waker),
+            None => waiting.push_back((self.number, waker.clone())),
+        }
+        waiting[0].0 == self.number && self.pool.0.growing.borrow().is_empty()
+    }
+}
+
 impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         self.pool.0.waiting.borrow_mut().retain(|(number, _)| *number != self.number);
-        self.pool.wake_first();
+        self.pool.0.growing.borrow_mut().remove(&self.number);
+        match self.pool.has_waiters() {
+            true => self.pool.wake_waiters(),
+            false => self.pool.0.is_stalled.set(false),
+        }
     }
 }
 
@@ -120,29 +197,104 @@ impl Reservation {
         self.bytes
     }
 
-    /// Returns the maximum size of this reservation, which is the size of the pool.
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    /// Returns the maximum size of this reservation.
     pub fn limit(&self) -> u64 {
-        self.pool.limit()
+        self.pool.0.allowance
     }
 
     /// Reserves `bytes` more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be
     /// too small, and with [`Error::PoolFull`] if a later attempt may succeed.
     pub fn grow(&mut self, bytes: u64) -> Result<()> {
-        if bytes > self.limit() - self.bytes {
+        let total = self.bytes.saturating_add(bytes);
+        if total > self.limit() {
             return Err(Error::TooLarge { bytes_max: self.limit() });
         }
-        if !self.pool.try_acquire(bytes) {
-            return Err(Error::PoolFull { requested: self.bytes + bytes, limit: self.pool.limit() });
+        if !self.pool.fits(self.others(), total) {
+            return Err(Error::PoolFull { requested: total, limit: self.limit() });
         }
-        self.bytes += bytes;
+        self.set(total);
+        Ok(())
+    }
+
+    /// Grows to at least `total` bytes, waiting until `claim` bytes would fit. Fails with [`Error::TooLarge`]
+    /// if `total` exceeds the allowance, and with [`Error::PoolFull`] after a timeout or to end a deadlock.
+    pub async fn grow_to(&mut self, total: u64, claim: u64) -> Result<()> {
+        if self.try_grow_to(total, claim) {
+            return Ok(());
+        }
+        let claim = claim.max(total);
+        let order = self.order(claim);
+        Box::pin(self.wait(total, claim, order)).await
+    }
+
+    /// Like [`grow_to`](Self::grow_to), but returns `false` instead of waiting or failing.
+    pub fn try_grow_to(&mut self, total: u64, claim: u64) -> bool {
+        let claim = claim.max(total);
+        let may_start = self.order(claim) == Order::FirstFit || !self.pool.has_waiters();
+        if total > self.bytes && total <= self.limit() && may_start && self.pool.fits(self.others(), claim) {
+            self.set(total);
+        }
+        total <= self.bytes
+    }
+
+    /// Sets the size regardless of any limit, to release memory or to count what is already allocated.
+    #[inline]
+    pub fn set(&mut self, bytes: u64) {
+        self.pool.0.used.set(self.others() + bytes);
+        if bytes < std::mem::replace(&mut self.bytes, bytes) && self.pool.has_waiters() {
+            self.pool.wake_waiters();
+        }
+    }
+
+    fn others(&self) -> u64 {
+        self.pool.used() - self.bytes
+    }
+
+    fn order(&self, claim: u64) -> Order {
+        if self.bytes > 0 || claim <= SMALL_CLAIM_BYTES { Order::FirstFit } else { Order::Fifo }
+    }
+
+    async fn wait(&mut self, total: u64, claim: u64, order: Order) -> Result<()> {
+        let (pool, held, limit) = (self.pool.clone(), self.bytes, self.limit());
+        if total > limit {
+            return Err(Error::TooLarge { bytes_max: limit });
+        }
+        let number = pool.0.next_ticket.replace(pool.0.next_ticket.get() + 1);
+        let position = QueuePosition { pool: &pool, number };
+        let granted = poll_fn(|cx| {
+            let is_next = order == Order::FirstFit || position.poll_turn(cx.waker());
+            if is_next && pool.fits(self.others(), claim) {
+                return Poll::Ready(true);
+            }
+            if order == Order::FirstFit {
+                pool.0.growing.borrow_mut().insert(number, Growth { held, claim, waker: cx.waker().clone() });
+            }
+            if held > 0 && pool.is_deadlocked() {
+                // Go on without the claim, up to the size that the pool has with its largest request.
+                return Poll::Ready(self.others() + total <= pool.limit().max(limit + pool.0.slack));
+            }
+            Poll::Pending
+        });
+        let timed_out = async {
+            pool.wait_timeout().await;
+            false
+        };
+        if !futures_lite::future::or(granted, timed_out).await {
+            return Err(Error::PoolFull { requested: total, limit });
+        }
+        pool.0.served.set(pool.0.served.get() + 1);
+        self.set(total);
         Ok(())
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.pool.0.used.set(self.pool.0.used.get() - self.bytes);
-        self.pool.wake_first();
+        self.set(0);
     }
 }
 
@@ -171,6 +323,29 @@ mod tests {
             drop((first, second));
             assert_eq!(pool.used(), 0);
         });
+    }
+
+    #[test]
+    fn reservation_grows_only_while_its_claim_fits() {
+        let pool = Pool::new(100);
+        let (mut first, mut second) = (pool.empty(), pool.empty());
+        assert!(first.try_grow_to(10, 80) && second.try_grow_to(30, 80));
+        let mut growing = Box::pin(first.grow_to(30, 80));
+        assert!(block_on(poll_once(&mut growing)).is_none());
+        assert!(second.try_grow_to(80, 80));
+        drop(second);
+        assert!(block_on(growing).is_ok());
+    }
+
+    #[test]
+    fn deadlock_fails_one_waiter() {
+        let pool = Pool::new(100);
+        let (mut first, mut second) = (pool.try_reserve(50).unwrap(), pool.try_reserve(50).unwrap());
+        let mut growing = Box::pin(first.grow_to(60, 60));
+        assert!(block_on(poll_once(&mut growing)).is_none());
+        assert!(matches!(block_on(second.grow_to(60, 60)), Err(Error::PoolFull { .. })));
+        drop(second);
+        assert!(block_on(growing).is_ok());
     }
 
     #[test]

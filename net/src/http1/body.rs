@@ -1,7 +1,7 @@
 //! Request bodies, buffered or streamed. Memory is reserved before it is filled.
 //!
-//! If the length is known (Content-Length without compression), the caller reserves all of it up front.
-//! Otherwise the reservation grows in steps of 1 MiB. Limits also apply to the decompressed size.
+//! A body is charged as it arrives, and waits if its [pool](crate::pool) is busy. It claims its length, or a
+//! quarter of the pool if that is unknown. Limits also apply to the decompressed size.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -9,6 +9,7 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use bytes::Buf;
 use flate2::write::MultiGzDecoder;
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -17,7 +18,7 @@ use hyper::body::{Body as _, Incoming};
 use super::Cancellation;
 use super::connection::Connection;
 use crate::error::{Error, Result};
-use crate::limits::{BODY_STEP_BYTES, INFLATE_STEP_BYTES};
+use crate::limits::{BODY_STEP_BYTES, INFLATE_STATE_BYTES, INFLATE_STEP_BYTES};
 use crate::pool::Reservation;
 
 /// How a body is compressed.
@@ -55,12 +56,16 @@ pub struct RequestBody {
     /// `None` after the whole body has been read.
     incoming: Option<Incoming>,
     connection: Rc<Connection>,
+    /// See [`RequestBody::with_headroom`].
+    headroom: u64,
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let unread = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
         self.connection.unread_body.set(unread);
+        self.connection.is_reading_body.set(false);
+        self.connection.upload.end();
     }
 }
 
@@ -79,15 +84,15 @@ impl Deref for Body {
 }
 
 impl Body {
-    /// Returns the number of bytes reserved for the body.
-    pub fn reserved(&self) -> u64 {
-        self.reservation.bytes()
+    /// Returns the bytes and their reservation, which decoders grow for what they allocate.
+    pub fn into_parts(self) -> (Vec<u8>, Reservation) {
+        (self.bytes, self.reservation)
     }
 }
 
 impl RequestBody {
     pub(super) fn new(incoming: Incoming, connection: Rc<Connection>) -> Self {
-        Self { incoming: Some(incoming), connection }
+        Self { incoming: Some(incoming), connection, headroom: 0 }
     }
 
     /// Returns the handle that makes this request cancellable.
@@ -95,49 +100,42 @@ impl RequestBody {
         Cancellation::new(&self.connection)
     }
 
-    /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else
-    /// [`BODY_STEP_BYTES`].
-    pub fn initial_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {
-        let length = content_length(headers);
-        if let Some(length) = length
-            && length > bytes_max
-        {
-            return Err(Error::TooLarge { bytes_max });
+    /// Adds to the body's claim the bytes that the caller expects to need for decoding it.
+    pub fn with_headroom(mut self, bytes: u64) -> Self {
+        self.headroom = bytes;
+        self
+    }
+
+    /// Streams the body without decompressing it, and charges it to `reservation`.
+    pub fn into_chunks(self, bytes_max: u64, reservation: Reservation) -> Result<BodyChunks> {
+        BodyChunks::new(self, Encoding::Identity, bytes_max, reservation)
+    }
+
+    /// Reads the body to its end, and charges it to `reservation`.
+    pub async fn collect(self, encoding: Encoding, bytes_max: u64, reservation: Reservation) -> Result<Body> {
+        let (mut chunks, mut bytes) = (BodyChunks::new(self, encoding, bytes_max, reservation)?, Vec::new());
+        match encoding {
+            Encoding::Identity => {
+                while let Some(data) = chunks.body.next_data().await? {
+                    chunks.append(&data, &mut bytes).await?;
+                }
+            }
+            Encoding::Gzip => Box::pin(chunks.inflate_into(&mut bytes)).await?,
         }
-        Ok(match (Encoding::from_headers(headers), length) {
-            (Encoding::Identity, Some(length)) => length,
-            _ => BODY_STEP_BYTES.min(bytes_max),
-        })
-    }
-
-    /// Streams the body without decompressing it. `reservation` holds the memory reserved so far.
-    pub fn into_chunks(self, bytes_max: u64, reservation: Reservation) -> BodyChunks {
-        self.connection.is_reading_body.set(true);
-        BodyChunks { body: self, budget: BodyBudget { bytes: 0, bytes_max, reservation } }
-    }
-
-    /// Reads the body to its end. `reservation` holds the memory reserved so far.
-    pub async fn collect(
-        mut self,
-        encoding: Encoding,
-        bytes_max: u64,
-        reservation: Reservation,
-    ) -> Result<Body> {
-        let mut buffer = Buffer::new(bytes_max, reservation);
-        self.connection.is_reading_body.set(true);
-        let result = match encoding {
-            Encoding::Identity => self.copy_into(&mut buffer).await,
-            Encoding::Gzip => self.inflate_into(&mut buffer).await,
-        };
-        self.connection.is_reading_body.set(false);
-        result?;
-        Ok(Body { bytes: buffer.bytes, reservation: buffer.budget.reservation })
+        if chunks.length.is_none() {
+            bytes.shrink_to_fit();
+            chunks.reservation.set(chunks.bytes);
+        }
+        Ok(Body { bytes, reservation: chunks.reservation })
     }
 
     async fn next_data(&mut self) -> Result<Option<bytes::Bytes>> {
         self.connection.was_body_polled.set(true);
         while let Some(incoming) = &mut self.incoming {
-            match poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await {
+            self.connection.is_reading_body.set(true);
+            let frame = poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await;
+            self.connection.is_reading_body.set(false);
+            match frame {
                 None => self.incoming = None,
                 Some(Err(error)) => return Err(Error::Protocol(error.to_string())),
                 // Trailers are ignored.
@@ -150,129 +148,117 @@ impl RequestBody {
         }
         Ok(None)
     }
+}
 
-    async fn copy_into(&mut self, buffer: &mut Buffer) -> Result<()> {
-        while let Some(data) = self.next_data().await? {
-            buffer.push(&data)?;
-        }
-        Ok(())
-    }
-
-    /// Decompresses the body into `buffer`. An empty body is valid.
-    async fn inflate_into(&mut self, buffer: &mut Buffer) -> Result<()> {
-        let mut decoder = MultiGzDecoder::new(buffer);
-        let mut is_empty = true;
-        while let Some(data) = self.next_data().await? {
-            for chunk in data.chunks(INFLATE_STEP_BYTES) {
-                is_empty = false;
-                decoder.write_all(chunk).map_err(|error| gzip_error(decoder.get_mut(), error))?;
-                // Decompression is CPU-bound, so yield to the core's other tasks.
-                futures_lite::future::yield_now().await;
-            }
-        }
-        if is_empty {
-            return Ok(());
-        }
-        decoder.try_finish().map_err(|error| gzip_error(decoder.get_mut(), error))
+/// Returns the message of Go's gzip reader.
+fn gzip_error(error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => Error::Gzip("unexpected EOF"),
+        _ => Error::Gzip("gzip: invalid header"),
     }
 }
 
-/// Returns the buffer's own error if it caused the failure, or else the message of Go's gzip reader.
-fn gzip_error(buffer: &mut Buffer, error: io::Error) -> Error {
-    match buffer.push_error.take() {
-        Some(cause) => cause,
-        None if error.kind() == io::ErrorKind::UnexpectedEof => Error::Gzip("unexpected EOF"),
-        None => Error::Gzip("gzip: invalid header"),
-    }
-}
-
-/// A streamed request body. Dropping it returns its memory to the pool.
+/// A request body that is being read. Dropping it returns its memory to the pool.
 pub struct BodyChunks {
     body: RequestBody,
-    budget: BodyBudget,
+    reservation: Reservation,
+    /// The size after decompression, if it is known in advance.
+    length: Option<u64>,
+    /// The bytes read so far, the bytes reserved for them, and their limit.
+    bytes: u64,
+    capacity: u64,
+    bytes_max: u64,
+    /// The memory of the decompressor.
+    overhead: u64,
 }
 
 impl BodyChunks {
+    fn new(body: RequestBody, encoding: Encoding, bytes_max: u64, reservation: Reservation) -> Result<Self> {
+        let bytes_max = bytes_max.min(reservation.limit());
+        let declared = body.incoming.as_ref().and_then(|incoming| incoming.size_hint().exact());
+        if declared.is_some_and(|length| length > bytes_max) {
+            return Err(Error::TooLarge { bytes_max });
+        }
+        let (length, overhead) = match encoding {
+            Encoding::Identity => (declared, 0),
+            Encoding::Gzip => (None, INFLATE_STATE_BYTES),
+        };
+        Ok(Self { body, reservation, length, bytes: 0, capacity: 0, bytes_max, overhead })
+    }
+
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>> {
-        let next = match self.body.next_data().await {
-            Ok(Some(chunk)) => self.budget.charge(chunk.len()).map(|()| Some(chunk)),
-            end => end,
-        };
-        if !matches!(next, Ok(Some(_))) {
-            self.body.connection.is_reading_body.set(false);
-        }
-        next
+        let Some(chunk) = self.body.next_data().await? else { return Ok(None) };
+        self.charge(chunk.len()).await?;
+        Ok(Some(chunk))
     }
 
     /// Returns the number of bytes read so far.
     pub fn bytes(&self) -> u64 {
-        self.budget.bytes
+        self.bytes
     }
-}
 
-/// Tracks the size of a body against its limit and its reservation.
-struct BodyBudget {
-    bytes: u64,
-    bytes_max: u64,
-    reservation: Reservation,
-}
-
-impl BodyBudget {
-    /// Accounts for `count` more bytes, growing the reservation if needed.
-    fn charge(&mut self, count: usize) -> Result<()> {
-        let total = self.bytes + count as u64;
-        if total > self.bytes_max {
+    /// Accounts for `count` more bytes, waiting for memory if necessary.
+    async fn charge(&mut self, count: usize) -> Result<()> {
+        let connection = &self.body.connection;
+        connection.upload.record_bytes(count);
+        self.bytes += count as u64;
+        if (1..=self.capacity).contains(&self.bytes) {
+            return Ok(());
+        }
+        if self.bytes > self.bytes_max {
             return Err(Error::TooLarge { bytes_max: self.bytes_max });
         }
-        if total > self.reservation.bytes() {
-            let shortfall = total - self.reservation.bytes();
-            // Rounding up must not reject a body that fits.
-            let rest_of_pool = self.reservation.limit() - self.reservation.bytes();
-            self.reservation
-                .grow(shortfall.next_multiple_of(BODY_STEP_BYTES).min(rest_of_pool).max(shortfall))?;
+        let expected = self.length.unwrap_or(self.reservation.pool().limit() / 4).min(self.bytes_max);
+        // Geometric growth keeps the copying linear.
+        let step = (3 * self.bytes).min(BODY_STEP_BYTES).max(self.bytes / 4);
+        self.capacity =
+            (self.bytes + step).min(if self.bytes <= expected { expected } else { self.bytes_max });
+        let total = (self.capacity + self.overhead).min(self.reservation.limit());
+        let claim = expected.max(self.capacity) + self.overhead + self.body.headroom;
+        if !self.reservation.try_grow_to(total, claim) {
+            self.reservation.grow_to(total, claim).await?;
+            // The client could not send in the meantime.
+            connection.last_read_ms.set(connection.now_ms());
         }
-        self.bytes = total;
+        connection.upload.set_charge(&self.reservation);
         Ok(())
     }
-}
 
-/// A buffer that grows only into reserved memory.
-struct Buffer {
-    bytes: Vec<u8>,
-    budget: BodyBudget,
-    /// Why the last `write` failed, kept because the gzip decoder returns only an `io::Error`.
-    push_error: Option<Error>,
-}
-
-impl Buffer {
-    fn new(bytes_max: u64, reservation: Reservation) -> Self {
-        let bytes = Vec::with_capacity(reservation.bytes() as usize);
-        Self { bytes, budget: BodyBudget { bytes: 0, bytes_max, reservation }, push_error: None }
-    }
-
-    fn push(&mut self, data: &[u8]) -> Result<()> {
-        self.budget.charge(data.len())?;
-        if self.bytes.capacity() < self.bytes.len() + data.len() {
-            self.bytes.reserve_exact(self.budget.reservation.bytes() as usize - self.bytes.len());
-        }
-        self.bytes.extend_from_slice(data);
+    async fn append(&mut self, data: &[u8], buffer: &mut Vec<u8>) -> Result<()> {
+        self.charge(data.len()).await?;
+        buffer.reserve_exact(self.capacity as usize - buffer.len());
+        buffer.extend_from_slice(data);
         Ok(())
     }
-}
 
-impl Write for Buffer {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        match self.push(data) {
-            Ok(()) => Ok(data.len()),
-            Err(error) => {
-                self.push_error = Some(error);
-                Err(io::Error::other("body buffer limit reached"))
+    /// Decompresses the body into `buffer`. An empty body is valid.
+    async fn inflate_into(&mut self, buffer: &mut Vec<u8>) -> Result<()> {
+        let Some(mut data) = self.body.next_data().await? else { return Ok(()) };
+        // Reserve the decoder's own memory.
+        self.charge(0).await?;
+        let (mut decoder, mut work) = (MultiGzDecoder::new(Vec::new()), 0);
+        loop {
+            while !data.is_empty() {
+                // One call inflates only as much as fits in the decoder's buffer.
+                let consumed = decoder.write(&data).map_err(gzip_error)?;
+                if consumed == 0 {
+                    return Err(gzip_error(io::ErrorKind::WriteZero.into()));
+                }
+                data.advance(consumed);
+                self.append(decoder.get_ref(), buffer).await?;
+                // Even an empty gzip member resets the decoder.
+                work += (consumed + decoder.get_ref().len()).max(INFLATE_STEP_BYTES / 64);
+                decoder.get_mut().clear();
+                if work >= INFLATE_STEP_BYTES {
+                    work = 0;
+                    futures_lite::future::yield_now().await;
+                }
             }
+            let Some(next) = self.body.next_data().await? else { break };
+            data = next;
         }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        decoder.try_finish().map_err(gzip_error)?;
+        self.append(decoder.get_ref(), buffer).await
     }
 }

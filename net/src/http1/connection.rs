@@ -11,6 +11,7 @@ use futures_lite::{AsyncRead, AsyncReadExt};
 use hyper::body::{Body as _, Incoming};
 
 use super::hangup::DisconnectDetector;
+use super::upload::Upload;
 use crate::limits::{self, BODY_DRAIN_BYTES_MAX};
 use crate::pool::Pool;
 use crate::stats::Stats;
@@ -46,6 +47,7 @@ pub(super) struct Connection {
     pub head_since_ms: Cell<Option<u64>>,
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
+    pub upload: Upload,
     /// The part of the last request's body that its handler did not read. It precedes the next request.
     pub unread_body: Cell<Option<Incoming>>,
     /// The handler polled the body, so a client that expects `100 Continue` will send it.
@@ -184,6 +186,9 @@ impl Connection {
         if self.is_write_blocked.get() && has_elapsed(self.last_write_ms.get(), limits::WRITE_STALL_TIMEOUT) {
             return Some("writing the response");
         }
+        if self.upload.tick(now_ms, self.is_reading_body.get()) {
+            return Some("reading a slow request body while other requests wait for memory");
+        }
         if self.requests_active.get() > 0 {
             let is_timed_out =
                 self.is_reading_body.get() && has_elapsed(self.last_read_ms.get(), limits::BODY_READ_TIMEOUT);
@@ -237,6 +242,7 @@ impl TableEntry {
             requests_active: Cell::new(0),
             head_since_ms: Cell::new(None),
             is_reading_body: Cell::new(false),
+            upload: Upload::default(),
             unread_body: Cell::default(),
             was_body_polled: Cell::new(false),
             draining_since_ms: Cell::new(None),

@@ -5,7 +5,7 @@
 //!
 //! 1. [`Connections`] tracks a core's open connections and shuts them down gracefully. A periodic tick checks
 //!    timeouts, so connections need no timers.
-//! 2. [`RequestBody`] reads a body into memory that is reserved in advance.
+//! 2. [`RequestBody`] reads a body and charges it to a memory pool as it arrives.
 //! 3. [`ResponseBody`] is empty, buffered or streamed, optionally with gzip.
 //! 4. [`Cancellation`] lets a handler opt in to being dropped when its client disconnects.
 //!
@@ -20,6 +20,7 @@ mod hangup;
 mod io;
 mod request_target;
 mod response;
+mod upload;
 
 use std::cell::RefCell;
 use std::convert::Infallible;

@@ -14,11 +14,7 @@ use crate::socket::sim::{Faults, pair};
 /// Responds with the body's length and first bytes, or with the error.
 async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
-    let collected = async {
-        let initial_bytes = RequestBody::initial_reservation(&head.headers, bytes_max)?;
-        let reservation = pool.reserve(initial_bytes).await?;
-        body.collect(Encoding::from_headers(&head.headers), bytes_max, reservation).await
-    };
+    let collected = body.collect(Encoding::from_headers(&head.headers), bytes_max, pool.empty());
     match collected.await {
         Ok(body) => {
             let text = format!("{} {}", body.len(), String::from_utf8_lossy(&body[..body.len().min(20)]));

@@ -17,6 +17,7 @@ mod debug;
 mod decommission;
 mod encode_sink;
 mod head;
+mod memory;
 mod node_stats;
 mod origin;
 mod parameters;
@@ -37,6 +38,7 @@ mod write;
 
 pub(crate) use access_log::AccessLog;
 pub(crate) use head::Head;
+pub(crate) use memory::RequestPools;
 pub(crate) use parameters::Parameters;
 pub use reply::INFLUXDB_VERSION;
 pub(crate) use state::{Http, HttpDependencies};

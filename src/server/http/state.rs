@@ -5,9 +5,9 @@ use std::rc::Rc;
 use http::header::{HeaderName, HeaderValue};
 use tidemark_config::Config;
 use tidemark_net::http1::Connections;
-use tidemark_net::pool::Pool;
 
 use super::access_log::AccessLog;
+use super::memory::RequestPools;
 use super::reject_watch::RejectWatch;
 use super::request_track::RequestTracker;
 use super::throttle::Throttle;
@@ -25,7 +25,7 @@ pub(crate) struct HttpDependencies {
     pub executor: Executor,
     pub credentials: Rc<Credentials>,
     pub connections: Connections,
-    pub body_pool: Pool,
+    pub pools: RequestPools,
 }
 
 /// The HTTP service of one core.
@@ -33,8 +33,7 @@ pub(crate) struct Http {
     pub(super) cores: Cores,
     pub(super) config: Rc<Config>,
     pub(super) connections: Connections,
-    /// The memory pool for request bodies and long URLs.
-    pub(super) body_pool: Pool,
+    pub(super) pools: RequestPools,
     pub(super) access_log: Option<AccessLog>,
     /// Configured headers that are added to every response.
     pub(super) extra_headers: Vec<(HeaderName, HeaderValue)>,
@@ -52,7 +51,7 @@ pub(crate) struct Http {
 
 impl Http {
     pub(crate) fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
-        let HttpDependencies { cores, config, writer, executor, credentials, connections, body_pool } =
+        let HttpDependencies { cores, config, writer, executor, credentials, connections, pools } =
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
@@ -71,7 +70,7 @@ impl Http {
             executor,
             credentials,
             connections,
-            body_pool,
+            pools,
             access_log,
         }
     }

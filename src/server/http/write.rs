@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ContainerId, Privilege, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
-use tidemark_net::pool::Reservation;
+use tidemark_net::pool::Pool;
 
 use super::reply::HttpResult;
 use super::{Head, Http, reply};
@@ -228,8 +228,7 @@ impl Http {
         body: RequestBody,
         mut streaming: StreamingWrite<'_, '_, WriteBackend>,
     ) -> Result<Result<WriteSummary, WriteError>, ApiError> {
-        let (limit, reservation) = self.reserve_body_memory(head, BODY_BYTES_MAX).await?;
-        let mut chunks = body.into_chunks(limit, reservation);
+        let mut chunks = body.into_chunks(self.body_limit(head)?, self.pools.writes.empty())?;
         while let Some(chunk) =
             streaming.next(chunks.next()).await.inspect_err(|error| self.record_body_error(error))?
         {
@@ -264,45 +263,33 @@ impl Http {
         }
     }
 
-    /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
+    /// Reads and decompresses the whole body of a write, waiting for memory if necessary.
     pub(crate) async fn read_body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
-        self.read_body_up_to(head, body, BODY_BYTES_MAX).await
+        self.read_body_in(&self.pools.writes, head, body, u64::MAX).await
     }
 
-    /// Like [`read_body`](Self::read_body), but also fails with 413 if the body exceeds `bytes_max`.
-    pub(super) async fn read_body_up_to(
+    /// Like [`read_body`](Self::read_body), but charges `pool`, and also fails with 413 beyond `bytes_max`.
+    pub(super) async fn read_body_in(
         &self,
+        pool: &Pool,
         head: &Head,
         body: RequestBody,
         bytes_max: u64,
     ) -> Result<Body, ApiError> {
-        let (limit, reservation) = self.reserve_body_memory(head, bytes_max).await?;
-        let collected = body.collect(Encoding::from_headers(&head.parts.headers), limit, reservation).await;
+        let limit = self.body_limit(head)?.min(bytes_max);
+        let collected = body.collect(Encoding::from_headers(&head.parts.headers), limit, pool.empty()).await;
         Ok(collected.inspect_err(|error| self.record_body_error(error))?)
     }
 
-    /// Reserves memory for the start of a body, waiting up to the write timeout. Returns the body's size
-    /// limit in bytes and the reservation.
-    async fn reserve_body_memory(&self, head: &Head, bytes_max: u64) -> Result<(u64, Reservation), ApiError> {
+    /// Returns the configured limit on the size of a body, or fails if its end cannot be determined.
+    pub(super) fn body_limit(&self, head: &Head) -> Result<u64, ApiError> {
         if is_length_missing(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));
         }
-        let limit = match self.config.http.max_body_size.0 {
-            0 => bytes_max,
-            limit => limit.min(bytes_max),
-        };
-        let headers = &head.parts.headers;
-        let initial_bytes = RequestBody::initial_reservation(headers, limit)?;
-        let wait_max = self.config.coordinator.write_timeout.std();
-        let reserved = self.cores.runtime().timeout(wait_max, self.body_pool.reserve(initial_bytes)).await;
-        let count_rejection = || counters::add(&self.cores.counters().bodies_refused, 1);
-        match reserved {
-            Some(reserved) => Ok((limit, reserved.inspect_err(|_| count_rejection())?)),
-            None => {
-                count_rejection();
-                Err(ApiError::overload("timed out waiting for memory for the request body"))
-            }
-        }
+        Ok(match self.config.http.max_body_size.0 {
+            0 => BODY_BYTES_MAX,
+            limit => limit.min(BODY_BYTES_MAX),
+        })
     }
 
     fn record_body_error(&self, error: &tidemark_net::Error) {

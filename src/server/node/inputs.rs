@@ -346,7 +346,7 @@ fn start_opentsdb(context: Context<'_>, position: usize, socket: OwnedFd) -> Res
             services.cores.runtime(),
         )),
         connections: services.connections.clone(),
-        body_pool: services.bodies.clone(),
+        body_pool: services.pools.writes.clone(),
         log_errors: section.log_point_errors,
         counters: opentsdb::OpenTsdbCounters::default(),
     });

@@ -69,8 +69,9 @@ impl NodeServices for ServiceRegistry {
         }
         if let Some(services) = self.services.get() {
             stats.net = services.connections.stats();
-            stats.body_pool_used = services.bodies.used();
-            stats.body_pool_limit = services.bodies.limit();
+            let pools = || services.pools.all().into_iter();
+            stats.body_pool_used = pools().map(Pool::used).sum();
+            stats.body_pool_limit = pools().map(Pool::limit).sum();
             services.writer.backend().add_hint_counters(&mut stats.counters);
         }
     }

@@ -13,7 +13,6 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::MetaStore;
 use tidemark_net::http1::Connections;
-use tidemark_net::pool::Pool;
 use tidemark_net::socket::system::SocketConnector;
 use tidemark_runtime::Priority;
 
@@ -25,7 +24,7 @@ use crate::cluster::meta::membership;
 use crate::cluster::repair::{departure, reconcile};
 use crate::cluster::{Nodes, Peers, placement};
 use crate::cores::Cores;
-use crate::http::HttpDependencies;
+use crate::http::{HttpDependencies, RequestPools};
 use crate::service::continuous_query::{self, Request};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
@@ -46,8 +45,7 @@ pub(super) struct Services {
     pub credentials: Rc<Credentials>,
     /// The open HTTP connections, including those of the OpenTSDB listeners.
     pub connections: Connections,
-    /// The memory pool for request bodies and long URLs.
-    pub bodies: Pool,
+    pub pools: RequestPools,
 }
 
 impl Services {
@@ -55,12 +53,16 @@ impl Services {
     pub(crate) fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
         let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
         cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
-        let bodies = Pool::new(body_bytes_max);
+        let pools = RequestPools::new(
+            body_bytes_max,
+            cores.runtime().clone(),
+            config.coordinator.write_timeout.std(),
+        );
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max);
         let runtime = cores.runtime().clone();
-        let connections = Connections::new(bodies.clone(), move || runtime.monotonic_ms());
+        let connections = Connections::new(pools.anonymous.clone(), move || runtime.monotonic_ms());
         let services =
-            Self { cores, config, writer, executor, credentials: Rc::default(), connections, bodies };
+            Self { cores, config, writer, executor, credentials: Rc::default(), connections, pools };
         services.update_initial_watches();
         services
     }
@@ -85,7 +87,7 @@ impl Services {
             executor: self.executor.clone(),
             credentials: Rc::clone(&self.credentials),
             connections: self.connections.clone(),
-            body_pool: self.bodies.clone(),
+            pools: self.pools.clone(),
         }
     }
 

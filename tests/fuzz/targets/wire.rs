@@ -41,11 +41,7 @@ pub fn http1(bytes: &[u8]) {
 
 async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
-    let collected = async {
-        let initial_bytes = RequestBody::initial_reservation(&head.headers, BODY_BYTES_MAX)?;
-        let reservation = pool.reserve(initial_bytes).await?;
-        body.collect(Encoding::from_headers(&head.headers), BODY_BYTES_MAX, reservation).await
-    };
+    let collected = body.collect(Encoding::from_headers(&head.headers), BODY_BYTES_MAX, pool.empty());
     match collected.await {
         Ok(body) => Response::new(ResponseBody::full(format!("{}", body.len()))),
         Err(error) => Response::new(ResponseBody::full(error.to_string())),

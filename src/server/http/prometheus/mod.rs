@@ -149,7 +149,8 @@ impl Http {
             ));
         };
         let (statement, name_matchers) = translate(query)?;
-        let mut sink = SeriesSink { name_matchers, reservation: self.body_pool.empty(), series: Vec::new() };
+        let mut sink =
+            SeriesSink { name_matchers, reservation: self.pools.queries.empty(), series: Vec::new() };
         self.executor
             .execute(&statement, &context, &mut sink)
             .await
@@ -172,10 +173,10 @@ impl Http {
         let limit = self.config.http.max_body_size.0;
         // The decoded message needs about as much memory again as its bytes.
         let needed = 2 * length as u64;
-        if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.body_pool.limit() {
+        if (limit > 0 && length as u64 > limit) || compressed.len() as u64 + needed > self.pools.allowance {
             return Err(ApiError::body_too_large());
         }
-        let reservation = self.body_pool.try_reserve(needed)?;
+        let reservation = self.pools.writes.try_reserve(needed)?;
         let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?;
         Ok((bytes.into(), reservation))
     }

@@ -90,7 +90,7 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn read_json<T: DeserializeOwned>(&self, body: RequestBody) -> Result<T, ApiError> {
-        let body = self.http.read_body_up_to(self.head, body, BODY_BYTES_MAX).await?;
+        let body = self.http.read_body_in(&self.http.pools.queries, self.head, body, BODY_BYTES_MAX).await?;
         serde_json::from_slice(&body)
             .map_err(|error| ApiError::bad_request(format!("cannot parse request body: {error}")))
     }

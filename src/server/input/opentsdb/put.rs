@@ -68,11 +68,8 @@ impl<B: Backend> OpenTsdbInput<B> {
         if is_length_missing(&parts) {
             return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n".to_owned()));
         }
-        let collected = async {
-            let initial_bytes = RequestBody::initial_reservation(&parts.headers, BODY_BYTES_MAX)?;
-            let reservation = self.body_pool.try_reserve(initial_bytes)?;
-            body.collect(Encoding::from_headers(&parts.headers), BODY_BYTES_MAX, reservation).await
-        };
+        let collected =
+            body.collect(Encoding::from_headers(&parts.headers), BODY_BYTES_MAX, self.body_pool.empty());
         let body = collected.await.map_err(read_error)?;
         let text = body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body);
         let (mut points, mut put_result) = (Points::default(), PutResult::default());
