@@ -184,6 +184,19 @@ impl State {
 }
 
 fn save(path: &Path, state: &State) -> std::io::Result<()> {
+    match replace(path, state) {
+        // An outdated file would delay retention after a restart. Overwriting its one sector needs no space.
+        Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+            let mut file = fs::File::options().write(true).open(path)?;
+            let width = file.metadata()?.len().min(512) as usize;
+            file.write_all(format!("{:width$}", state.to_text()).as_bytes())?;
+            file.sync_all()
+        }
+        replaced => replaced,
+    }
+}
+
+fn replace(path: &Path, state: &State) -> std::io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = fs::File::create(&temporary)?;
     file.write_all(state.to_text().as_bytes())?;

@@ -104,6 +104,15 @@ pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Returns `None` if the file system reports no size.
 fn reported_free_bytes(path: &Path) -> io::Result<Option<u64>> {
+    Ok(statistics(path)?.map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize)))
+}
+
+/// Returns the size of the file system of `path`.
+pub(super) fn total_bytes(path: &Path) -> io::Result<u64> {
+    Ok(statistics(path)?.map_or(UNKNOWN_FREE_BYTES, |stats| stats.f_blocks.saturating_mul(stats.f_frsize)))
+}
+
+fn statistics(path: &Path) -> io::Result<Option<libc::statvfs>> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
@@ -111,7 +120,7 @@ fn reported_free_bytes(path: &Path) -> io::Result<Option<u64>> {
     if unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok((stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize)))
+    Ok((stats.f_blocks > 0).then_some(stats))
 }
 
 #[cfg(test)]

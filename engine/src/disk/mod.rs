@@ -14,6 +14,7 @@ pub mod file_system;
 mod overlay;
 mod read_range;
 mod removal;
+pub mod reserve;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod sysfs;
@@ -31,6 +32,9 @@ pub use removal::{RemovalOutcome, remove_engine_files};
 /// Alignment of buffers, offsets and lengths of writes.
 pub const BLOCK_BYTES: usize = 4096;
 
+/// The size at which a small journal is compacted in any case.
+const NEARLY_FULL_BYTES: u64 = 1 << 20;
+
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
@@ -40,6 +44,21 @@ pub enum OpenMode {
     Write,
     /// Each write is durable when it returns (O_DSYNC). Creates the file if it is missing.
     WriteDurable,
+}
+
+/// The purpose for which a disk handle may use the [`reserve`] of a full disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Claim {
+    /// The Raft log, which every drop and delete passes through.
+    Metadata,
+    /// The small files without which a node cannot start or stay in its cluster.
+    NodeState,
+    /// The records of a delete.
+    Delete,
+    /// A file that replaces larger ones.
+    Rewrite,
+    /// A cache snapshot, which may free nothing until other shards have been snapshotted too.
+    Snapshot,
 }
 
 /// A directory entry.
@@ -74,6 +93,20 @@ pub trait Disk: Clone + 'static {
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>>;
     /// Returns the free space available for writes.
     async fn free_bytes(&self) -> Result<u64>;
+
+    /// Returns a handle to the same disk that has `claim` on the reserve, if the disk has one.
+    #[must_use]
+    fn with_claim(&self, _claim: Option<Claim>) -> Self {
+        self.clone()
+    }
+
+    /// Returns free space to the reserve, after work that may have used it.
+    async fn refill_reserve(&self) {}
+
+    /// Returns whether journals should be compacted early, because they may soon grow into the reserve.
+    async fn is_nearly_full(&self) -> bool {
+        self.with_claim(None).free_bytes().await.is_ok_and(|bytes| bytes < NEARLY_FULL_BYTES)
+    }
 }
 
 /// An open file. Close it with [`DiskFile::close`]; a dropped file is closed later, in the background.

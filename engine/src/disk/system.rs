@@ -1,31 +1,55 @@
-//! The production disk. It selects its backend at run time, so that the engine is compiled only once.
+//! The production disk. It selects its backend at run time, so that the engine is compiled only once, and
+//! lets handles with a [`Claim`] use the [reserve](super::reserve).
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
+use super::reserve::{Reserves, allocate_ahead};
 use super::threaded::{IoThreads, ThreadedDisk, ThreadedFile};
 use super::uring::{UringDisk, UringFile};
-use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
-use crate::error::Result;
+use super::{AlignedBuffer, Claim, DirEntry, Disk, DiskFile, OpenMode};
+use crate::error::{Error, Result};
+
+/// Released in addition to the bytes of a write, for directories and the file system's own records.
+const OVERHEAD_BYTES: u64 = 32 << 10;
+/// How often an operation releases space before it fails. Another writer can take that space first.
+const RELEASES_MAX: usize = 16;
+/// The Raft log owns one to two times this much beyond its end, enough for 64 entries. Drops then succeed
+/// even if another program takes whatever the reserve releases.
+const LOG_AHEAD_BYTES: u64 = 256 << 10;
 
 /// A disk rooted at a directory of the real file system. Usable only on the core that created it.
 #[derive(Clone)]
-pub enum SystemDisk {
-    Uring(UringDisk),
-    Threaded(ThreadedDisk),
+pub struct SystemDisk {
+    shared: Rc<Shared>,
+    claim: Option<Claim>,
+}
+
+struct Shared {
+    backend: Backend<UringDisk, ThreadedDisk>,
+    root: PathBuf,
+    reserves: Reserves,
 }
 
 /// An open file of a [`SystemDisk`].
-pub enum SystemFile {
-    Uring(UringFile),
-    Threaded(ThreadedFile),
+pub struct SystemFile {
+    backend: Backend<UringFile, ThreadedFile>,
+    /// The disk and the path, if the file was opened with a claim.
+    claimant: Option<Box<(SystemDisk, String)>>,
+}
+
+enum Backend<U, T> {
+    Uring(U),
+    Threaded(T),
 }
 
 /// Calls a method of the backend and awaits it.
 macro_rules! forward {
-    ($self:ident.$method:ident($($argument:ident),*)) => {
-        match $self {
-            Self::Uring(backend) => backend.$method($($argument),*).await,
-            Self::Threaded(backend) => backend.$method($($argument),*).await,
+    ($backend:expr, $method:ident($($argument:expr),*)) => {
+        match $backend {
+            Backend::Uring(backend) => backend.$method($($argument),*).await,
+            Backend::Threaded(backend) => backend.$method($($argument),*).await,
         }
     };
 }
@@ -34,9 +58,49 @@ impl SystemDisk {
     /// Creates a disk rooted at an existing directory. It uses this core's [`IoThreads`] if there are any,
     /// and io_uring otherwise.
     pub fn new(root: impl Into<PathBuf>) -> Self {
-        match IoThreads::current() {
-            Some(threads) => Self::Threaded(ThreadedDisk::new(root.into(), threads)),
-            None => Self::Uring(UringDisk::new(root)),
+        Self::with_reserves(root, Reserves::default())
+    }
+
+    /// Like [`SystemDisk::new`], for a directory that `reserves` were created for.
+    pub fn with_reserves(root: impl Into<PathBuf>, reserves: Reserves) -> Self {
+        let root: PathBuf = root.into();
+        let backend = match IoThreads::current() {
+            Some(threads) => Backend::Threaded(ThreadedDisk::new(root.clone(), threads)),
+            None => Backend::Uring(UringDisk::new(root.clone())),
+        };
+        Self { shared: Rc::new(Shared { backend, root, reserves }), claim: None }
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        path: &str,
+        call: impl FnOnce(&Reserves, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (reserves, path) = (self.shared.reserves.clone(), self.shared.root.join(path.trim_matches('/')));
+        forward!(&self.shared.backend, run_blocking("free bytes", &path, move |path| call(&reserves, path)))
+    }
+
+    /// Runs an operation that needs `bytes` at `path`. If the disk is full and this handle has a claim,
+    /// releases a part of the reserve and repeats the operation.
+    async fn with_space<T>(&self, path: &str, bytes: u64, run: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let mut releases = 0;
+        loop {
+            let result = run().await;
+            let (Err(Error::DiskFull { .. }), Some(claim)) = (&result, self.claim) else { return result };
+            let release = self.run_blocking(path, move |reserves, path| {
+                reserves.release(path, claim, bytes + OVERHEAD_BYTES)
+            });
+            releases += 1;
+            if releases > RELEASES_MAX || Box::pin(release).await != Ok(true) {
+                return result;
+            }
+        }
+    }
+
+    /// Allocates space for the next appends if this is the metadata's handle. Not all file systems can.
+    async fn allocate_log_ahead(&self, path: &str) {
+        if self.claim == Some(Claim::Metadata) {
+            let _ = self.run_blocking(path, |_, path| allocate_ahead(path, 2 * LOG_AHEAD_BYTES)).await;
         }
     }
 }
@@ -45,63 +109,101 @@ impl Disk for SystemDisk {
     type File = SystemFile;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<SystemFile> {
-        match self {
-            Self::Uring(disk) => disk.open(path, mode).await.map(SystemFile::Uring),
-            Self::Threaded(disk) => disk.open(path, mode).await.map(SystemFile::Threaded),
+        let open = async || match &self.shared.backend {
+            Backend::Uring(disk) => disk.open(path, mode).await.map(Backend::Uring),
+            Backend::Threaded(disk) => disk.open(path, mode).await.map(Backend::Threaded),
+        };
+        let backend = self.with_space(path, 0, open).await?;
+        if mode == OpenMode::WriteDurable {
+            self.allocate_log_ahead(path).await;
         }
+        Ok(SystemFile { backend, claimant: self.claim.map(|_| Box::new((self.clone(), path.to_owned()))) })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
-        forward!(self.rename(from, to))
+        self.with_space(to, 0, async || forward!(&self.shared.backend, rename(from, to))).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
-        forward!(self.remove_file(path))
+        forward!(&self.shared.backend, remove_file(path))
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        forward!(self.remove_dir(path))
+        forward!(&self.shared.backend, remove_dir(path))
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
-        forward!(self.create_dir_all(path))
+        self.with_space(path, 0, async || forward!(&self.shared.backend, create_dir_all(path))).await
     }
 
     async fn sync_dir(&self, path: &str) -> Result<()> {
-        forward!(self.sync_dir(path))
+        forward!(&self.shared.backend, sync_dir(path))
     }
 
     async fn list(&self, path: &str) -> Result<Vec<DirEntry>> {
-        forward!(self.list(path))
+        forward!(&self.shared.backend, list(path))
     }
 
     async fn free_bytes(&self) -> Result<u64> {
-        forward!(self.free_bytes())
+        let claim = self.claim;
+        self.run_blocking("", move |reserves, root| reserves.available_bytes(root, claim)).await
+    }
+
+    fn with_claim(&self, claim: Option<Claim>) -> Self {
+        Self { shared: self.shared.clone(), claim }
+    }
+
+    async fn refill_reserve(&self) {
+        let refill = self.run_blocking("", |reserves, _| {
+            reserves.refill();
+            Ok(())
+        });
+        let _ = refill.await;
+    }
+}
+
+impl SystemFile {
+    async fn write_with_claim(&self, disk: &SystemDisk, path: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+        // A failed write does not return its buffer, so each attempt needs a copy.
+        let write = async || {
+            let mut copy = AlignedBuffer::with_capacity(bytes.len());
+            copy.extend_from_slice(bytes);
+            forward!(&self.backend, write_at(offset, copy))
+        };
+        disk.with_space(path, bytes.len() as u64, write).await?;
+        if offset % LOG_AHEAD_BYTES + bytes.len() as u64 >= LOG_AHEAD_BYTES {
+            disk.allocate_log_ahead(path).await;
+        }
+        Ok(())
     }
 }
 
 impl DiskFile for SystemFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        forward!(self.read_at(offset, length))
+        forward!(&self.backend, read_at(offset, length))
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
-        forward!(self.write_at(offset, buffer))
+        let Some((disk, path)) = self.claimant.as_deref() else {
+            return forward!(&self.backend, write_at(offset, buffer));
+        };
+        Box::pin(self.write_with_claim(disk, path, offset, buffer.as_slice())).await?;
+        Ok(buffer)
     }
 
     async fn sync(&self) -> Result<()> {
-        forward!(self.sync())
+        forward!(&self.backend, sync())
     }
 
     async fn length(&self) -> Result<u64> {
-        forward!(self.length())
+        forward!(&self.backend, length())
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
-        forward!(self.truncate(length))
+        forward!(&self.backend, truncate(length))
     }
 
     async fn close(self) -> Result<()> {
-        forward!(self.close())
+        forward!(self.backend, close())
     }
 }

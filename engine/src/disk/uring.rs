@@ -206,7 +206,7 @@ impl UringDisk {
     }
 
     /// Runs file system calls on the blocking thread, so that they cannot stall the core.
-    async fn run_blocking<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         operation: &'static str,
         path: &Path,
@@ -339,10 +339,14 @@ impl DiskFile for UringFile {
             };
             let count = self.write_part(offset + written as u64, rest).await?;
             // Round a short write down to whole blocks so that the next write stays aligned. If not even one
-            // block was written, fail instead of retrying forever.
+            // block was written, a file system with smaller blocks has run out of them.
             let aligned_count = count - count % BLOCK_BYTES;
             if aligned_count == 0 {
-                return Err(disk_error("write", &self.path, libc::EIO));
+                return Err(disk_error(
+                    "write",
+                    &self.path,
+                    if count > 0 { libc::ENOSPC } else { libc::EIO },
+                ));
             }
             written += aligned_count;
         }

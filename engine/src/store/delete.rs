@@ -25,9 +25,9 @@ use super::replay::CONCURRENT_DIR_READS;
 use super::{DeleteRequest, Store};
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
-use crate::disk::Disk;
+use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
-use crate::limits::SORT_RUN_MAX;
+use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
 use crate::model::ShardRef;
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
@@ -78,7 +78,12 @@ impl<D: Disk> Store<D> {
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
             if inner.replay.has_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
-                self.flush_shard(shard).await?;
+                match self.flush_with_reserve(shard).await {
+                    Err(Error::DiskFull { .. }) if self.can_copy_cache(shard) => {
+                        inner.disk.refill_reserve().await
+                    }
+                    flushed => flushed?,
+                }
             }
         }
         let mut files = Vec::with_capacity(shards.len());
@@ -133,10 +138,20 @@ impl<D: Disk> Store<D> {
             // Continue with the other shards after an error, to leave as little as possible for a retry.
             persisted = persisted.and(self.persist_manifest(shard).await);
         }
+        inner.space.record_deletion();
         inner.background.signal.raise();
         persisted?;
         inner.stats.borrow_mut().deletes += 1;
         Ok(())
+    }
+
+    /// Returns whether fields may be dropped from a large cache that does not fit on the disk. The copies
+    /// count toward the write pool, and further drops fail once it is exceeded by a quarter.
+    fn can_copy_cache(&self, shard: &Shard<D>) -> bool {
+        let pool = &self.0.pools.write;
+        !self.0.replay.has_unchecked.get()
+            && pool.used() <= pool.max().saturating_add(pool.max() / 4)
+            && shard.cache_size().row_bytes < CACHE_GENERATION_BYTES_MAX / 3
     }
 
     /// Removes matching rows from a shard's cache, including rows that are being snapshotted. Yields
@@ -173,17 +188,22 @@ impl<D: Disk> Store<D> {
         let files = self.files_to_mask(shard, &Tombstone::new(predicate.clone(), Vec::new())?).await?;
         let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
         shard.set_files(next, true);
-        self.persist_manifest(shard).await
+        match self.persist_manifest(shard).await {
+            // The WAL keeps the delete until the shard's next snapshot, whose manifest has the tombstone.
+            Err(Error::DiskFull { .. }) => Ok(()),
+            persisted => persisted,
+        }
     }
 
     /// Writes the shard's in-memory manifest to disk.
     async fn persist_manifest(&self, shard: &Shard<D>) -> Result<()> {
         let inner = &*self.0;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let disk = inner.disk.with_claim(Some(Claim::Delete));
         if file_set.files.is_empty() {
-            inner.disk.create_dir_all(&shard.dir).await?;
+            disk.create_dir_all(&shard.dir).await?;
         }
-        file_set.manifest.commit(&inner.disk, &shard.dir).await?;
+        file_set.manifest.commit(&disk, &shard.dir).await?;
         shard.install_committed(file_set, false);
         shard.set_needs_planning(true);
         Ok(())

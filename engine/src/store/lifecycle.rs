@@ -46,6 +46,7 @@ impl<D: Disk> Store<D> {
             fields,
             field_corruptions,
             commit: Default::default(),
+            space: Default::default(),
             replay: Default::default(),
             background: BackgroundState::new(work_list),
             shard_files_lock: LocalMutex::new(),

@@ -54,6 +54,7 @@ impl<D: Disk> Store<D> {
             }
         }
         match inner.wal.get() {
+            Some(_) if inner.space.is_full.get() => self.check_disk_space().await,
             Some(wal) => wal.check_free_space().await,
             None => Err(Error::Closed),
         }

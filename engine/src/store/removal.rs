@@ -40,6 +40,7 @@ impl<D: Disk> Store<D> {
         self.forget_in_wal(shard.shard);
         self.cancel_exports(shard.shard);
         inner.stats.borrow_mut().shards_dropped += 1;
+        inner.space.record_deletion();
         inner.commit.capacity_freed.raise();
         inner.removals.shards.borrow_mut().push(dropped);
         inner.background.signal.raise();

@@ -120,7 +120,10 @@ impl<D: Disk> Wal<D> {
         if has_writes && !self.has_capacity(bytes) {
             return Err(Error::Full { what: "the WAL".into() });
         }
-        let appended = self.journal.append_record(record).await?;
+        let appended = match has_writes {
+            true => self.journal.append_record(record).await?,
+            false => Box::pin(self.journal.append_deletion(record.body())).await?,
+        };
         {
             let mut watermarks = self.watermarks.borrow_mut();
             for entry in entries {

@@ -61,7 +61,7 @@ first_unwritable_path() {
         [[ -w $dir && -x $dir ]] || { echo "$dir"; return; }
     done
     # Some of these paths may not exist. TSM files are never modified.
-    find -H "$data_dir"/{lock,clock,node,wal-stamp,data} "$progress_file" "$meta_dir/journal" \
+    find -H "$data_dir"/{lock,clock,node,wal-stamp,tidemark-*,data} "$progress_file" "$meta_dir/journal" \
         "$wal"/{[0-9],tidemark-}* "$hints/hints" \( -name lost+found -o -name '.*' \) -prune -o \
         ! -type l ! \( -readable \( -writable -o -name '*.tsm' \) \) -print -quit 2>/dev/null || true
 }

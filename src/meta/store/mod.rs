@@ -43,12 +43,19 @@ const GROWTH_MAX: u64 = 8;
 /// A journal smaller than this never triggers a snapshot by its size.
 const JOURNAL_BYTES_MIN: u64 = 1024 * 1024;
 
+/// On a full disk, the journal grows into the reserve, so it is compacted after about 64 records.
+const FULL_DISK_GROWTH_BYTES: u64 = 256 << 10;
+
 /// The node id used by releases without clustering.
 const ONLY_NODE: NodeId = NodeId(1);
 
 /// The Raft journal, owned by the task that drives Raft.
 pub(crate) struct Store<D: Disk> {
     journal: Journal<D>,
+    disk: D,
+    /// The size of the journal when the free space was last checked, and whether there was too little.
+    checked_bytes: u64,
+    is_disk_full: bool,
     /// Set while the journal has no snapshot. The next write must include one.
     pub needs_snapshot: bool,
     /// Number of log entries appended since the last snapshot.
@@ -117,7 +124,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<(Self, SnapshotState, Log, ReplayReport), Error> {
         let mut replayed = ReplayState::default();
         let (journal, report) =
-            Journal::open(disk, dir, JournalOptions::without_preallocation(), |sequence, body| {
+            Journal::open(disk.clone(), dir, JournalOptions::without_preallocation(), |sequence, body| {
                 replayed.apply_record(body).map_err(|Malformed(reason)| Error::Corrupted {
                     file: dir.to_owned(),
                     offset: sequence,
@@ -137,6 +144,9 @@ impl<D: Disk> Store<D> {
         }
         let store = Self {
             journal,
+            disk,
+            checked_bytes: 0,
+            is_disk_full: false,
             needs_snapshot: replayed.state.is_none(),
             entries: replayed.log.all_entries().len() as u64,
             snapshot_bytes: replayed.snapshot_bytes,
@@ -152,6 +162,10 @@ impl<D: Disk> Store<D> {
     pub(crate) async fn append(&mut self, hard_state: &HardState, entries: &[Entry]) -> Result<(), Error> {
         self.journal.append(&entries_record(hard_state, entries)).await?;
         self.entries += entries.len() as u64;
+        if self.journal.live_bytes() >= self.checked_bytes + FULL_DISK_GROWTH_BYTES {
+            self.checked_bytes = self.journal.live_bytes();
+            self.is_disk_full = self.disk.is_nearly_full().await;
+        }
         Ok(())
     }
 
@@ -169,7 +183,10 @@ impl<D: Disk> Store<D> {
         log_base.put(&mut record);
         encode_configuration(&mut record, &state.conf_state);
         record.extend_from_slice(&state.state_machine.to_bytes());
+        self.is_disk_full = false;
         self.journal.rewrite(&[&record, &entries_record(hard_state, entries)]).await?;
+        self.disk.refill_reserve().await;
+        self.checked_bytes = self.journal.live_bytes();
         self.needs_snapshot = false;
         self.entries = 0;
         self.snapshot_bytes = record.len() as u64;
@@ -180,7 +197,7 @@ impl<D: Disk> Store<D> {
     pub(crate) fn should_snapshot(&self) -> bool {
         let bytes_max = self.snapshot_bytes.saturating_mul(GROWTH_MAX).max(JOURNAL_BYTES_MIN);
         let entries_max = ENTRIES_MAX.max(self.snapshot_bytes / SNAPSHOT_BYTES_PER_ENTRY);
-        self.entries >= entries_max || self.journal.live_bytes() > bytes_max
+        self.is_disk_full || self.entries >= entries_max || self.journal.live_bytes() > bytes_max
     }
 
     pub(crate) async fn close(&self) -> Result<(), Error> {

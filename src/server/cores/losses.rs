@@ -4,7 +4,7 @@
 //! recorded as an empty directory, whose creation is atomic. It is removed after the report has committed.
 
 use tidemark_engine::Result;
-use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::{Claim, Disk};
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::{Command, LossCause};
 use tidemark_runtime::Priority;
@@ -26,7 +26,7 @@ fn marker(cause: LossCause) -> String {
 
 /// Records a finding for [`report_recorded`].
 pub(crate) async fn record<D: Disk>(disk: &D, cause: LossCause) -> Result<()> {
-    disk.create_dir_all(&marker(cause)).await
+    disk.with_claim(Some(Claim::NodeState)).create_dir_all(&marker(cause)).await
 }
 
 /// Starts reporting the findings that this or an earlier process has recorded.

@@ -6,7 +6,7 @@
 //! when the delete is acknowledged. A failure to record it causes only a needless check of the types.
 
 use tidemark_engine::Result;
-use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::{Claim, Disk};
 use tidemark_engine::model::{NodeId, ShardGroupId, Version};
 use tidemark_meta::{Command, LossCause};
 
@@ -28,7 +28,7 @@ pub(super) async fn load<D: Disk>(cores: &Cores, disk: &D) -> Result<()> {
 /// Runs on core 0.
 pub(super) async fn save<D: Disk>(cores: &Cores, disk: &D, timestamp: u64) -> Result<()> {
     cores.raise_last_type_reset(timestamp);
-    disk.create_dir_all(&format!("{DIR}/{timestamp}")).await?;
+    disk.with_claim(Some(Claim::NodeState)).create_dir_all(&format!("{DIR}/{timestamp}")).await?;
     for older in list(disk).await?.into_iter().filter(|other| *other < timestamp) {
         // A concurrent call may have removed it.
         let _ = disk.remove_dir(&format!("{DIR}/{older}")).await;

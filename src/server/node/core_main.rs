@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_config::Config;
+use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::MetaStore;
 use tidemark_net::http1::Connections;
@@ -50,6 +51,7 @@ pub(crate) struct CoreMain {
     pub setup: CoreSetup,
     pub data_dir: PathBuf,
     pub meta_dir: PathBuf,
+    pub reserves: Reserves,
     /// The hinted handoff directory.
     pub hints_dir: PathBuf,
     /// This core's memory budget for HTTP request bodies.
@@ -104,7 +106,9 @@ impl CoreMain {
         });
         let _ = registry.rpc_pool.set(rpc_server.memory.clone());
         let _ = registry.peers.set(peers.clone());
-        let disks = Disks { data: SystemDisk::new(&self.data_dir), meta: SystemDisk::new(&self.meta_dir) };
+        let data_disk = SystemDisk::with_reserves(&self.data_dir, self.reserves.clone());
+        let disks =
+            Disks { data: data_disk.clone(), meta: SystemDisk::with_reserves(&self.meta_dir, self.reserves) };
         let StartedCore { core, meta } =
             start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, Rc::clone(&registry) as _)
                 .await?;
@@ -137,7 +141,7 @@ impl CoreMain {
         }
         if cores.this() == 0 {
             let pending = Rc::clone(&registry.pending_rejects);
-            if let Some(rejects) = services.open_rejects(SystemDisk::new(&self.data_dir), pending).await {
+            if let Some(rejects) = services.open_rejects(data_disk.clone(), pending).await {
                 let _ = registry.rejects.set(rejects);
             }
         }
@@ -151,7 +155,7 @@ impl CoreMain {
             inputs::Context { services: &services, certificates: &certificates, shutdown, listeners };
         inputs::start(context, input_sockets)?;
         if cores.this() == 0 {
-            start_node_tasks(&services, &registry, SystemDisk::new(&self.data_dir), meta.clone());
+            start_node_tasks(&services, &registry, data_disk, meta.clone());
         }
         let _ = self.events.send(Event::Serving);
 

@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
 use tidemark_config::{Config, EffectiveConfig};
+use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::journal::JournalOptions;
 use tidemark_runtime::{allocator, headroom, host, steady_clock};
 
@@ -337,6 +338,10 @@ impl Node<'_> {
     ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, String> {
         let (config, cores) = (self.config, self.resources.cores);
         let subscriber_tls = tls::for_subscriber(config)?;
+        let reserves = Reserves::create(&self.dirs.data, &self.dirs.meta, cores, |dir, error| {
+            let dir = dir.display();
+            tracing::warn!(%dir, %error, "failed to reserve disk space; deletes may fail on a full disk");
+        });
         let (wals, hints_path) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let parts = MeshEndpoint::create_all(cores).into_iter().zip(barriers).zip(receivers).zip(sockets);
@@ -355,6 +360,7 @@ impl Node<'_> {
                 setup,
                 data_dir: self.dirs.data.clone(),
                 meta_dir: self.dirs.meta.clone(),
+                reserves: reserves.clone(),
                 hints_dir: hints_path.clone(),
                 body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
                 sockets,

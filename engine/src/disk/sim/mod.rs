@@ -23,7 +23,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use state::{DirChange, Entry, Inode, Outcome, Random, State, apply_to_entries, normalize_path, parent_of};
 
@@ -50,6 +50,7 @@ pub enum StopMode {
 #[derive(Clone)]
 pub struct SimDisk {
     state: Rc<RefCell<State>>,
+    has_claim: bool,
 }
 
 /// An open file of a [`SimDisk`].
@@ -78,7 +79,7 @@ impl SimDisk {
             entries,
             ..State::default()
         };
-        Self { state: Rc::new(RefCell::new(state)) }
+        Self { state: Rc::new(RefCell::new(state)), has_claim: false }
     }
 
     /// Returns the number of writes, syncs, creations, renames, removals and truncations so far.
@@ -164,6 +165,11 @@ impl SimDisk {
         let mut state = self.state.borrow_mut();
         state.is_paused = false;
         state.wake();
+    }
+
+    /// Lets handles with a claim exceed the capacity by `bytes`.
+    pub fn set_reserve(&self, bytes: u64) {
+        self.state.borrow_mut().reserve_bytes = bytes;
     }
 
     /// Sets the capacity. `None` means unlimited.
@@ -517,7 +523,11 @@ impl Disk for SimDisk {
 
     async fn free_bytes(&self) -> Result<u64> {
         self.check_running("free bytes", "").await?;
-        Ok(self.state.borrow().free_bytes())
+        Ok(self.state.borrow().free_bytes(self.has_claim))
+    }
+
+    fn with_claim(&self, claim: Option<Claim>) -> Self {
+        Self { state: self.state.clone(), has_claim: claim.is_some() }
     }
 }
 
@@ -558,13 +568,14 @@ impl DiskFile for SimFile {
             let outcome = state.count_write();
             state.written_bytes += bytes.len() as u64;
             let growth_bytes = (offset + bytes.len()).saturating_sub(self.inode.borrow().bytes.len());
-            (outcome, state.free_bytes() >= growth_bytes as u64)
+            (outcome, state.free_bytes(self.disk.has_claim) >= growth_bytes as u64)
         };
         let applied_bytes = match (has_space, outcome) {
             // A full or failing disk may apply part of the write.
             (false, _) | (_, Outcome::Fails) => {
                 let blocks = (bytes.len() / BLOCK_BYTES) as u64;
-                let free_blocks = self.disk.state.borrow().free_bytes() / BLOCK_BYTES as u64;
+                let free_blocks =
+                    self.disk.state.borrow().free_bytes(self.disk.has_claim) / BLOCK_BYTES as u64;
                 let written_blocks = self.disk.state.borrow_mut().random.below(blocks.min(free_blocks) + 1);
                 &bytes[..written_blocks as usize * BLOCK_BYTES]
             }
@@ -573,7 +584,7 @@ impl DiskFile for SimFile {
         self.cache_write(offset, applied_bytes);
         self.disk.complete(outcome, "write", &self.path).await?;
         if !has_space {
-            return Err(Error::DiskFull { free_bytes: self.disk.state.borrow().free_bytes() });
+            return Err(Error::DiskFull { free_bytes: self.disk.state.borrow().free_bytes(false) });
         }
         if self.mode == OpenMode::WriteDurable {
             self.inode.borrow_mut().sync_range(offset, offset + bytes.len());

@@ -41,6 +41,8 @@ pub(super) type DirChange = Vec<(String, Option<Entry>)>;
 pub(super) struct State {
     pub(super) options: SimOptions,
     pub(super) random: Random,
+    /// Space beyond the capacity that handles with a claim may use.
+    pub(super) reserve_bytes: u64,
     /// The files and directories visible to readers, by path.
     pub(super) entries: BTreeMap<String, Entry>,
     /// The files and directories as of the last `sync_dir` of their parent.
@@ -158,9 +160,10 @@ impl State {
         files.sum()
     }
 
-    pub(super) fn free_bytes(&self) -> u64 {
+    pub(super) fn free_bytes(&self, has_claim: bool) -> u64 {
+        let reserve = if has_claim { self.reserve_bytes } else { 0 };
         match self.options.capacity_bytes {
-            Some(capacity) => capacity.saturating_sub(self.used_bytes()),
+            Some(capacity) => capacity.saturating_add(reserve).saturating_sub(self.used_bytes()),
             None => u64::MAX,
         }
     }

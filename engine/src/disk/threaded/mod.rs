@@ -46,6 +46,15 @@ impl ThreadedDisk {
         }
     }
 
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        path: &Path,
+        call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run(IoClass::Namespace, operation, path, call).await
+    }
+
     async fn run<T: Send + 'static>(
         &self,
         class: IoClass,
@@ -231,7 +240,8 @@ fn write_blocks(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     while written < bytes.len() {
         let count = retry_if_interrupted(|| file.write_at(&bytes[written..], offset + written as u64))?;
         if count < BLOCK_BYTES {
-            return Err(io::Error::from_raw_os_error(libc::EIO));
+            // A file system with smaller blocks writes those that it has left.
+            return Err(io::Error::from_raw_os_error(if count > 0 { libc::ENOSPC } else { libc::EIO }));
         }
         // Round a short write down to whole blocks so that the next write stays aligned.
         written += count - count % BLOCK_BYTES;

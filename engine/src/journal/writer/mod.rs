@@ -15,7 +15,7 @@ use std::rc::Rc;
 use super::record::{EncodedRecord, RecordEncoder, RecordPosition};
 use super::segment::{Segment, SegmentId, spare_name, write_zeros};
 use super::{JournalOptions, Record, Replay, ReplayReport};
-use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
+use crate::disk::{BLOCK_BYTES, Claim, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::task::LocalMutex;
 
@@ -159,6 +159,21 @@ impl<D: Disk> Journal<D> {
         self.append_encoded(encoded).await
     }
 
+    /// Like [`Journal::append`], but uses the reserve if the disk is full.
+    pub(crate) async fn append_deletion(&self, body: &[u8]) -> Result<RecordLocation> {
+        match self.append(body).await {
+            Err(Error::DiskFull { .. }) => {}
+            appended => return appended,
+        }
+        let encoded = self.encoder.borrow_mut().encode(Record::with_body(body))?;
+        let _guard = self.write_lock.lock().await;
+        self.check_writable()?;
+        // The record gets a segment of its own, so that later records cannot use the claim.
+        let _abandon_guard = AbandonSegmentGuard { journal: self };
+        self.start_segment(0, 0, Some(Claim::Delete)).await?;
+        self.write_record(encoded).await
+    }
+
     /// Seals the active segment so that its records can be released. Does nothing if it is empty.
     pub async fn roll(&self) -> Result<()> {
         let _guard = self.write_lock.lock().await;
@@ -176,7 +191,7 @@ impl<D: Disk> Journal<D> {
         self.check_writable()?;
         match self.is_newest_segment_empty() {
             true => Ok(()),
-            false => self.start_segment(0, 0).await,
+            false => self.start_segment(0, 0, None).await,
         }
     }
 
@@ -277,6 +292,11 @@ impl<D: Disk> Journal<D> {
         if !self.fits_in_active_segment(length) {
             self.next_segment(length).await?;
         }
+        self.write_record(encoded).await
+    }
+
+    async fn write_record(&self, encoded: EncodedRecord) -> Result<RecordLocation> {
+        let length = encoded.padded_len() as u64;
         let (file, segment, offset, sequence) = {
             let state = self.state.borrow();
             let active = state.active.as_ref().ok_or(Error::Closed)?;
@@ -338,7 +358,7 @@ impl<D: Disk> Journal<D> {
     /// Activates a new segment that can hold a record of `length` bytes. Changes nothing if the disk is full.
     async fn next_segment(&self, length: u64) -> Result<()> {
         if !self.options.is_preallocated {
-            return self.start_segment(0, length).await;
+            return self.start_segment(0, length, None).await;
         }
         // An oversized record gets a segment of its own length, which is not recycled.
         let required_bytes = length.max(self.options.segment_bytes);
@@ -346,11 +366,11 @@ impl<D: Disk> Journal<D> {
             let state = self.state.borrow();
             state.is_preallocating || required_bytes == self.options.segment_bytes && !state.spares.is_empty()
         };
-        self.start_segment(if is_preallocated { required_bytes } else { 0 }, required_bytes).await
+        self.start_segment(if is_preallocated { required_bytes } else { 0 }, required_bytes, None).await
     }
 
     /// Activates a new segment of `file_bytes` zeros, provided that the disk has space for `required_bytes`.
-    async fn start_segment(&self, file_bytes: u64, required_bytes: u64) -> Result<()> {
+    async fn start_segment(&self, file_bytes: u64, required_bytes: u64, claim: Option<Claim>) -> Result<()> {
         let id = SegmentId { epoch: self.allocate_epoch(), first_sequence: self.next_sequence() };
         let is_recyclable = file_bytes == self.options.segment_bytes;
         let segment =
@@ -362,7 +382,8 @@ impl<D: Disk> Journal<D> {
                 Some(epoch) => self.disk.rename(&self.path(&spare_name(epoch)), &path).await?,
                 None => self.create_segment(&path, required_bytes, file_bytes).await?,
             }
-            let file = self.disk.open(&path, OpenMode::WriteDurable).await?;
+            let disk = if claim.is_some() { &self.disk.with_claim(claim) } else { &self.disk };
+            let file = disk.open(&path, OpenMode::WriteDurable).await?;
             self.disk.sync_dir(&self.dir).await?;
             Ok(file)
         };

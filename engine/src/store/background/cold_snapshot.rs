@@ -45,6 +45,8 @@ impl<D: Disk> Store<D> {
             && has_enough_rows
             && file_set.tombstones.is_empty()
             && !is_compacting
+// A snapshot needs less space.
+&& inner.space.failures.borrow().is_empty()
     }
 
     /// Compacts the shard's cache and files into one file. The caller must hold `shard_files_lock`.
@@ -94,7 +96,7 @@ impl<D: Disk> Store<D> {
             manifest.set_replayed(wal_id, sequence);
         }
         let next = FileSet::new(manifest, &[], &inner.disk, &shard.dir, &inner.block_cache)?;
-        next.manifest.commit(&inner.disk, &shard.dir).await?;
+        self.discard_unlisted(shard, id, self.commit_manifest(shard, &next.manifest).await).await?;
         inner.replaced_files.borrow_mut().extend(file_set.files.iter().cloned());
         self.count_compaction(LEVEL_FULL, meta, counts);
         self.finish_snapshot(shard, next, meta).await

@@ -3,12 +3,14 @@
 //!
 //! In order of priority, a step takes a snapshot if memory or the WAL requires one, snapshots an idle shard,
 //! continues the running compaction, plans a new compaction, frees an idle WAL's space, or scrubs files.
+//! While disk space is short, [`space`] decides instead.
 //!
 //! A snapshot first *seals* the shard's cache: the cached rows become the *sealed generation*, which is
 //! written to a file, while new writes go to a new generation.
 
 mod cold;
 mod cold_snapshot;
+mod space;
 pub(super) mod state;
 
 use std::ops::Range;
@@ -16,6 +18,7 @@ use std::rc::Rc;
 
 use self::state::RunningCompaction;
 use super::Store;
+use super::state::space::Work;
 use super::versions::version_floor;
 use crate::codec::CompressionTier;
 use crate::compact::file::ShardFile;
@@ -23,7 +26,7 @@ use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::{CompactionCounts, Merge, VersionFilter};
 use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
 use crate::compact::snapshot::write_snapshot;
-use crate::disk::Disk;
+use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::limits::COMPACTION_FILES_MAX;
 use crate::model::{ShardId, Version};
@@ -72,7 +75,12 @@ impl<D: Disk> Store<D> {
         if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
         }
-        self.stop_on_write_error(self.step(now_ns, budget_bytes).await)
+        self.0.space.attempt.set(None);
+        let step = self.stop_on_write_error(self.step(now_ns, budget_bytes).await);
+        if let Err(error) = &step {
+            self.postpone_failed_work(error, now_ns).await;
+        }
+        step
     }
 
     async fn step(&self, now_ns: u64, budget_bytes: u64) -> Result<Step> {
@@ -82,6 +90,12 @@ impl<D: Disk> Store<D> {
         let _guard = inner.shard_files_lock.lock().await;
         self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
+        if inner.space.needs_attention()
+            && let Some(step) = Box::pin(self.free_space_step(now_ns, budget_bytes)).await?
+        {
+            return Ok(step);
+        }
+        inner.space.attempt.set(Some(Work::Snapshot));
         if let Some(shard) = self.shard_to_snapshot() {
             shard.seal_with_late_window(self.partly_applied_record());
             if !self.should_delay_snapshot(&shard) {
@@ -209,10 +223,14 @@ impl<D: Disk> Store<D> {
 
     /// Writes a shard's cache to a level-1 file. The caller must hold `shard_files_lock`.
     pub(super) async fn snapshot(&self, shard: &Rc<Shard<D>>) -> Result<()> {
-        let inner = &*self.0;
+        self.snapshot_with_claim(shard, None).await
+    }
+
+    async fn snapshot_with_claim(&self, shard: &Rc<Shard<D>>, claim: Option<Claim>) -> Result<()> {
+        let (inner, disk) = (&*self.0, self.0.disk.with_claim(claim));
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         if file_set.files.is_empty() {
-            inner.disk.create_dir_all(&shard.dir).await?;
+            disk.create_dir_all(&shard.dir).await?;
         }
         shard.seal(self.partly_applied_record());
         let cache = shard.cache();
@@ -224,7 +242,7 @@ impl<D: Disk> Store<D> {
                 let (index, block_cache, pool) = (cache.index(), &inner.block_cache, &inner.pools.compaction);
                 let path = shard.path(id);
                 write_snapshot(
-                    &inner.disk,
+                    &disk,
                     &path,
                     index,
                     sealed,
@@ -251,7 +269,7 @@ impl<D: Disk> Store<D> {
         self.prune_tombstones(shard, &mut manifest);
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         shard.preopen_files(&next, &file_set).await;
-        next.manifest.commit(&inner.disk, &shard.dir).await?;
+        self.discard_unlisted(shard, id, self.commit_manifest(shard, &next.manifest).await).await?;
         self.finish_snapshot(shard, next, meta).await
     }
 
@@ -266,6 +284,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let sealed_sequences = shard.sealed_sequences();
         shard.install_committed(files, true);
+        inner.space.record_success(Work::Snapshot);
         shard.set_needs_planning(true);
         if shard.is_dropped.get() {
             return Ok(());
@@ -299,6 +318,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let running = inner.background.compaction.borrow_mut().take();
         let Some(mut running) = running else { return Ok(false) };
+        inner.space.attempt.set(Some(running.work));
         inner.background.is_compacting.set(true);
         let step_result = running.merge.step(budget_bytes, &inner.yield_budget).await;
         inner.background.is_compacting.set(false);
@@ -321,7 +341,7 @@ impl<D: Disk> Store<D> {
             }
             Err(error) => {
                 // A file is corrupt or the disk is failing. Do not compact this shard again until it changes.
-                running.shard.set_needs_planning(false);
+                running.shard.set_needs_planning(matches!(error, Error::DiskFull { .. }));
                 inner.stats.borrow_mut().compaction_errors += 1;
                 running.merge.abandon().await?;
                 Err(error)
@@ -332,7 +352,7 @@ impl<D: Disk> Store<D> {
     /// Completes the output file and replaces the input files with it in the shard's manifest.
     async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
-        let RunningCompaction { shard, merge, inputs, id, level, omitted_versions, .. } = running;
+        let RunningCompaction { shard, merge, work, inputs, id, level, omitted_versions, .. } = running;
         let (meta, counts) = merge.finish().await?;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*file_set.manifest).clone();
@@ -347,7 +367,8 @@ impl<D: Disk> Store<D> {
             files.retain(|file| !inputs.contains(file));
         }
         self.prune_tombstones(&shard, &mut manifest);
-        self.replace_files(&shard, &file_set, manifest).await?;
+        self.discard_unlisted(&shard, id, self.replace_files(&shard, &file_set, manifest).await).await?;
+        inner.space.record_success(work);
         self.count_compaction(level, meta, counts);
         Ok(())
     }
@@ -372,7 +393,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         shard.preopen_files(&next, file_set).await;
-        next.manifest.commit(&inner.disk, &shard.dir).await?;
+        self.commit_manifest(shard, &next.manifest).await?;
         let is_kept = |id: u64| next.manifest.files.iter().any(|entry| entry.id == id);
         let replaced = file_set.files.iter().filter(|file| !is_kept(file.entry.id));
         inner.replaced_files.borrow_mut().extend(replaced.cloned());
@@ -388,6 +409,11 @@ impl<D: Disk> Store<D> {
         candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
             inner.yield_budget.consume(PLANNING_COST_NS).await;
+            let work = Work::Compaction(shard.id);
+            if inner.space.is_postponed(work, now_ns) {
+                continue;
+            }
+            inner.space.attempt.set(Some(work));
             let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
             if shard.written_at_ns.get() == 0 {
                 shard.written_at_ns.set(now_ns);
@@ -405,15 +431,22 @@ impl<D: Disk> Store<D> {
                 shard.set_needs_planning(!is_final);
                 continue;
             };
-            self.start_plan(&shard, &file_set, plan).await?;
+            self.start_plan(&shard, &file_set, plan, work).await?;
             return Ok(true);
         }
         Ok(false)
     }
 
     /// Starts the compaction that `plan` describes, or only updates the manifest if no rewrite is needed.
-    async fn start_plan(&self, shard: &Rc<Shard<D>>, file_set: &FileSet<D>, plan: Plan) -> Result<()> {
+    async fn start_plan(
+        &self,
+        shard: &Rc<Shard<D>>,
+        file_set: &FileSet<D>,
+        plan: Plan,
+        work: Work,
+    ) -> Result<()> {
         let inner = &*self.0;
+        inner.space.attempt.set(Some(work));
         let files = &file_set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
         let omitted_versions = self.omittable_versions(shard, file_set, plan);
@@ -435,14 +468,17 @@ impl<D: Disk> Store<D> {
         let id = self.allocate_file_id(shard, &mut manifest);
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
         let filter = VersionFilter::All(omitted_versions.clone());
-        let merge = self.start_merge(&shard.path(id), files, file_set, filter, tier).await;
-        let merge = merge.inspect_err(|_| {
-            shard.set_needs_planning(false);
+        let disk = inner.disk.with_claim(matches!(work, Work::Purge(..)).then_some(Claim::Rewrite));
+        let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), file_set.tombstones.clone());
+        let merge = Merge::start(&disk, pool, &inner.block_cache, &path, files, tombstones, filter, tier);
+        let merge = merge.await.inspect_err(|error| {
+            shard.set_needs_planning(matches!(error, Error::DiskFull { .. }));
             inner.stats.borrow_mut().compaction_errors += 1;
         })?;
         *inner.background.compaction.borrow_mut() = Some(RunningCompaction {
             shard: shard.clone(),
             merge,
+            work,
             bytes_total,
             inputs,
             id,
@@ -471,6 +507,7 @@ impl<D: Disk> Store<D> {
         if self.0.wal.get().is_some_and(|wal| wal.can_reclaim_space()) {
             due = due.min(self.0.background.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
         }
+        due = due.min(self.0.space.next_check_ns.get());
         self.scrub_due().into_iter().chain(self.removal_due(now_ns)).fold(due, u64::min).max(now_ns + 1)
     }
 }

@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::model::{ShardId, Version};
 use crate::shard::Shard;
 use crate::shard::work_list::WorkList;
+use crate::store::state::space::Work;
 use crate::task::Signal;
 
 pub(in crate::store) struct BackgroundState<D: Disk> {
@@ -56,6 +57,7 @@ impl<D: Disk> BackgroundState<D> {
 pub(super) struct RunningCompaction<D: Disk> {
     pub shard: Rc<Shard<D>>,
     pub merge: Merge<D>,
+    pub work: Work,
     /// Total size of the input files.
     pub bytes_total: u64,
     /// IDs of the input files.

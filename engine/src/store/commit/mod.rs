@@ -197,12 +197,15 @@ impl<D: Disk> Store<D> {
     }
 
     /// Dequeues the operations for the next WAL record: up to `COMMIT_BYTES_MAX`, or one larger operation.
+    /// Writes never share a record with a delete, which may use the disk's reserve.
     fn take_group(&self) -> Vec<PendingCommit> {
         let mut queue = self.0.commit.queue.borrow_mut();
         let mut group: Vec<PendingCommit> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = queue.front() {
-            if !group.is_empty() && bytes + next.bytes > COMMIT_BYTES_MAX {
+            if let Some(first) = group.first()
+                && (bytes + next.bytes > COMMIT_BYTES_MAX || first.work.is_write() != next.work.is_write())
+            {
                 break;
             }
             bytes += next.bytes;
@@ -217,8 +220,14 @@ impl<D: Disk> Store<D> {
         for pending in &group {
             pending.work.append_wal_entries(&mut entries);
         }
+        // A recycled segment needs no free space, but the snapshot of its rows would use up the reserve.
+        let has_space = match inner.space.is_full.get() && group[0].work.is_write() {
+            true => Box::pin(self.check_disk_space()).await,
+            false => Ok(()),
+        };
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
+            _ if has_space.is_err() => has_space.map(|()| 0),
             Some(wal) => {
                 wal.expect_append(group.iter().map(|it| it.bytes as u64).sum(), inner.latest_time_ns.get());
                 self.stop_on_write_error(wal.append(&entries).await)
@@ -236,6 +245,9 @@ impl<D: Disk> Store<D> {
                 }
             }
             Err(error) => {
+                if matches!(error, Error::DiskFull { .. }) {
+                    inner.space.record_wal_failure(inner.latest_time_ns.get());
+                }
                 // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
                 inner.background.signal.raise();
                 for pending in group {

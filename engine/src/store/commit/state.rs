@@ -90,6 +90,10 @@ impl Completion {
 }
 
 impl CommitOperation {
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self, Self::Write { .. })
+    }
+
     /// Appends this operation's WAL entries to `entries`.
     pub(super) fn append_wal_entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {

@@ -254,12 +254,20 @@ impl<D: Disk> Store<D> {
     /// Call this only between records. A manifest can only mark whole records as flushed.
     async fn snapshot_while_over_limit(&self) -> Result<()> {
         let inner = &*self.0;
-        let bytes_max = inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2;
-        while inner.cache_size.get().row_bytes > bytes_max {
+        // The rows were in memory before the restart. If they do not fit on the disk, they must stay there,
+        // because only a running server can delete data.
+        let bytes_max = || match inner.replay.is_disk_full.get() {
+            true => CACHE_GENERATION_BYTES_MAX / 2,
+            false => inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2,
+        };
+        while inner.cache_size.get().row_bytes > bytes_max() {
             let largest =
                 inner.shards.borrow().values().max_by_key(|shard| shard.charged_size.get()).cloned();
             let Some(largest) = largest.filter(|shard| shard.needs_snapshot()) else { return Ok(()) };
-            self.snapshot(&largest).await?;
+            match self.snapshot(&largest).await {
+                Err(Error::DiskFull { .. }) if !inner.replay.is_disk_full.replace(true) => {}
+                result => result?,
+            }
         }
         Ok(())
     }
@@ -283,7 +291,7 @@ impl<D: Disk> Store<D> {
         let local_wal_id = inner.options.wal_id;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
         for shard in shards.iter().filter(|shard| shard.has_rows_of_other_wals(local_wal_id)) {
-            self.snapshot(shard).await?;
+            self.flush_with_reserve(shard).await?;
         }
         Ok(())
     }
@@ -314,9 +322,7 @@ impl<D: Disk> Store<D> {
     async fn flush_and_unload(&self, shard: ShardRef) -> Result<()> {
         let loaded = self.0.shards.borrow().get(&shard.shard).cloned();
         let Some(shard) = loaded else { return Ok(()) };
-        if shard.needs_snapshot() {
-            self.snapshot(&shard).await?;
-        }
+        self.flush_with_reserve(&shard).await?;
         self.0.shards.borrow_mut().remove(&shard.id);
         self.uncharge(&shard);
         Ok(())

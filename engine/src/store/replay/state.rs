@@ -27,6 +27,8 @@ pub(in crate::store) struct ReplayState<D: Disk> {
     pub(super) max_hlc: Cell<u64>,
     /// Whether a replayed batch came from an earlier release, so that its rows depend on the field types.
     pub has_unchecked: Cell<bool>,
+    /// Whether a snapshot ran out of disk space during replay.
+    pub(super) is_disk_full: Cell<bool>,
     /// One result for each WAL replayed at startup.
     pub(super) results: RefCell<Vec<ReplayedWal>>,
 }
@@ -41,6 +43,7 @@ impl<D: Disk> Default for ReplayState<D> {
             foreign_shards: RefCell::default(),
             max_hlc: Cell::new(0),
             has_unchecked: Cell::new(false),
+            is_disk_full: Cell::new(false),
             results: RefCell::default(),
         }
     }

@@ -8,6 +8,7 @@
 pub(super) mod export;
 pub(super) mod removal;
 pub(super) mod scrub;
+pub(super) mod space;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ use crate::wal::Wal;
 use export::Export;
 use removal::Removals;
 use scrub::ScrubState;
+use space::SpaceState;
 
 /// One core's store.
 pub struct Store<D: Disk>(pub(super) Rc<Inner<D>>);
@@ -64,6 +66,7 @@ pub(super) struct Inner<D: Disk> {
     pub commit: CommitState,
     pub replay: ReplayState<D>,
     pub background: BackgroundState<D>,
+    pub space: SpaceState,
     /// Held by snapshots, compactions, imports and deletes while they change a shard's files or flush its
     /// cache.
     pub shard_files_lock: LocalMutex,

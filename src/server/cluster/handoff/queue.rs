@@ -11,6 +11,7 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};
+use tidemark_meta::ClusterMeta;
 
 use crate::cores::counters::add;
 
@@ -248,6 +249,16 @@ impl<D: Disk> Queue<D> {
             self.journal.roll_to_empty().await?;
         }
         self.release().await
+    }
+
+    /// Deletes the oldest segments as long as they have only hints for dropped shards.
+    pub(crate) async fn discard_dropped(&self, meta: &ClusterMeta) -> Result<()> {
+        let live: BTreeSet<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
+        let may_exist = |shard: &ShardId| shard.0 > meta.last_shard_id || live.contains(shard);
+        let is_needed = |segment: &&Segment| segment.writes.shards.iter().any(may_exist);
+        let first_needed = self.segments.borrow().iter().find(is_needed).map(|segment| segment.first);
+        let end = first_needed.unwrap_or(self.journal.next_sequence());
+        if end > self.next_unacknowledged.get() { self.acknowledge(end - 1).await } else { Ok(()) }
     }
 
     /// Deletes the segments whose records have all been acknowledged or dropped.

@@ -79,7 +79,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let mut backoff = limits.retry_interval;
     let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_interval_max };
     let mut delivered = Delivered::new();
-    let mut next_purge_ns = 0;
+    let (mut next_purge_ns, mut checked_index) = (0, 0);
     loop {
         queue
             .appended
@@ -102,6 +102,13 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         }
         if queues.is_unreachable_member(queue.node) || queues.0.active_replays.get() >= limits.concurrency_max
         {
+            // Dropping data must free the disk even while the target is down.
+            let meta = queues.0.context.view.current();
+            if std::mem::replace(&mut checked_index, meta.index) != meta.index
+                && let Err(error) = queue.discard_dropped(&meta).await
+            {
+                tracing::warn!(node = %queue.node, %error, "failed to remove the hints of dropped shards");
+            }
             runtime.sleep(POLL_INTERVAL).await;
             continue;
         }

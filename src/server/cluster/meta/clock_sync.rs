@@ -122,7 +122,7 @@ async fn save<D: Disk>(disk: &D, cached_journal: &mut Option<Journal<D>>, ceilin
         None => open(disk).await?.0,
     };
     let body = encode(&ceiling);
-    if journal.live_bytes() < JOURNAL_BYTES_MAX {
+    if journal.live_bytes() < JOURNAL_BYTES_MAX && !disk.is_nearly_full().await {
         journal.append(&body).await?;
     } else {
         journal.rewrite(&[&body]).await?;

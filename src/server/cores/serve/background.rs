@@ -15,6 +15,10 @@ const BACKGROUND_STEP_BYTES: u64 = 256 << 10;
 /// Delay before background work resumes after an error. It lets the disk recover and limits log volume.
 const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
 
+/// The shorter delay after running out of space. The store postpones that work, and other work frees space.
+const DISK_FULL_RETRY: Duration = Duration::from_millis(50);
+const DISK_FULL_LOG_INTERVAL_NS: u64 = 60_000_000_000;
+
 /// Interval between progress logs of a long compaction.
 const COMPACTION_LOG_INTERVAL_NS: u64 = 10_000_000_000;
 
@@ -44,6 +48,7 @@ impl CompactionLogger {
 /// Runs snapshots, compactions and scrubs in small increments, one at a time, until the store closes.
 pub(crate) async fn run_background_work<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut logger = CompactionLogger::default();
+    let mut next_disk_full_log_ns = 0;
     loop {
         log_field_corruption(&store);
         store.take_file_cleanup_problems().into_iter().for_each(log_file_cleanup_problem);
@@ -61,6 +66,13 @@ pub(crate) async fn run_background_work<D: Disk>(store: Store<D>, runtime: Runti
                 futures_lite::future::or(store.wait_for_background_work(), runtime.sleep(wait)).await;
             }
             Err(Error::Closed) => return,
+            Err(error @ Error::DiskFull { .. }) => {
+                if now_ns >= next_disk_full_log_ns {
+                    next_disk_full_log_ns = now_ns + DISK_FULL_LOG_INTERVAL_NS;
+                    tracing::error!(%error, "postponed a snapshot or compaction; drop data or add space");
+                }
+                runtime.sleep(DISK_FULL_RETRY).await;
+            }
             Err(error) => {
                 tracing::error!(%error, "background work failed");
                 runtime.sleep(BACKGROUND_RETRY).await;

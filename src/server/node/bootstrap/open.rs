@@ -4,7 +4,7 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::disk::Disk;
+use tidemark_engine::disk::{Claim, Disk};
 use tidemark_meta::MetaStore;
 use tidemark_runtime::{Priority, Runtime};
 
@@ -50,8 +50,10 @@ pub async fn start<D: Disk>(
     let cluster_handles = peers
         .as_ref()
         .map(|cluster_handles| (Rc::clone(&cluster_handles.nodes), Rc::clone(&cluster_handles.meta_service)));
+    let meta_disk = disks.meta.with_claim(Some(Claim::Metadata));
+    let state_disk = disks.data.with_claim(Some(Claim::NodeState));
     let bootstrap = match setup.endpoint.core() {
-        0 => Some(open_meta(runtime, disks.meta, &disks.data, descriptor, peers).await?),
+        0 => Some(open_meta(runtime, meta_disk, &state_disk, descriptor, peers).await?),
         _ => None,
     };
     let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());
@@ -64,9 +66,9 @@ pub async fn start<D: Disk>(
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
     if let Some((nodes, meta_service)) = &cluster_handles {
-        clock_sync::initialize(&core.cores, &**nodes, meta_service, &disks.data).await.map_err(error_text)?;
-        runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), disks.data.clone()));
-        runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), disks.data));
+        clock_sync::initialize(&core.cores, &**nodes, meta_service, &state_disk).await.map_err(error_text)?;
+        runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
+        runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), state_disk));
     }
     if meta.is_some() {
         core.cores.record_start();

@@ -144,7 +144,8 @@ pub(crate) fn restrict_meta(meta: &Path) {
         }
     };
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-    if entries(meta).all(|entry| entry.file_name() == "journal" || entry.file_name() == "lost+found") {
+    let expected = ["journal", "lost+found", tidemark_engine::disk::reserve::FILE_NAME];
+    if entries(meta).all(|entry| expected.iter().any(|name| entry.file_name() == *name)) {
         restrict(meta, 0o700);
     }
     let journal = meta.join("journal");

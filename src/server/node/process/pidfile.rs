@@ -43,7 +43,13 @@ impl Pidfile {
             return Err(not_pidfile_error());
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(with_path)?;
-        file.write_all(std::process::id().to_string().as_bytes()).map_err(with_path)?;
+        match file.write_all(std::process::id().to_string().as_bytes()) {
+            // The server must start, so that the operator can drop data.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+                tracing::warn!("{}", with_path(error))
+            }
+            written => written.map_err(with_path)?,
+        }
         Ok(Self { path: path.to_owned(), locked_file: file })
     }
 }
