@@ -7,6 +7,7 @@ mod crash;
 mod drop_field;
 mod faults;
 mod formats;
+mod full_disk;
 mod idle;
 mod memory;
 mod oracle;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::compact::tombstone::take_byte;
-use crate::disk::Disk;
+use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::index::fields::{FieldDefinition, FieldTypes, GroupPin};
 use crate::index::group_types::{GroupTypes, KnownType};
@@ -187,7 +187,14 @@ impl<D: Disk> FieldTypeAuthority<D> {
 
     async fn append_removal(&self, group: ShardGroupId, record: &[u8]) -> Result<()> {
         if !self.types.borrow().is_dropped(group) {
-            self.journal(group).await?.append(record).await?;
+            let journal = match self.journal(group).await {
+                Err(Error::DiskFull { .. }) => {
+                    self.disk.with_claim(Some(Claim::Delete)).create_dir_all(&journal_dir(group)).await?;
+                    self.journal(group).await?
+                }
+                journal => journal?,
+            };
+            journal.append_deletion(record).await?;
         }
         Ok(())
     }

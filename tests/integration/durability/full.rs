@@ -3,10 +3,12 @@
 //!
 //! Needs root to mount a file system. Run it with `scripts/test-long full`.
 
+use std::fs::File;
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::support::volume::LossMode;
-use crate::support::{Client, Node, Reply, Volume};
+use crate::support::{Client, Node, Reply, Volume, wait_within};
 
 /// Maximum time for a node to notice that space was freed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,4 +77,61 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     }
     accepted_batches += 1;
     assert!(count(&client).contains(&format!("[0,{}]", accepted_batches * 5_000)), "{}", count(&client));
+}
+
+/// Takes all free space, including the blocks that the file system keeps for root.
+fn fill(volume: &Volume) {
+    let file = File::options().create(true).append(true).open(volume.path().join("ballast"));
+    let mut file = file.expect("failed to open the ballast file");
+    for bytes in [1 << 20, 1 << 10] {
+        while file.write_all(&vec![1; bytes]).is_ok() {}
+        file.sync_all().expect("failed to sync the ballast file");
+    }
+}
+
+#[test]
+#[ignore = "needs root: scripts/test-long full"]
+fn disk_without_a_free_byte_is_emptied_through_the_server() {
+    let mut state = 1u64;
+    let mut noise = || {
+        state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
+        char::from(b'#' + (state >> 32) as u8 % 56)
+    };
+    let mut line =
+        |at| format!("m,s={} v=\"{}\" {at}\n", at % 8, String::from_iter((0..50_000).map(|_| noise())));
+    let lines: Vec<String> = (0..1600).map(&mut line).collect();
+    for (database, statement) in [
+        ("db", "DROP MEASUREMENT m"),
+        ("large", "DROP DATABASE large"),
+        ("large", "ALTER RETENTION POLICY autogen ON large DURATION 7d"),
+    ] {
+        let mut volume = Volume::with_bytes(LossMode::FilesystemShutdown, 400 << 20);
+        let configuration = "[engine]\ncores = 2\nmemory = \"600m\"\n[retention]\ncheck-interval = \"1s\"\n";
+        let mut node = Node::start_in(&volume.path(), configuration);
+        node.client().query("", "CREATE DATABASE db; CREATE DATABASE large");
+        let kept = "kept v=1,w=1 1\nkept v=2 2\nkept,t=a v=3 3";
+        for lines in lines.chunks(50) {
+            assert_eq!(node.client().write(&format!("db={database}"), &lines.concat()).status, 204);
+            assert_eq!(node.client().write("db=db", kept).status, 204);
+        }
+        node.kill();
+        fill(&volume);
+        node.restart();
+        let deletes =
+            ["DELETE FROM kept WHERE time = 2", "DROP SERIES WHERE t = 'a'", "DROP FIELD w FROM kept"];
+        for statement in deletes.into_iter().chain([statement]) {
+            fill(&volume);
+            let reply = node.client().query("db", statement);
+            assert!(!reply.contains("error"), "{statement}: {reply}");
+        }
+        wait_within(RECOVERY_TIMEOUT, "writes resume", || {
+            node.client().write("db=db", "new v=1").status == 204
+        });
+        volume.cut_power();
+        node.kill();
+        volume.restore_power();
+        node.restart();
+        let rows = node.client().query("db", "SELECT * FROM kept, m");
+        assert!(rows.contains("\"values\":[[1,1]]"), "{statement}: {rows}");
+    }
 }

@@ -258,7 +258,12 @@ impl<D: Disk> Queue<D> {
         let is_needed = |segment: &&Segment| segment.writes.shards.iter().any(may_exist);
         let first_needed = self.segments.borrow().iter().find(is_needed).map(|segment| segment.first);
         let end = first_needed.unwrap_or(self.journal.next_sequence());
-        if end > self.next_unacknowledged.get() { self.acknowledge(end - 1).await } else { Ok(()) }
+        // The shards of corrupt hints are unknown, and replay must report their loss.
+        if self.was_intact && end > self.next_unacknowledged.get() {
+            self.acknowledge(end - 1).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Deletes the segments whose records have all been acknowledged or dropped.
