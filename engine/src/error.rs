@@ -33,6 +33,9 @@ pub enum Error {
 }
 
 impl Error {
+    /// Other queries hold the memory that a query needs. Nodes recognize this error by its text.
+    pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed("query pool") };
+
     /// Returns whether removing a file or directory failed while the disk is still writable. No data is lost,
     /// so the removal can be retried.
     pub fn is_failed_removal(&self) -> bool {

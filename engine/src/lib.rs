@@ -23,6 +23,7 @@
 //! the time and random seeds, long operations run in bounded steps, and all disk access goes through a trait
 //! that also has a simulated implementation.
 
+pub mod account;
 pub mod cache;
 pub mod checksum;
 pub mod codec;

@@ -1,7 +1,7 @@
 //! Per-core memory accounting.
 //!
 //! A pool is a byte counter with a limit. Pools do not borrow from each other, and a full pool is a normal
-//! outcome (`Error::Full`, or `Error::Budget` for queries). Memory whose size is not known in advance, such
+//! outcome (`Error::Full`). Memory whose size is not known in advance, such
 //! as the cache's arenas, is charged after allocation, and the limit is checked before the next operation. A
 //! pool can therefore exceed its limit by the allocations of one operation, such as inserting a batch.
 
@@ -118,31 +118,6 @@ impl Pool {
     }
 }
 
-impl Reservation {
-    /// Returns the number of bytes still available in the pool.
-    pub(crate) fn pool_free(&self) -> u64 {
-        self.pool.free()
-    }
-
-    pub(crate) fn pool_max(&self) -> u64 {
-        self.pool.max()
-    }
-
-    /// Reserves `bytes` more. On `Error::Full` the reservation is unchanged.
-    pub(crate) fn grow(&mut self, bytes: u64) -> Result<()> {
-        let mut more = self.pool.reserve(bytes)?;
-        self.bytes += std::mem::take(&mut more.bytes);
-        Ok(())
-    }
-
-    /// Releases up to `bytes` of the reservation.
-    pub(crate) fn shrink(&mut self, bytes: u64) {
-        let bytes = bytes.min(self.bytes);
-        self.bytes -= bytes;
-        self.pool.release(bytes);
-    }
-}
-
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.pool.release(self.bytes);
@@ -158,22 +133,22 @@ pub struct PoolLimits {
     pub index_bytes: u64,
     /// Cached TSM blocks and key pages.
     pub block_cache_bytes: u64,
-    /// Running scans.
+    /// The core's contribution to the node's query pool. See [`crate::account`].
     pub query_bytes: u64,
     /// Buffers for snapshots and compactions.
     pub compaction_bytes: u64,
 }
 
 impl PoolLimits {
-    /// Divides a core's memory: 3/8 for writes, 1/4 for the index and 1/8 for each other pool.
+    /// Divides a core's memory, in 24ths.
     pub fn split(bytes: u64) -> Self {
-        let eighth = bytes / 8;
+        let part = bytes / 24;
         Self {
-            write_bytes: 3 * eighth,
-            index_bytes: 2 * eighth,
-            block_cache_bytes: eighth,
-            query_bytes: eighth,
-            compaction_bytes: eighth,
+            write_bytes: 9 * part,
+            index_bytes: 5 * part,
+            block_cache_bytes: 3 * part,
+            query_bytes: 5 * part,
+            compaction_bytes: 2 * part,
         }
     }
 }
@@ -184,7 +159,6 @@ pub struct Pools {
     pub write: Pool,
     pub index: Pool,
     pub block_cache: Pool,
-    pub query: Pool,
     pub compaction: Pool,
 }
 
@@ -194,7 +168,6 @@ impl Pools {
             write: Pool::new("write pool", limits.write_bytes),
             index: Pool::new("index pool", limits.index_bytes),
             block_cache: Pool::new("block cache", limits.block_cache_bytes),
-            query: Pool::new("query pool", limits.query_bytes),
             compaction: Pool::new("compaction pool", limits.compaction_bytes),
         }
     }
@@ -207,25 +180,16 @@ mod tests {
     #[test]
     fn full_pool_rejects_until_bytes_are_released() {
         let pool = Pool::new("write pool", 100);
-        let mut reservation = pool.reserve(60).expect("reservation failed");
+        let reservation = pool.reserve(60).expect("reservation failed");
         assert_eq!(
             pool.reserve(41).expect_err("full pool accepted a reservation"),
             Error::Full { what: "write pool".into() }
         );
-        reservation.grow(40).expect("reservation failed");
-        assert!(pool.is_full() && reservation.grow(1).is_err());
-        reservation.shrink(10);
-        assert_eq!(pool.free(), 10);
+        let rest = pool.reserve(40).expect("reservation failed");
+        assert!(pool.is_full() && pool.reserve(1).is_err());
+        drop(rest);
+        assert_eq!(pool.free(), 40);
         drop(reservation);
         assert_eq!((pool.used(), pool.peak_and_rejections()), (0, (100, 2)));
-    }
-
-    #[test]
-    fn grown_reservation_releases_its_pool_handle() {
-        let pool = Pool::new("write pool", 100);
-        let mut reservation = pool.reserve(10).expect("reservation failed");
-        reservation.grow(10).expect("reservation failed");
-        drop(reservation);
-        assert_eq!(Rc::strong_count(&pool.0), 1);
     }
 }

@@ -81,6 +81,7 @@ pub struct Stats {
     pub index_pool_used_now: u64,
     pub index_pool_max_now: u64,
     pub index_pool_rejections: u64,
+    /// The server sets these three, because the query pool belongs to the node.
     pub query_pool_used_now: u64,
     pub query_pool_max_now: u64,
     pub query_pool_rejections: u64,

@@ -5,6 +5,7 @@
 //! in measurements with many fields, many rows with the same timestamp, narrow rows mixed with wide ones, and
 //! both ordered and unordered timestamps.
 
+use std::cell::Cell;
 use std::pin::pin;
 
 use futures_lite::future::{block_on, poll_once};
@@ -171,7 +172,12 @@ async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
 }
 
 /// Scans all fields and returns the number of values. Fails if the scan exceeds its memory budget.
-async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> Result<u64, Error> {
+async fn count_values(
+    store: &Store<SimDisk>,
+    fields: u64,
+    descending: bool,
+    peak: &Cell<u64>,
+) -> Result<u64, Error> {
     let columns = (0..fields).map(|at| ScanColumn::Field {
         name: name(at),
         as_type: value(at, 0).field_type(),
@@ -187,14 +193,17 @@ async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> 
         dimensions: Vec::new(),
         descending,
         output: ScanOutput::Rows { limit: 0, lookahead: false },
-        budget_bytes: store.pools().query.max(),
+        budget_bytes: options(0, &[0]).pools.query_bytes * 3 / 5,
         series_max: 0,
         derivations: Vec::new(),
     };
     let views = store.read_views(&shards()).await?;
-    let mut scan = Scan::start(views, request, Some(store.pools().query.reserve(0)?)).await?;
+    let mut scan = Scan::start(views, request, None).await?;
     let mut values = 0;
-    while let Some(chunk) = scan.next().await? {
+    loop {
+        let next = scan.next().await;
+        peak.set(peak.get().max(scan.peak_bytes()));
+        let Some(chunk) = next? else { break };
         let ScanChunk::Rows { columns, times, .. } = chunk else { continue };
         let present =
             columns.iter().map(|column| column.present.as_ref().map_or(times.len(), |bits| bits.count()));
@@ -214,13 +223,14 @@ fn check_memory_bounds(seed: u64) {
     store_options.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
     let (store, open_peak) = measure_peak(|| block_on(open(&disk, store_options)).expect("open failed"));
     let mut model = Model::new();
+    let scan_peak = Cell::new(0);
     let check_peak = |store: &Store<SimDisk>, phase: &str, peak: u64| {
         let pools = store.pools();
-        let all_pools = [&pools.write, &pools.index, &pools.block_cache, &pools.query, &pools.compaction];
+        let all_pools = [&pools.write, &pools.index, &pools.block_cache, &pools.compaction];
         let counted: u64 = all_pools.iter().map(|pool| pool.peak_and_rejections().0).sum();
         // The simulated disk is also in memory, with its current contents, earlier contents, and the state
         // that a power loss would leave.
-        let allowed = counted + UNCOUNTED_BYTES + 4 * disk.used_bytes();
+        let allowed = counted + scan_peak.get() + UNCOUNTED_BYTES + 4 * disk.used_bytes();
         assert!(
             peak <= allowed,
             "seed {seed}, {phase}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
@@ -238,11 +248,12 @@ fn check_memory_bounds(seed: u64) {
         let seed = 100 * round as u64;
         pattern.apply_to_model(&mut model, seed);
         let values: u64 = model.values().flat_map(|rows| rows.values()).map(|row| row.len() as u64).sum();
-        let query =
-            |store: &Store<SimDisk>, descending| match block_on(count_values(store, fields, descending)) {
-                Ok(actual) => assert_eq!(actual, values, "wrong value count for {pattern:?}"),
-                Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
-            };
+        let query = |store: &Store<SimDisk>, descending| match block_on(count_values(
+            store, fields, descending, &scan_peak,
+        )) {
+            Ok(actual) => assert_eq!(actual, values, "wrong value count for {pattern:?}"),
+            Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
+        };
         let ((), peak) = measure_peak(|| run(&store, pattern.write(&store, seed, now)));
         check_peak(&store, "write", peak);
         let ((), peak) = measure_peak(|| query(&store, round % 2 == 0));

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
+use tidemark_engine::account::Charge;
 use tidemark_engine::task::yield_budget::YieldBudget;
 
 use super::error::{QueryError, Result};
@@ -16,13 +17,16 @@ pub struct Limits {
     pub buckets_max: u64,
     pub series_max: u64,
     pub points_max: u64,
-    /// Memory limit per query and core, in bytes.
+    /// Memory limit per query and node, in bytes.
     pub budget_bytes: u64,
 }
 
 /// Memory per `GROUP BY time()` window that `fill()` produces: about 16 bytes for the timestamp, value and
 /// null flag, doubled because joining the results of several function calls copies them.
 pub(crate) const FILLED_WINDOW_BYTES: u64 = 32;
+
+/// Temporary buffers up to this size are part of the fixed charge for a statement.
+const UNCHARGED_BYTES_MAX: u64 = 16 << 10;
 
 impl Limits {
     /// Returns the maximum number of windows that a fill may produce. The memory budget bounds it even if
@@ -53,6 +57,8 @@ struct Inner {
     limits: Limits,
     points: Cell<u64>,
     used_bytes: Cell<u64>,
+    /// Counts `used_bytes` against the account that the query shares with its scans and its response.
+    charge: RefCell<Charge>,
     peak_bytes: Cell<u64>,
     /// Peak memory of the query's scans, summed over all cores.
     scans_peak_bytes: Cell<u64>,
@@ -117,6 +123,33 @@ pub enum CancelReason {
 impl QueryContext {
     pub fn new(limits: Limits) -> Self {
         Self { inner: Rc::new(Inner { limits, ..Inner::default() }) }
+    }
+
+    /// Starts counting points and memory from zero, and charges the memory to the account of `charge`.
+    pub fn attach(&self, charge: Charge) {
+        self.inner.charge.replace(charge);
+        self.reset_usage();
+    }
+
+    /// Returns an empty charge to the query's account.
+    pub(crate) fn charge(&self) -> Charge {
+        self.inner.charge.borrow().sibling()
+    }
+
+    /// Returns a context that shares the query's memory, but counts its points separately.
+    pub(crate) fn for_lookup(&self) -> Self {
+        let lookup = Self::new(self.limits());
+        lookup.attach(self.charge());
+        lookup
+    }
+
+    /// Makes the query's grant large enough for a temporary buffer of `bytes`. Grants do not shrink.
+    #[inline]
+    pub(crate) fn make_room(&self, bytes: u64) -> Result<()> {
+        if bytes > UNCHARGED_BYTES_MAX {
+            self.charge().cover(bytes)?;
+        }
+        Ok(())
     }
 
     #[inline]
@@ -193,10 +226,9 @@ impl QueryContext {
         self.inner.peak_bytes.set(self.inner.peak_bytes.get().max(used));
         let max = self.inner.limits.budget_bytes;
         if max > 0 && used > max {
-            Err(QueryError::MemoryLimitExceeded { requested: used, max })
-        } else {
-            Ok(())
+            return Err(QueryError::MemoryLimitExceeded { requested: used, max });
         }
+        Ok(self.inner.charge.borrow_mut().cover(used)?)
     }
 
     /// Fails if the query could not use `bytes` more. Use it for memory that is freed before the next check.
@@ -209,6 +241,7 @@ impl QueryContext {
     pub(crate) fn reset_usage(&self) {
         self.inner.points.set(0);
         self.inner.used_bytes.set(0);
+        let _ = self.inner.charge.borrow_mut().cover(0);
     }
 
     pub(crate) fn points(&self) -> u64 {

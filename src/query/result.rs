@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use tidemark_calendar::time_zone::Zone;
+use tidemark_engine::account::Charge;
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::error::Result;
@@ -145,6 +146,15 @@ pub type Sending<'a> = std::pin::Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
 
 /// Receives the results of a statement. It is used as a trait object, so that statements are compiled once.
 pub trait ResultSink {
+    /// Called before each attempt at a statement, with a charge for what the sink holds. The sink must
+    /// [commit](Charge::commit) before it does anything that [`Self::rewind`] cannot undo.
+    fn attach(&mut self, _: Charge) {}
+
+    /// Discards the statement's rows so that it can start over. Returns false if that is impossible.
+    fn rewind(&mut self) -> bool {
+        false
+    }
+
     /// Accepts a chunk, waiting until there is capacity for it.
     fn series(&mut self, series: Series) -> Sending<'_>;
 
@@ -162,6 +172,10 @@ pub trait ResultSink {
 pub struct DiscardSink;
 
 impl ResultSink for DiscardSink {
+    fn rewind(&mut self) -> bool {
+        true
+    }
+
     fn series(&mut self, _: Series) -> Sending<'_> {
         Box::pin(async move { Ok(()) })
     }
@@ -179,6 +193,10 @@ pub struct CollectingSink {
 }
 
 impl ResultSink for CollectingSink {
+    fn rewind(&mut self) -> bool {
+        self.series.is_empty()
+    }
+
     fn series(&mut self, series: Series) -> Sending<'_> {
         Box::pin(async move {
             self.series.push(series);

@@ -5,7 +5,7 @@
 //! single thread, virtual time, and a task order determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
-//! [`SharedAtomics`] holds the only mutable state that cores share.
+//! [`SharedAtomics`] and the [`query_pool`] hold the only mutable state that cores share.
 //!
 //! [`host`] and [`allocator`] deal with the machine and the process, and [`steady_clock`] provides the
 //! time that retention uses.
@@ -27,6 +27,7 @@ mod helper;
 pub mod host;
 mod locked_memory;
 mod policy;
+pub mod query_pool;
 mod short_query;
 #[cfg(feature = "sim")]
 pub mod sim;

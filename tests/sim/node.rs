@@ -230,7 +230,11 @@ impl Node {
         let listener = member.map(|member| member.network.listen(member.address));
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
         let auth = RpcAuth { secret, ..RpcAuth::default() };
-        let parts = MeshEndpoint::create_all(core_count).into_iter().zip(barriers).zip(receivers).enumerate();
+        let parts = MeshEndpoint::create_all(core_count, CORE_BYTES)
+            .into_iter()
+            .zip(barriers)
+            .zip(receivers)
+            .enumerate();
         for (core, ((endpoint, barrier), receiver)) in parts {
             let setup = CoreSetup {
                 endpoint,
@@ -314,7 +318,7 @@ impl Node {
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
             let StartedCore { core, meta } = result?;
             let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
-            let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer), core.query_bytes());
+            let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer));
             let _ = services.writer.set(Rc::clone(&writer));
             let _ = services.executor.set(executor.clone());
             if let Topology::Linked(_, others) = &topology {

@@ -1,59 +1,82 @@
 //! Memory accounting for scans.
+//!
+//! A scan has two bounds. State that it cannot do without may reach the query's limit. State that only saves
+//! time stays within a *target*, which is small enough for the scans of all cores to reach it together.
 
 use std::cell::{Cell, RefCell};
 
+use crate::account::Charge;
 use crate::error::{Error, Result};
-use crate::pool::Reservation;
 
-/// Optional state up to this size is always allowed, because reading rows would not need less.
-const OPTIONAL_BYTES_MIN: u64 = 256 << 10;
-
-/// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
-/// Dropping the budget releases everything.
+/// Tracks a scan's memory, and charges it to the query. Dropping the budget releases everything.
 pub(crate) struct Budget {
     /// Bytes currently reserved.
     used: Cell<u64>,
     peak: Cell<u64>,
-    /// The scan's limit in bytes.
+    limit: u64,
+    target: u64,
+    /// The bound of [`Self::reserve`]: the limit or the target.
     max: u64,
-    /// The scan's share of the memory pool that all queries on this core use.
-    reservation: Option<RefCell<Reservation>>,
+    charge: RefCell<Charge>,
 }
 
 impl Budget {
-    pub(crate) fn new(max: u64, reservation: Option<Reservation>) -> Self {
-        Self { used: Cell::new(0), peak: Cell::new(0), max, reservation: reservation.map(RefCell::new) }
+    pub(crate) fn new(limit: u64, charge: Option<Charge>) -> Self {
+        let charge = charge.unwrap_or_default();
+        let target = charge.account().map_or(limit, |account| account.scan_target().min(limit));
+        Self { used: Cell::new(0), peak: Cell::new(0), limit, target, max: limit, charge: charge.into() }
     }
 
-    /// Reserves `bytes`. Returns `Error::Budget` if that would exceed the scan's limit or the core's pool.
+    /// Keeps a scan that can read in several passes within the target.
+    pub(crate) fn restrict_to_target(&mut self) {
+        self.max = self.target;
+    }
+
+    /// Reserves `bytes`. Fails like a [`Charge`].
     pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
+        self.reserve_within(bytes, self.max)
+    }
+
+    fn reserve_within(&self, bytes: u64, max: u64) -> Result<()> {
         let requested = self.used.get() + bytes;
-        if requested > self.max {
-            return Err(Error::Budget { requested, max: self.max });
+        if requested > max {
+            return Err(Error::Budget { requested, max });
         }
-        if let Some(reservation) = &self.reservation {
-            let mut reservation = reservation.borrow_mut();
-            reservation
-                .grow(bytes)
-                .map_err(|_| Error::Budget { requested, max: self.used.get() + reservation.pool_free() })?;
-        }
+        self.charge.borrow_mut().cover(requested)?;
         self.used.set(requested);
         self.peak.set(self.peak.get().max(requested));
         Ok(())
     }
 
     pub(crate) fn release(&self, bytes: u64) {
-        let bytes = bytes.min(self.used.get());
-        self.used.set(self.used.get() - bytes);
-        if let Some(reservation) = &self.reservation {
-            reservation.borrow_mut().shrink(bytes);
-        }
+        self.used.set(self.used.get().saturating_sub(bytes));
+        let _ = self.charge.borrow_mut().cover(self.used.get());
     }
 
     /// Resizes one reservation from `reserved` to `new_size` bytes, and updates `reserved` on success.
     pub(crate) fn resize(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+        self.resize_within(reserved, new_size, self.max)
+    }
+
+    /// Works like [`resize`](Self::resize), but ignores the target.
+    pub(crate) fn resize_required(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+        self.resize_within(reserved, new_size, self.limit)
+    }
+
+    /// Works like [`resize`](Self::resize), for state that the query can do without by reading rows.
+    /// `Error::Budget` tells it to do so.
+    pub(crate) fn resize_optional(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
+        match self.resize_within(reserved, new_size, self.target) {
+            Err(error) if self.should_fall_back(&error) => {
+                Err(Error::Budget { requested: new_size, max: *reserved })
+            }
+            result => result,
+        }
+    }
+
+    fn resize_within(&self, reserved: &mut u64, new_size: u64, max: u64) -> Result<()> {
         if new_size > *reserved {
-            self.reserve(new_size - *reserved)?;
+            self.reserve_within(new_size - *reserved, max)?;
         } else {
             self.release(*reserved - new_size);
         }
@@ -61,19 +84,11 @@ impl Budget {
         Ok(())
     }
 
-    /// Works like [`resize`](Self::resize), for state that the query can do without by reading rows. Such
-    /// state leaves half of the core's pool to the queries that have no alternative.
-    pub(crate) fn resize_optional(&self, reserved: &mut u64, new_size: u64) -> Result<()> {
-        if let Some(reservation) = &self.reservation
-            && new_size > OPTIONAL_BYTES_MIN.max(*reserved)
-        {
-            let reservation = reservation.borrow();
-            let max = *reserved + reservation.pool_free().saturating_sub(reservation.pool_max() / 2);
-            if new_size > max {
-                return Err(Error::Budget { requested: new_size, max });
-            }
-        }
-        self.resize(reserved, new_size)
+    /// Returns whether `error` calls for a slower method that needs less memory. That would add to an
+    /// overload, so a query that can still start over waits its turn instead.
+    pub(crate) fn should_fall_back(&self, error: &Error) -> bool {
+        let is_committed = self.charge.borrow().account().is_some_and(|account| account.is_committed());
+        matches!(error, Error::Budget { .. }) || (is_committed && *error == Error::QUERY_POOL_FULL)
     }
 
     #[cfg(test)]
@@ -86,23 +101,8 @@ impl Budget {
         self.peak.get()
     }
 
-    /// Returns the bytes left under the scan's own limit. The core's pool may have less available.
+    /// Returns the bytes left under the target, from which buffers are sized.
     pub(crate) fn free(&self) -> u64 {
-        self.max - self.used.get()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::pool::Pool;
-
-    #[test]
-    fn optional_state_of_all_scans_leaves_half_of_the_pool() {
-        let pool = Pool::new("query", 16 << 20);
-        let [first, second] = [(); 2].map(|()| Budget::new(8 << 20, pool.reserve(0).ok()));
-        assert_eq!(first.resize_optional(&mut 0, 6 << 20), Ok(()));
-        assert!(matches!(second.resize_optional(&mut 0, 3 << 20), Err(Error::Budget { .. })));
-        assert_eq!(second.reserve(8 << 20), Ok(()));
+        self.target.saturating_sub(self.used.get())
     }
 }

@@ -49,9 +49,9 @@ pub(crate) mod window;
 use std::cell::Cell;
 use std::collections::VecDeque;
 
+use crate::account::Charge;
 use crate::disk::Disk;
-use crate::error::{Error, Result};
-use crate::pool::Reservation;
+use crate::error::Result;
 use crate::shard::ShardReadView;
 use aggregate::PartialAggregator;
 use budget::Budget;
@@ -93,35 +93,39 @@ pub struct Scan<D: Disk> {
 }
 
 impl<D: Disk> Scan<D> {
-    /// Starts a scan over these shards, opening the files that overlap its time range. `reservation` is the
-    /// scan's share of the core's query pool, and grows as needed.
+    /// Starts a scan over these shards, opening the files that overlap its time range. `charge` is the
+    /// scan's part of the query's account, and grows as needed.
     ///
     /// Returns `Error::Invalid` if the row filter does not compile.
     pub async fn start(
         views: Vec<ShardReadView<D>>,
         request: ScanRequest,
-        reservation: Option<Reservation>,
+        charge: Option<Charge>,
     ) -> Result<Self> {
         let shards = ShardSources::open_all(views, request.time).await?;
-        Self::from_sources(shards, request, reservation).await
+        Self::from_sources(shards, request, charge).await
     }
 
     /// Starts a scan over sources that are already open. See [`Scan::start`].
     pub async fn from_sources(
         shards: Vec<ShardSources<D>>,
         mut request: ScanRequest,
-        reservation: Option<Reservation>,
+        charge: Option<Charge>,
     ) -> Result<Self> {
         request.validate()?;
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
         sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
         let tag_columns = TagColumns::take_from(&mut request);
         let projection = Projection::new(&request)?;
+        let mut budget = Budget::new(request.budget_bytes, charge);
+        if matches!(request.output, ScanOutput::Rows { lookahead: false, .. }) {
+            budget.restrict_to_target();
+        }
         Ok(Self {
             sources: sources.with_fields(projection.fields.clone()),
             tag_columns,
             projection,
-            budget: Budget::new(request.budget_bytes, reservation),
+            budget,
             request,
             tag_sets: TagSets::Unresolved,
             tag_set_bytes: 0,
@@ -150,7 +154,7 @@ impl<D: Disk> Scan<D> {
                         return Ok(Some(chunk));
                     }
                     Ok(None) => reader.finish(&self.read_context()),
-                    Err(Error::Budget { .. }) if reader.can_fall_back() => {
+                    Err(error) if self.budget.should_fall_back(&error) && reader.can_fall_back() => {
                         let multi_pass_reader = reader.into_multi_pass(&self.read_context());
                         self.release_tag_set();
                         self.reader = Some(Box::new(multi_pass_reader));
@@ -172,7 +176,7 @@ impl<D: Disk> Scan<D> {
                     let (limit, lookahead) = (*limit, *lookahead);
                     let merge = match self.start_merge(tag_set_series, limit, lookahead).await {
                         Ok(merge) => Some(merge),
-                        Err(Error::Budget { .. }) if !lookahead => {
+                        Err(error) if self.budget.should_fall_back(&error) && !lookahead => {
                             self.release_tag_set();
                             None
                         }
@@ -260,7 +264,7 @@ impl<D: Disk> Scan<D> {
             match top.add_series(&self.read_context(), series).await {
                 Ok(()) => {}
                 // The rows do not fit in memory, so fall back to multiple passes.
-                Err(Error::Budget { .. }) => {
+                Err(error) if self.budget.should_fall_back(&error) => {
                     top.abandon(&self.budget);
                     self.release_tag_set();
                     self.reader = Some(self.ordered_reader(group, None, limit));

@@ -272,7 +272,7 @@ impl PassRows {
         loop {
             let required = self.required_bytes();
             let fits = required <= bytes_max || self.entries.len() <= 1;
-            match if fits { budget.resize(&mut self.reserved_bytes, required) } else { Ok(()) } {
+            match if fits { budget.resize_required(&mut self.reserved_bytes, required) } else { Ok(()) } {
                 Ok(()) if fits => return Ok(()),
                 Err(error) if self.entries.len() <= 1 => return Err(error),
                 _ => self.halve(sources).await,

@@ -14,11 +14,11 @@ use super::request::{
 };
 use super::source::{AccessPattern, MatchedSeries, ShardSources, Sources};
 use super::top_series::TopSeries;
+use crate::account::Charge;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::model::{FieldType, TagFilter, TimeRange, series_key};
-use crate::pool::Reservation;
 use crate::shard::ShardReadView;
 use crate::task::{YieldBudget, drop_gradually, sorted};
 
@@ -29,22 +29,22 @@ const ITEM_BYTES: u64 = 64;
 const NAME_NS: u64 = 200;
 const OPEN_NS: u64 = 2_000;
 
-/// Executes a schema query over these shards. `reservation` is the query's share of the core's query pool.
+/// Executes a schema query over these shards. `charge` counts the memory against the query.
 pub async fn query_schema<D: Disk>(
     views: Vec<ShardReadView<D>>,
     request: &SchemaQuery,
-    reservation: Option<Reservation>,
+    charge: Option<Charge>,
 ) -> Result<SchemaQueryReply> {
-    query_schema_from_sources(ShardSources::open_all(views, request.time).await?, request, reservation).await
+    query_schema_from_sources(ShardSources::open_all(views, request.time).await?, request, charge).await
 }
 
 /// Executes a schema query over sources that are already open. See [`query_schema`].
 pub(crate) async fn query_schema_from_sources<D: Disk>(
     shards: Vec<ShardSources<D>>,
     request: &SchemaQuery,
-    reservation: Option<Reservation>,
+    charge: Option<Charge>,
 ) -> Result<SchemaQueryReply> {
-    let (budget, yield_budget) = (Budget::new(request.budget_bytes, reservation), YieldBudget::new());
+    let (budget, yield_budget) = (Budget::new(request.budget_bytes, charge), YieldBudget::new());
     let mut measurements: BTreeSet<Vec<u8>> = match &request.measurements {
         Some(names) => names.iter().cloned().collect(),
         None => measurement_names(&shards, request.time, &yield_budget).await?,

@@ -30,9 +30,6 @@ impl<D: Disk> Store<D> {
         stats.index_pool_used_now = pools.index.used();
         stats.index_pool_max_now = pools.index.max();
         stats.index_pool_rejections = pools.index.peak_and_rejections().1;
-        stats.query_pool_used_now = pools.query.used();
-        stats.query_pool_max_now = pools.query.max();
-        stats.query_pool_rejections = pools.query.peak_and_rejections().1;
         stats.compaction_pool_used_now = pools.compaction.used();
         stats.compaction_pool_max_now = pools.compaction.max();
         stats.compaction_pool_peak_now = pools.compaction.peak_and_rejections().0;

@@ -60,6 +60,8 @@ pub(super) struct Connection {
     pub lingering_since_ms: Cell<Option<u64>>,
     /// The socket's send buffer is full.
     pub is_write_blocked: Cell<bool>,
+    /// An unsent response holds memory that other requests may wait for.
+    pub holds_memory: Cell<bool>,
     /// Time of the last read, or of the end of the last request if that is later.
     pub last_read_ms: Cell<u64>,
     /// Time of the last write, or the time at which writing became blocked if that is later.
@@ -247,6 +249,7 @@ impl TableEntry {
             was_body_polled: Cell::new(false),
             draining_since_ms: Cell::new(None),
             lingering_since_ms: Cell::new(None),
+            holds_memory: Cell::new(false),
             is_write_blocked: Cell::new(false),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
@@ -279,6 +282,7 @@ impl ActiveRequest {
         connection.requests_active.set(connection.requests_active.get() + 1);
         connection.head_since_ms.set(None);
         connection.was_body_polled.set(false);
+        connection.holds_memory.update(|holds| holds && connection.is_write_blocked.get());
         Self(Rc::clone(connection))
     }
 

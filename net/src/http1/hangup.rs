@@ -34,6 +34,11 @@ impl Cancellation {
         }
     }
 
+    /// Subjects the response to [`Connections::close_stalled`](super::Connections::close_stalled).
+    pub fn mark_holding_memory(&self) {
+        self.connection.holds_memory.set(true);
+    }
+
     /// Allows the handler's future and its response to be dropped if the client disconnects. Has no effect
     /// once the request has ended.
     pub fn allow(&self) {

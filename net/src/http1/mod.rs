@@ -87,6 +87,20 @@ impl Connections {
         idle
     }
 
+    /// Closes the connections whose response [holds memory](Cancellation::mark_holding_memory) and has made
+    /// no progress for a few seconds. Call it with each tick while that memory is short.
+    pub fn close_stalled(&self) {
+        let cutoff_ms =
+            (self.0.clock)().saturating_sub(limits::CONTENDED_WRITE_STALL_TIMEOUT.as_millis() as u64);
+        for connection in self.0.open_connections.borrow().values() {
+            let is_stalled = connection.is_write_blocked.get() && connection.last_write_ms.get() < cutoff_ms;
+            if is_stalled && connection.holds_memory.take() {
+                self.0.update_stats(|stats| stats.connections_timed_out += 1);
+                connection.set_state(ConnectionState::TimedOut("writing the response"));
+            }
+        }
+    }
+
     /// Starts a graceful shutdown. Each open connection closes after its current request, and a connection
     /// accepted later closes after its first request.
     pub fn begin_shutdown(&self) {

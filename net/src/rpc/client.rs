@@ -16,7 +16,7 @@ use crate::socket::BoxStream;
 
 /// Response window: the number of bytes buffered for a reader, and the initial credit. It is enough to
 /// saturate a fast network for half a millisecond.
-const RESPONSE_WINDOW_BYTES: u32 = 256 << 10;
+pub const RESPONSE_WINDOW_BYTES: u32 = 256 << 10;
 
 /// Maximum size of a unary response or of one chunk. Real messages are far smaller.
 const CHUNK_BYTES_MAX: usize = 256 << 20;

@@ -56,6 +56,16 @@ impl JsonEncoder {
         self.begin_result(id);
     }
 
+    /// Removes the rows of the current statement. Returns false if the response is chunked or partly sent.
+    pub(super) fn discard_rows(&mut self, id: u64) -> bool {
+        let Some(at) = self.statement_offset.filter(|_| !self.is_chunked()) else { return false };
+        self.out.truncate(at);
+        self.current_series = None;
+        self.results_written -= 1;
+        self.begin_result(id);
+        true
+    }
+
     /// Opens a result object, and also a document if this is the first result or the response is chunked.
     fn begin_result(&mut self, id: u64) {
         if self.is_chunked() || self.results_written == 0 {
@@ -204,16 +214,9 @@ impl JsonEncoder {
 
     pub(crate) fn end_statement(&mut self, error: Option<&str>) {
         let Some(id) = self.statement_id.take() else { return };
-        if error.is_some()
-            && !self.is_chunked()
-            && let Some(at) = self.statement_offset
-        {
-            // A failed statement returns only its error, unless some of its output was already sent.
-            self.out.truncate(at);
-            self.current_series = None;
+        // A failed statement returns only its error, unless some of its output was already sent.
+        if error.is_some() && self.discard_rows(id) {
             self.messages.clear();
-            self.results_written -= 1;
-            self.begin_result(id);
         }
         self.close_series(false);
         if error.is_some() && self.is_chunked() && self.series_written > 0 {

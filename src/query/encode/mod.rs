@@ -43,6 +43,8 @@ pub struct Encoder {
     writer: Writer,
     /// Rows that may still be written; `None` is no limit.
     rows_left: Option<usize>,
+    /// The id of the current statement, and `rows_left` at its start.
+    statement: (u64, Option<usize>),
 }
 
 #[derive(Debug)]
@@ -60,15 +62,26 @@ impl Encoder {
             Format::MessagePack => Writer::MessagePack(msgpack::MessagePackEncoder::new(options)),
         };
         let is_limited = options.row_max > 0 && options.chunk_size.is_none();
-        Self { writer, rows_left: is_limited.then_some(options.row_max) }
+        Self { writer, rows_left: is_limited.then_some(options.row_max), statement: (0, None) }
     }
 
     pub fn begin_statement(&mut self, id: u64) {
+        self.statement = (id, self.rows_left);
         match &mut self.writer {
             Writer::Json(encoder) => encoder.begin_statement(id),
             Writer::Csv(encoder) => encoder.begin_statement(),
             Writer::MessagePack(encoder) => encoder.begin_statement(id),
         }
+    }
+
+    /// Removes the rows of the current statement. Returns false unless they are unsent, unchunked JSON.
+    pub fn discard_rows(&mut self) -> bool {
+        let Writer::Json(encoder) = &mut self.writer else { return false };
+        let is_discarded = encoder.discard_rows(self.statement.0);
+        if is_discarded {
+            self.rows_left = self.statement.1;
+        }
+        is_discarded
     }
 
     /// Encodes rows of a series. If they exceed [`Options::row_max`], the excess is dropped and the series is

@@ -27,7 +27,7 @@ const JOB_BYTES: u64 = 128 << 10;
 const QUEUED_BYTES_MAX: u64 = 4 << 20;
 const QUEUED_JOBS_MAX: usize = 2 * WORKERS_MAX + 2;
 
-/// The input is also limited to the query's budget divided by this. Escaping can make text six times as long.
+/// The input is also limited to `budget_bytes` divided by this. Escaping can make text six times as long.
 const BUDGET_DIVISOR: u64 = 16;
 
 /// For fewer rows, most of the work is in the header of the series.
@@ -112,6 +112,11 @@ impl EncodeQueue {
         let bytes_max = QUEUED_BYTES_MAX.min(budget_bytes / BUDGET_DIVISOR);
         let (submitted, open, yield_budget) = Default::default();
         Self { options, bytes_max, jobs: flume::unbounded(), submitted, open, yield_budget }
+    }
+
+    /// Returns the approximate memory of a full queue. Numbers take about twice their size as text.
+    pub fn capacity_bytes(&self) -> u64 {
+        3 * (self.bytes_max + JOB_BYTES)
     }
 
     /// Returns the argument for [`run_worker`].

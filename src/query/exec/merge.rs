@@ -229,6 +229,9 @@ impl<S: ChunkStream> MergedScan<S> {
                 if !matches!(chunk, ScanChunk::Partials { .. }) {
                     bytes += 2 * chunk.bytes();
                     context.check_memory(bytes)?;
+                } else if !chunks.is_empty() {
+                    bytes += chunk.bytes();
+                    context.make_room(bytes)?;
                 }
                 chunks.push(chunk);
                 cursor.load_chunk(false).await?;

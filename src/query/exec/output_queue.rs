@@ -5,12 +5,14 @@
 
 use std::collections::VecDeque;
 
+use tidemark_engine::account::Charge;
+
 use super::project::{chunk_rows, project};
 use super::regroup::RegroupedRows;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::Plan;
-use crate::rows::RowBatch;
+use crate::rows::{RowBatch, column_bytes};
 
 /// Estimated cost of emitting one cell, in nanoseconds.
 pub(super) const CELL_NS: u64 = 10;
@@ -19,14 +21,14 @@ pub(super) const CELL_NS: u64 = 10;
 pub(super) struct OutputQueue(VecDeque<Pending>);
 
 enum Pending {
-    Rows { batch: RowBatch, next_row: usize },
+    Rows { batch: RowBatch, next_row: usize, charge: Option<Charge> },
     Regrouped(Box<RegroupedRows>),
 }
 
 impl OutputQueue {
     /// Queues at least one row. The columns are the results of the calls, then the auxiliary columns.
     pub(super) fn push(&mut self, batch: RowBatch) {
-        self.0.push_back(Pending::Rows { batch, next_row: 0 });
+        self.0.push_back(Pending::Rows { batch, next_row: 0, charge: None });
     }
 
     pub(super) fn push_regrouped(&mut self, rows: RegroupedRows) {
@@ -45,11 +47,15 @@ impl OutputQueue {
                     }
                 }
                 Some(Pending::Rows { batch, .. }) if batch.times.len() <= chunk_rows(plan) => break batch,
-                Some(Pending::Rows { batch, next_row }) => {
+                Some(Pending::Rows { batch, next_row, mut charge }) => {
+                    if charge.is_none() {
+                        let bytes = batch.columns.iter().map(column_bytes).sum::<u64>();
+                        charge.insert(context.charge()).cover(bytes + 8 * batch.times.len() as u64)?;
+                    }
                     let end = batch.times.len().min(next_row + chunk_rows(plan));
                     let chunk = batch.slice(next_row..end);
                     if end < batch.times.len() {
-                        self.0.push_front(Pending::Rows { batch, next_row: end });
+                        self.0.push_front(Pending::Rows { batch, next_row: end, charge });
                     }
                     break chunk;
                 }

@@ -343,7 +343,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             if !self.regrouper.is_same_outer_series(self.plan, &series) {
                 self.flush_regrouped().await?;
             }
-            let bytes = self.regrouper.push(RowBatch { series, times, columns });
+            let bytes = self.regrouper.push(RowBatch { series, times, columns }, &self.context)?;
             return self.context.track_memory(bytes as i64);
         }
         self.output.push(RowBatch { series, times, columns });
@@ -357,7 +357,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.context.track_memory(sort_bytes)?;
         let finished = Box::pin(regrouper.finish(self.plan, &self.context)).await;
         self.context.track_memory(-buffered_bytes - sort_bytes)?;
-        if let Some(rows) = finished.map_err(|error| window_limit_error(error, &self.context))? {
+        if let Some(mut rows) = finished.map_err(|error| window_limit_error(error, &self.context))? {
+            rows.charge()?;
             self.output.push_regrouped(rows);
         }
         Ok(())

@@ -5,7 +5,7 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_influxql::ast::Fill;
 
-use crate::context::QueryContext;
+use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
 use crate::functions::steps::{PASS_NS, in_steps, steps};
@@ -156,6 +156,7 @@ impl WindowFiller {
         let mut copies = StringCopies::default();
         for rows in 1..=count {
             if rows % YIELD_CHECK_ROWS == 0 {
+                context.make_room(rows * (FILLED_WINDOW_BYTES / 2) * (1 + aux.len() as u64))?;
                 out.reserve_step(context).await?;
                 context.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
             }

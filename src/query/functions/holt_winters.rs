@@ -61,6 +61,9 @@ pub(crate) async fn forecast(
     if window_index(last, interval) - window_index(first, interval) >= WINDOWS_MAX as i64 {
         return Ok(Vec::new());
     }
+    // Each window has a value, and may have a point in the result.
+    let windows = (window_index(last, interval) - window_index(first, interval)) as u64;
+    context.make_room(windows * size_of::<(f64, (i64, f64))>() as u64)?;
     let series = resample(times, values, interval, context).await?;
     let window_count = series.len();
     let model = Model { season, series };

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use tidemark_engine::account::Charge;
 use tidemark_engine::model::{Bitmap, TimeRange};
 use tidemark_influxql::ast::{
     BinaryOp, DataType, Dimension, Expr, Field, Measurement, MeasurementName, SelectStatement, Source,
@@ -24,6 +25,9 @@ use crate::source::DataSource;
 
 /// Bounds the depth of the lookup's condition.
 const TAG_CONDITIONS_MAX: usize = 32;
+
+/// An entry of 16 bytes in a B-tree whose nodes are half full.
+const ENTRY_BYTES: usize = 40;
 
 /// The windows in which a statement must keep the results that its target has.
 #[derive(Debug)]
@@ -56,11 +60,18 @@ pub(super) struct KeptFilter<'a> {
     series: Option<Rc<SeriesId>>,
     /// The window and column of each result that `series` had before the statement wrote to it.
     stored: BTreeSet<(i64, usize)>,
+    /// Covers `stored` and the visited windows.
+    charge: Charge,
 }
 
 impl<'a> KeptFilter<'a> {
-    pub(super) fn new(kept: &'a KeptWindows, plan: &'a Plan, target: &'a Measurement) -> Self {
-        Self { kept, plan, target, series: None, stored: BTreeSet::new() }
+    pub(super) fn new(
+        kept: &'a KeptWindows,
+        plan: &'a Plan,
+        target: &'a Measurement,
+        context: &QueryContext,
+    ) -> Self {
+        Self { kept, plan, target, series: None, stored: BTreeSet::new(), charge: context.charge() }
     }
 
     /// Filters a batch that is about to be written to `measurement`.
@@ -73,17 +84,25 @@ impl<'a> KeptFilter<'a> {
     ) -> Result<()> {
         if self.series.replace(Rc::clone(&batch.series)).as_ref() != Some(&batch.series) {
             // The lookup does not count toward the statement's limit on points.
-            let context =
-                StatementContext { now: context.now, query: QueryContext::new(context.query.limits()) };
+            let context = StatementContext { now: context.now, query: context.query.for_lookup() };
             let (plan, _) = prepare(source, &self.lookup(measurement, &batch.series), &context).await?;
             let mut stream = PlanStream::new(&plan, source, context.query, context.now as u64);
             self.stored.clear();
             while let Some(found) = stream.next_boxed().await? {
                 self.add_stored(&found, &plan.dimensions, &batch.series);
+                self.update_charge(0)?;
             }
         }
+        self.update_charge(batch.times.len())?;
+        // A statement that starts over must not have marked any window as visited.
+        self.charge.commit(super::WRITE_BYTES)?;
         self.remove_stored(batch);
         Ok(())
+    }
+
+    fn update_charge(&mut self, new_entries: usize) -> Result<()> {
+        let entries = self.stored.len() + self.kept.visited.borrow().len() + new_entries;
+        Ok(self.charge.cover((entries * ENTRY_BYTES) as u64)?)
     }
 
     /// Returns a statement that reads the results of `series`, and of any series with more tags.

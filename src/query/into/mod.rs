@@ -17,6 +17,12 @@ use super::source::{DataSource, PolicyName};
 use kept::KeptFilter;
 pub use kept::KeptWindows;
 
+/// A row that is being written also exists as a slice of its batch, as a point and in a shard's batch.
+const WRITE_COPIES: u64 = 4;
+
+/// Set aside before the first write, because later series may have more rows.
+const WRITE_BYTES: u64 = 256 << 10;
+
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
 #[derive(Debug)]
 pub struct PointRows<'a> {
@@ -60,7 +66,8 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
     let (plan, _) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
-    let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement));
+    let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
+    let mut charge = context.query.charge();
     let mut written = 0i64;
     while let Some(mut batch) = stream.next_boxed().await? {
         let tag_columns = batch.columns.split_off(fields.len());
@@ -68,9 +75,13 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
             MeasurementName::Name(name) => name.clone().into_bytes(),
             _ => batch.series.name.clone(),
         };
+        let bytes = 8 * batch.times.len() as u64 + batch.columns.iter().map(rows::column_bytes).sum::<u64>();
+        charge.cover(charge.chunk_share(WRITE_COPIES * bytes))?;
         if let Some(filter) = &mut filter {
             Box::pin(filter.apply(&mut batch, &measurement, source, context)).await?;
         }
+        // Running the statement again could read the points that it is about to write.
+        charge.commit(WRITE_BYTES)?;
         let tags: Vec<(Vec<u8>, Vec<u8>)> = plan
             .dimensions
             .iter()

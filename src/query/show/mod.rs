@@ -38,7 +38,7 @@ pub struct ShowContext<'a> {
     pub retention_policy: &'a str,
     /// The current time, in nanoseconds since the Unix epoch.
     pub now: i64,
-    /// The memory limit per core for one schema query.
+    /// The memory limit for one schema query.
     pub budget_bytes: u64,
     pub yield_budget: &'a YieldBudget,
 }
@@ -101,12 +101,21 @@ async fn send_page(
     Ok(())
 }
 
-/// A series' measurement and tags.
-type ParsedKey = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
-
-fn parse_key(key: &[u8]) -> ParsedKey {
-    let tags = series_key::tags(key).map(|(tag, value)| (tag.into_owned(), value.into_owned()));
-    (series_key::measurement(key).into_owned(), tags.collect())
+/// Returns bytes that sort like the list of a series' unescaped measurement, tag keys and tag values. Each of
+/// these ends with `0 0`, and a zero within it becomes `0 1`.
+fn sort_key(key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(key.len() + key.len() / 4);
+    let tags = series_key::tags(key).flat_map(|(tag, value)| [tag, value]);
+    for name in std::iter::once(series_key::measurement(key)).chain(tags) {
+        for &byte in name.iter() {
+            out.push(byte);
+            if byte == 0 {
+                out.push(1);
+            }
+        }
+        out.extend([0, 0]);
+    }
+    out
 }
 
 pub async fn series(
@@ -119,7 +128,7 @@ pub async fn series(
     let page = Page { limit: statement.limit, offset: statement.offset };
     // As in InfluxDB, series are sorted by unescaped measurement and tags, or by escaped series key if the
     // condition has a time range. Each entry is a sort key and the series key.
-    let mut keys: Vec<(ParsedKey, Vec<u8>)> = Vec::new();
+    let mut keys: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
     for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
         // InfluxDB's index is per database. Without a time range, it lists the series of all retention
         // policies, provided that the requested one has a shard.
@@ -134,7 +143,7 @@ pub async fn series(
             let by_key = condition.time.is_some();
             keys.reserve(series_keys.len());
             for key in series_keys {
-                keys.push((if by_key { (key.clone(), Vec::new()) } else { parse_key(&key) }, key));
+                keys.push((if by_key { Vec::new() } else { sort_key(&key) }, key));
                 context.yield_budget.consume(ROW_NS).await;
             }
         }

@@ -164,15 +164,18 @@ pub(super) mod tests {
     }
 
     fn read_request() -> CoreRequest {
-        CoreRequest::SchemaQuery(SchemaQuery {
-            shards: Vec::new(),
-            measurements: None,
-            time: TimeRange::ALL,
-            series: None,
-            kind: SchemaQueryKind::Measurements,
-            limit: 0,
-            budget_bytes: 0,
-        })
+        CoreRequest::SchemaQuery(
+            SchemaQuery {
+                shards: Vec::new(),
+                measurements: None,
+                time: TimeRange::ALL,
+                series: None,
+                kind: SchemaQueryKind::Measurements,
+                limit: 0,
+                budget_bytes: 0,
+            },
+            Default::default(),
+        )
     }
 
     /// The caller's side of a call. Each test plays the serving core.

@@ -86,7 +86,7 @@ impl Cores {
     }
 
     pub(crate) async fn query_schema(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        payload!(self.call(core, CoreRequest::SchemaQuery(request)).await?, Schema)
+        payload!(self.call(core, CoreRequest::SchemaQuery(request, self.charge())).await?, Schema)
     }
 
     /// Returns a core's part of the replication status, or `None` while the core is still starting.

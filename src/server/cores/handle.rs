@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::poll_once;
+use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::{NodeId, ShardId, Version};
 use tidemark_engine::scan::request::ScanRequest;
@@ -18,6 +19,7 @@ use tidemark_meta::{ClusterMeta, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_query::encode::parallel::{EncodeJob, WORKERS_MAX};
+use tidemark_runtime::query_pool::{QueryPool, Urgency};
 use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
 use super::admission::Admission;
@@ -49,20 +51,21 @@ const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 pub(super) trait RequestHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
-    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>>;
+    fn scan(&self, request: ScanRequest, account: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>>;
     /// Runs a scan and sends its batches until it finishes, or until `cancel` receives a message or closes.
     fn send_scan(
         &self,
         request: ScanRequest,
+        account: Account,
         batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()>;
 }
 
 /// A core's handle to all cores. Cheap to clone, and never leaves its core. Clones share the set of cancelled
-/// work.
+/// work, and the account to which reads are charged.
 #[derive(Clone)]
-pub struct Cores(Rc<Inner>, CancelledWork);
+pub struct Cores(Rc<Inner>, CancelledWork, Option<Account>);
 
 struct Inner {
     index: usize,
@@ -129,7 +132,7 @@ impl Cores {
             write_timeout,
             node,
         };
-        Self(Rc::new(inner), CancelledWork::default())
+        Self(Rc::new(inner), CancelledWork::default(), None)
     }
 
     /// Sets the handler of this core's requests. Called once, when the store is open.
@@ -425,14 +428,14 @@ impl Cores {
         let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
         for (core, request) in requests {
             if core == inner.index && is_only_scan {
-                return Ok(vec![ScanStream::on_demand(handler.scan(request).await?)]);
+                return Ok(vec![ScanStream::on_demand(handler.scan(request, self.account()).await?)]);
             }
             let (stream, batches, cancel) = ScanStream::channel(&self.1, &inner.runtime);
             if core == inner.index {
-                local_scan = Some(handler.send_scan(request, batches, cancel));
+                local_scan = Some(handler.send_scan(request, self.account(), batches, cancel));
             } else {
                 counters::add(&inner.counters.cross_core_scans, 1);
-                let message = Message::Scan { request, is_long, batches, cancel };
+                let message = Message::Scan { request, account: self.account(), is_long, batches, cancel };
                 inner.mailboxes[core].send(message).map_err(|_| Error::Closed)?;
             }
             streams.push(stream);
@@ -460,9 +463,23 @@ impl Cores {
     }
 
     /// Returns a handle with its own set of cancelled work, so that a statement does not wait for other
-    /// statements' cancellations.
-    pub(crate) fn for_statement(&self) -> Self {
-        Self(Rc::clone(&self.0), CancelledWork::default())
+    /// statements' cancellations. Its reads are charged to `account`.
+    pub(crate) fn for_statement(&self, account: Account) -> Self {
+        Self(Rc::clone(&self.0), CancelledWork::default(), Some(account))
+    }
+
+    pub(crate) fn query_pool(&self) -> &QueryPool {
+        &self.0.gauges.query_pool
+    }
+
+    /// Returns the statement's account. Reads outside a statement are lookups that writes and deletes need.
+    pub(crate) fn account(&self) -> Account {
+        self.2.clone().unwrap_or_else(|| self.query_pool().open(Urgency::Essential).account())
+    }
+
+    /// Returns an empty charge to [`Self::account`].
+    pub(crate) fn charge(&self) -> Charge {
+        Charge::new(self.account())
     }
 
     /// Waits until the scans and requests cancelled through this handle have released their memory.

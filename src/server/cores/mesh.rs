@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use tidemark_engine::pool::PoolLimits;
 use tidemark_runtime::SharedAtomics;
+use tidemark_runtime::query_pool::QueryPool;
 
 use super::admission::Admission;
 use super::clock::SharedClock;
@@ -24,6 +26,8 @@ pub(super) struct SharedGauges {
     pub queries: SharedAtomics,
     /// Records of replicas that lack an acknowledged write.
     pub lagging_replicas: SharedAtomics,
+    /// A single pool for the whole node.
+    pub query_pool: QueryPool,
     pub clock: SharedClock,
     /// The hybrid logical clock (HLC) timestamp at which the node became ready. A single value for the whole
     /// node.
@@ -47,8 +51,8 @@ pub struct MeshEndpoint {
 }
 
 impl MeshEndpoint {
-    /// Creates the endpoints of `cores` cores, in core order.
-    pub fn create_all(cores: usize) -> Vec<Self> {
+    /// Creates the endpoints of `cores` cores, in core order. Each has `store_bytes` for its pools.
+    pub fn create_all(cores: usize, store_bytes: u64) -> Vec<Self> {
         // These channels need no bound, because senders limit the bytes that they have in flight to each
         // core.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
@@ -59,6 +63,7 @@ impl MeshEndpoint {
             schema_revocations: SharedAtomics::new(REVOCATION_SLOTS),
             queries: SharedAtomics::new(cores),
             lagging_replicas: SharedAtomics::new(cores),
+            query_pool: QueryPool::new(cores, PoolLimits::split(store_bytes).query_bytes),
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),

@@ -1,6 +1,7 @@
 //! The messages that travel through the mailboxes of the cores.
 
 use tidemark_engine::Result;
+use tidemark_engine::account::Account;
 use tidemark_engine::scan::request::ScanRequest;
 use tidemark_net::socket::system::AcceptedConnection;
 use tidemark_query::encode::parallel::EncodeJob;
@@ -18,6 +19,7 @@ pub(super) enum Message {
     },
     Scan {
         request: ScanRequest,
+        account: Account,
         /// Whether the query has run long enough to be scheduled at lower priority.
         is_long: bool,
         batches: flume::Sender<Result<ScanBatch>>,

@@ -53,7 +53,7 @@ pub use request::{
     Warning,
 };
 pub use scans::ScanStream;
-pub(crate) use scans::{OnDemandScan, ScanBatch};
+pub(crate) use scans::{OnDemandScan, ScanBatch, batch_bytes};
 pub use time_bounds::{Now, TimeBounds};
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::Error;
+use tidemark_engine::account::Charge;
 use tidemark_engine::index::fields::{FieldDefinition, GroupTypes};
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{
@@ -65,7 +66,7 @@ pub enum CoreRequest {
         /// If set, only these fields were dropped.
         fields: Option<FieldSet>,
     },
-    SchemaQuery(SchemaQuery),
+    SchemaQuery(SchemaQuery, Charge),
     /// Returns the schema version if another node gets a lease on it. Core 0 only.
     GrantSchemaLease {
         holder: NodeId,
@@ -311,7 +312,7 @@ impl CoreRequest {
     pub(crate) fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
-            Self::SchemaQuery(_) | Self::ShardStats(_) | Self::ShardSizes => Priority::Query,
+            Self::SchemaQuery(..) | Self::ShardStats(_) | Self::ShardSizes => Priority::Query,
             Self::DropShards(_) | Self::UnremovedShards | Self::PurgeShards(_) | Self::File(_) => {
                 Priority::Background
             }
@@ -366,7 +367,7 @@ impl CoreRequest {
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
     pub(crate) fn is_cancellable_read(&self) -> bool {
-        matches!(self, Self::SchemaQuery(_) | Self::ShardStats(_))
+        matches!(self, Self::SchemaQuery(..) | Self::ShardStats(_))
     }
 
     /// Returns the bytes that the request and its reply count against the receiver's mailbox limit. `None`
@@ -380,7 +381,7 @@ impl CoreRequest {
                 .iter()
                 .map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128)
                 .sum(),
-            Self::SchemaQuery(request) => request.budget_bytes.min(1 << 20),
+            Self::SchemaQuery(request, _) => request.budget_bytes.min(1 << 20),
             Self::File(request) => request.bytes(),
             Self::StoreRejects(rejects) => {
                 rejects.iter().map(|(_, reject)| reject.line.len() as u64 + 256).sum()

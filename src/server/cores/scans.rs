@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::scan::request::ScanChunk;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Runtime;
@@ -14,12 +15,47 @@ const BATCHES_AHEAD: usize = 2;
 /// Target size of a batch of scan chunks. Waking another core costs about as much as copying this many bytes.
 const SCAN_BATCH_BYTES: u64 = 64 << 10;
 
+/// A scan does not run ahead of a batch that is larger than this.
+const LARGE_BATCH_BYTES: u64 = 512 << 10;
+
+/// The approximate memory of a chunk, apart from its values.
+const CHUNK_BYTES: u64 = 256;
+
 /// Scan chunks that are sent in one message.
+#[derive(Default)]
 pub(crate) struct ScanBatch {
     pub chunks: Vec<ScanChunk>,
     pub is_last: bool,
     /// The scan's peak memory use so far.
     pub peak_bytes: u64,
+    /// The memory of the chunks, which `charge` covers.
+    pub bytes: u64,
+    pub charge: Charge,
+}
+
+/// Returns the memory of `count` chunks with `value_bytes` in total.
+pub(crate) fn batch_bytes(count: usize, value_bytes: u64) -> u64 {
+    CHUNK_BYTES * count as u64 + value_bytes
+}
+
+/// Sends a batch other than the last. Returns false if the consumer is gone.
+///
+/// If the query has little memory to spare, waits until the consumer is done with the batch: empty batches
+/// take the places of those that the scan would produce ahead.
+pub(super) async fn send_batch(
+    batches: &flume::Sender<Result<ScanBatch>>,
+    batch: ScanBatch,
+    account: &Account,
+) -> bool {
+    let is_tight = batch.bytes > LARGE_BATCH_BYTES || account.used() > account.limit() / 2;
+    let padding =
+        std::iter::repeat_with(ScanBatch::default).take(if is_tight { BATCHES_AHEAD + 1 } else { 0 });
+    for batch in std::iter::once(batch).chain(padding) {
+        if batches.send_async(Ok(batch)).await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 /// A scan that produces or fetches its chunks on demand.
@@ -40,6 +76,7 @@ struct ChannelSource {
     batches: flume::Receiver<Result<ScanBatch>>,
     /// The unread chunks of the current batch.
     chunks: std::vec::IntoIter<ScanChunk>,
+    charge: Charge,
     /// Whether the scan's last batch has been received.
     is_last: bool,
     peak_bytes: u64,
@@ -75,6 +112,7 @@ impl ScanStream {
         let source = ChannelSource {
             batches,
             chunks: Vec::new().into_iter(),
+            charge: Charge::default(),
             is_last: false,
             peak_bytes: 0,
             cancel_sender,
@@ -102,9 +140,9 @@ impl ScanStream {
     }
 
     /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
-    pub(crate) async fn next_batch(&mut self) -> Result<ScanBatch> {
+    pub(crate) async fn next_batch(&mut self, account: &Account) -> Result<ScanBatch> {
         match &mut self.0 {
-            Source::OnDemand(scan) => next_batch(&mut **scan).await,
+            Source::OnDemand(scan) => next_batch(&mut **scan, account).await,
             Source::Channel(source) => source.next_batch().await,
         }
     }
@@ -118,7 +156,7 @@ impl ScanStream {
 }
 
 /// Collects the next batch of chunks from a scan.
-pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan) -> Result<ScanBatch> {
+pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan, account: &Account) -> Result<ScanBatch> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
     while !is_last && bytes < SCAN_BATCH_BYTES {
         match scan.next().await? {
@@ -129,7 +167,9 @@ pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan) -> Result<ScanBatch>
             None => is_last = true,
         }
     }
-    Ok(ScanBatch { chunks, is_last, peak_bytes: scan.peak_bytes() })
+    let (bytes, mut charge) = (batch_bytes(chunks.len(), bytes), Charge::new(account.clone()));
+    charge.cover(charge.chunk_share(bytes))?;
+    Ok(ScanBatch { chunks, is_last, peak_bytes: scan.peak_bytes(), bytes, charge })
 }
 
 impl ChannelSource {
@@ -141,7 +181,8 @@ impl ChannelSource {
             if self.is_last {
                 return Ok(None);
             }
-            self.chunks = self.next_batch().await?.chunks.into_iter();
+            let batch = self.next_batch().await?;
+            (self.chunks, self.charge) = (batch.chunks.into_iter(), batch.charge);
         }
     }
 
@@ -152,7 +193,7 @@ impl ChannelSource {
         };
         // A closed channel means that the core is gone and the process is exiting.
         let batch = batch.ok_or(Error::Closed)??;
-        (self.is_last, self.peak_bytes) = (batch.is_last, batch.peak_bytes);
+        (self.is_last, self.peak_bytes) = (batch.is_last, batch.peak_bytes.max(self.peak_bytes));
         Ok(batch)
     }
 }
@@ -169,7 +210,7 @@ mod tests {
     }
 
     fn empty_batch(is_last: bool) -> Result<ScanBatch> {
-        Ok(ScanBatch { chunks: Vec::new(), is_last, peak_bytes: 7 })
+        Ok(ScanBatch { is_last, peak_bytes: 7, ..ScanBatch::default() })
     }
 
     #[test]

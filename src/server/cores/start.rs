@@ -258,11 +258,6 @@ pub(crate) async fn open<D: Disk>(
 }
 
 impl<D: Disk> Core<D> {
-    /// Returns this core's query memory limit in bytes.
-    pub fn query_bytes(&self) -> u64 {
-        self.store.pools().query.max()
-    }
-
     /// Shuts the core down (step 4). All writers must have stopped.
     pub async fn close(self, timeout: Duration) -> Result<()> {
         let closed = self.runtime.timeout(timeout, self.store.close(true)).await;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
+use tidemark_engine::account::Account;
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::{ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::ScanRequest;
@@ -38,13 +39,14 @@ impl RequestHandler for BlockedHandler {
         })
     }
 
-    fn scan(&self, _: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
+    fn scan(&self, _: ScanRequest, _: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         Box::pin(pending())
     }
 
     fn send_scan(
         &self,
         _: ScanRequest,
+        _: Account,
         _: flume::Sender<Result<ScanBatch>>,
         _: flume::Receiver<()>,
     ) -> LocalFuture<()> {
@@ -54,7 +56,7 @@ impl RequestHandler for BlockedHandler {
 
 /// Returns the handle of core 0 and the mailbox of core 1.
 fn two_core_mesh(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
-    let mut endpoints = MeshEndpoint::create_all(2);
+    let mut endpoints = MeshEndpoint::create_all(2, 48 << 20);
     let other_mailbox = endpoints.pop().expect("the mesh has no endpoints").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
     (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other_mailbox)

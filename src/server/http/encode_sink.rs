@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use flume::r#async::SendFut;
+use tidemark_engine::account::{Charge, ChargedBytes};
 use tidemark_query::encode::parallel::EncodeQueue;
-use tidemark_query::encode::{EncodedRows, Encoder, Options};
+use tidemark_query::encode::{EncodedRows, Encoder, Format, Options};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Sending, Series};
 
@@ -15,9 +16,24 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// A result is encoded on one core until it has this many cells, which take about half a millisecond.
 const SINGLE_CORE_CELLS: usize = 32 << 10;
 
+/// Output up to this size counts as part of the connection.
+const UNCHARGED_BYTES_MAX: usize = 16 << 10;
+
+/// Set aside for a streamed response: the chunks in the queue and in the connection, and gzip's state.
+const STREAM_BYTES: u64 = 768 << 10;
+
+/// A response that starts with few bytes sets aside only this multiple of them.
+const STREAM_GROWTH: u64 = 32;
+
+/// The approximate size of an encoded number, and the factor by which indenting enlarges rows.
+const CELL_BYTES: usize = 16;
+const PRETTY_FACTOR: u64 = 6;
+
 pub(super) enum ResponseChunk {
     More(Bytes),
     Last(Bytes),
+    /// Replaces the whole response. The request has had no effect, and the client should send it again.
+    Overloaded,
 }
 
 /// Sends chunks in order. A statement that is killed or times out while it waits for a slow client drops its
@@ -47,26 +63,29 @@ pub(super) struct EncodeSink {
     pub cores: Cores,
     options: Options,
     chunks: ChunkSender,
-    /// The limit for encoded bytes that cannot be sent yet.
-    pending_bytes_max: u64,
+    /// Covers the encoder's buffers. Each chunk takes its part along.
+    charge: Charge,
+    /// Covers the unsent results of earlier statements until `charge` does.
+    earlier: Option<Charge>,
+    has_sent: bool,
+    /// Whether the current statement has returned a series.
+    has_series: bool,
     cells: usize,
     /// Set once other cores take part.
-    queue: Option<Box<EncodeQueue>>,
+    queue: Option<Box<(EncodeQueue, Charge)>>,
 }
 
 impl EncodeSink {
-    pub(super) fn new(
-        options: Options,
-        chunks: flume::Sender<ResponseChunk>,
-        cores: Cores,
-        pending_bytes_max: u64,
-    ) -> Self {
+    pub(super) fn new(options: Options, chunks: flume::Sender<ResponseChunk>, cores: Cores) -> Self {
         Self {
             encoder: Encoder::new(options),
             cores,
             options,
             chunks: ChunkSender { channel: chunks, sending: None },
-            pending_bytes_max,
+            charge: Charge::default(),
+            earlier: None,
+            has_sent: false,
+            has_series: false,
             cells: 0,
             queue: None,
         }
@@ -80,7 +99,7 @@ impl EncodeSink {
     async fn write_queued(&mut self, is_draining: bool) -> Result<()> {
         // An error or a cancellation discards the whole queue, so that the rows of a response have no gap.
         let Some(mut queue) = self.queue.take() else { return Ok(()) };
-        while let Some(ready) = queue.pop(is_draining).await? {
+        while let Some(ready) = queue.0.pop(is_draining).await? {
             for (series, rows) in ready {
                 self.write(&series, Some(&rows)).await?;
             }
@@ -91,51 +110,120 @@ impl EncodeSink {
 
     async fn write(&mut self, series: &Series, rows: Option<&EncodedRows>) -> Result<()> {
         self.encoder.series_with_rows(series, rows);
-        let (requested, max) = (self.encoder.pending_bytes(), self.pending_bytes_max);
-        if requested > max {
-            return Err(QueryError::MemoryLimitExceeded { requested, max });
+        self.update_charge()?;
+        if self.is_ready(BUFFER_BYTES) {
+            self.commit(self.encoder.ready_bytes())?;
+            self.send(ResponseChunk::More).await?;
         }
-        self.flush().await?;
         if self.encoder.is_full() { Err(QueryError::Aborted) } else { Ok(()) }
     }
 
-    /// Sends the encoded bytes if the buffer is full or the response is chunked.
-    pub(super) async fn flush(&mut self) -> Result<()> {
-        let bytes_min = if self.options.chunk_size.is_some() { 1 } else { BUFFER_BYTES };
-        if self.encoder.ready_bytes() < bytes_min {
-            return Ok(());
+    fn update_charge(&mut self) -> Result<()> {
+        let factor =
+            if matches!(self.options.format, Format::Json { pretty: true }) { PRETTY_FACTOR } else { 1 };
+        let ready = self.charge.chunk_share(factor * self.encoder.ready_bytes() as u64);
+        let bytes = ready + self.pending_bytes();
+        self.earlier = None;
+        Ok(self.charge.cover(if bytes > UNCHARGED_BYTES_MAX as u64 { bytes } else { 0 })?)
+    }
+
+    /// Returns the memory for output that cannot be sent yet, which is copied once it can.
+    fn pending_bytes(&self) -> u64 {
+        2 * self.encoder.pending_bytes()
+    }
+
+    /// Gives up the option of starting the statement over, which has produced `bytes` so far.
+    fn commit(&self, bytes: usize) -> Result<()> {
+        Ok(self.charge.commit(STREAM_BYTES.min(STREAM_GROWTH * bytes as u64))?)
+    }
+
+    fn is_ready(&self, bytes_min: usize) -> bool {
+        self.encoder.ready_bytes() >= if self.options.chunk_size.is_some() { 1 } else { bytes_min }
+    }
+
+    /// Lets other cores help, if the node has memory to spare.
+    fn start_queue(&mut self) {
+        let pool = self.cores.query_pool();
+        if pool.held() > pool.size() / 2 {
+            return;
         }
-        self.send(ResponseChunk::More).await
+        let (queue, mut charge) = (EncodeQueue::new(self.options, pool.scan_target()), self.charge.sibling());
+        if charge.cover(queue.capacity_bytes()).is_ok() {
+            self.cores.start_encoders(&queue.jobs());
+            self.queue = Some(Box::new((queue, charge)));
+        }
+    }
+
+    /// Sends the encoded bytes after a statement, unless they are few. If another statement follows, no
+    /// charged bytes stay behind, because it may have to wait for memory.
+    pub(super) async fn flush(&mut self, is_last: bool) -> Result<()> {
+        match self.is_ready(if is_last { BUFFER_BYTES } else { UNCHARGED_BYTES_MAX }) {
+            true => self.send(ResponseChunk::More).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Replaces the response with a refusal. Returns false if it is too late for that.
+    pub(super) fn refuse(&self, is_mutation: bool) -> bool {
+        let has_written = is_mutation && self.charge.account().is_some_and(|account| account.is_committed());
+        !self.has_sent && !has_written && self.chunks.channel.try_send(ResponseChunk::Overloaded).is_ok()
     }
 
     /// Sends the end of the response.
     pub(super) async fn finish(&mut self) {
         self.encoder.finish();
+        if let Some(earlier) = self.earlier.take() {
+            self.charge = earlier;
+        }
         let _ = self.send(ResponseChunk::Last).await;
     }
 
     async fn send(&mut self, kind: fn(Bytes) -> ResponseChunk) -> Result<()> {
+        self.has_sent = true;
+        let pending_bytes = self.pending_bytes();
         let make_chunk = || {
             let bytes = self.encoder.take();
             counters::add(&self.cores.counters().query_response_bytes, bytes.len() as u64);
-            kind(bytes.into())
+            kind(match bytes.len() > UNCHARGED_BYTES_MAX {
+                true => Bytes::from_owner(ChargedBytes(bytes, self.charge.split_off(pending_bytes))),
+                false => bytes.into(),
+            })
         };
         self.chunks.send(make_chunk).await
     }
 }
 
 impl ResultSink for EncodeSink {
+    fn attach(&mut self, charge: Charge) {
+        let earlier = std::mem::replace(&mut self.charge, charge);
+        if self.encoder.pending_bytes() > 0 && self.earlier.is_none() {
+            self.earlier = Some(earlier);
+        }
+        self.has_series = false;
+    }
+
+    fn rewind(&mut self) -> bool {
+        self.discard_queue();
+        // Only MessagePack can hold much of the earlier results, and a statement must not wait with those.
+        (!self.has_series || self.encoder.discard_rows())
+            && self.encoder.pending_bytes() <= BUFFER_BYTES as u64
+            && self.charge.cover(0).is_ok()
+    }
+
     fn series(&mut self, series: Series) -> Sending<'_> {
         Box::pin(async move {
             let is_large = self.cells >= SINGLE_CORE_CELLS && EncodeQueue::is_worthwhile(&series);
             self.cells += series.rows() * series.values.len();
+            if self.options.chunk_size.is_some() || !matches!(self.options.format, Format::Json { .. }) {
+                // The encoder cannot discard these rows.
+                self.commit(CELL_BYTES * self.cells)?;
+            }
+            self.has_series = true;
             if is_large && self.queue.is_none() && self.cores.count() > 1 {
-                let queue =
-                    self.queue.insert(Box::new(EncodeQueue::new(self.options, self.pending_bytes_max)));
-                self.cores.start_encoders(&queue.jobs());
+                self.start_queue();
             }
             let unqueued = match &mut self.queue {
-                Some(queue) => queue.push(series),
+                Some(queue) => queue.0.push(series),
                 None => Some(series),
             };
             self.write_queued(unqueued.is_some()).await?;
@@ -173,8 +261,10 @@ mod tests {
         let chunk = |text: &'static str| move || ResponseChunk::More(text.into());
         assert_eq!(block_on(poll_once(sender.send(chunk("a")))), Some(Ok(())));
         assert_eq!(block_on(poll_once(sender.send(chunk("b")))), None);
-        let received =
-            receiver.stream().map(|(ResponseChunk::More(bytes) | ResponseChunk::Last(bytes))| bytes);
+        let received = receiver.stream().filter_map(|chunk| match chunk {
+            ResponseChunk::More(bytes) | ResponseChunk::Last(bytes) => Some(bytes),
+            ResponseChunk::Overloaded => None,
+        });
         let last = async move { sender.send(chunk("c")).await };
         assert_eq!(block_on(zip(last, received.collect::<Vec<_>>())).1, ["a", "b", "c"]);
     }

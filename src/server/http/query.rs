@@ -102,6 +102,7 @@ impl Http {
             read_only: head.parts.method == Method::GET,
             received_ns: Some(self.cores.runtime().monotonic_ns()),
             needs_current_replicas: false,
+            is_detached: parameters.is_true("async"),
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
         if self.config.http.auth_enabled {
@@ -113,7 +114,7 @@ impl Http {
         {
             return Err(ApiError::overload(reason));
         }
-        if parameters.is_true("async") {
+        if context.is_detached {
             let executor = self.executor.clone();
             let runtime = self.cores.runtime();
             runtime.spawn(Priority::Query, run_detached(runtime.clone(), executor, statements, context));
@@ -198,7 +199,7 @@ impl Http {
         let (cancel_guard, cancelled) = flume::bounded::<()>(1);
         let (executor, http) = (self.executor.clone(), Rc::clone(self));
         let query = async move {
-            let sink = EncodeSink::new(options, chunks, http.cores.clone(), executor.query_bytes_max());
+            let sink = EncodeSink::new(options, chunks, http.cores.clone());
             let run = run_statements(&executor, &statements, &context, sink, cancellation);
             let cancelled = async {
                 let _ = cancelled.recv_async().await;
@@ -226,6 +227,7 @@ impl Http {
                 reply.headers_mut().insert(CONTENT_TYPE, content_type);
                 Ok(reply)
             }
+            Ok(ResponseChunk::Overloaded) => Err(ApiError::overload(QueryError::Overloaded.to_string())),
             Err(_) => Err(ApiError::internal("the query ended without a response")),
         }
     }
@@ -346,7 +348,8 @@ async fn run_statements(
     mut sink: EncodeSink,
     cancellation: Cancellation,
 ) {
-    let mut is_failed = false;
+    cancellation.mark_holding_memory();
+    let (mut is_failed, mut has_mutated) = (false, false);
     let first_cancelable_id = statements
         .iter()
         .rposition(|statement| is_mutation(statement.statement()))
@@ -374,12 +377,19 @@ async fn run_statements(
             }
             // The client has disconnected.
             Err(QueryError::Aborted) => return,
+            // The client will repeat the whole request.
+            Err(QueryError::Overloaded)
+                if !has_mutated && sink.refuse(is_mutation(statement.statement())) =>
+            {
+                return;
+            }
             Err(error) => {
                 is_failed = true;
                 sink.encoder.end_statement(Some(&error.to_string()));
             }
         }
-        if sink.flush().await.is_err() {
+        has_mutated |= is_mutation(statement.statement());
+        if sink.flush(id + 1 == statements.len()).await.is_err() {
             return;
         }
     }
@@ -425,7 +435,9 @@ impl Stream for ChunkStream {
                 self.is_finished = true;
                 (!bytes.is_empty()).then_some(Ok(bytes))
             }
-            None => Some(Err(std::io::Error::other("the query ended before its response was complete"))),
+            Some(ResponseChunk::Overloaded) | None => {
+                Some(Err(std::io::Error::other("the query ended before its response was complete")))
+            }
         })
     }
 }

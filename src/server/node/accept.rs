@@ -65,13 +65,17 @@ pub(crate) fn start_listening(
     });
     let (connections, cores) = (services.connections.clone(), services.cores.clone());
     runtime.spawn(Priority::Control, async move {
-        let mut idle = 0;
+        let (mut idle, mut refusals) = (0, 0);
         loop {
             match connections.open_count() == idle {
                 true => cores.runtime().housekeeping_tick().await,
                 false => cores.runtime().sleep(IDLE_CHECK_INTERVAL).await,
             }
             idle = connections.tick();
+            let pool = cores.query_pool();
+            if std::mem::replace(&mut refusals, pool.refusals()) != refusals || pool.has_waiters() {
+                connections.close_stalled();
+            }
             cores.idle_connections().set(cores.this(), idle as u64);
         }
     });

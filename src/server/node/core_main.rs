@@ -115,8 +115,7 @@ impl CoreMain {
 
         let access_log = self.access_log.map(|lines| AccessLog::new(lines, &self.config.http));
         let config = Rc::new(self.config);
-        let services =
-            Rc::new(Services::new(core.cores.clone(), config, self.body_bytes, core.query_bytes()));
+        let services = Rc::new(Services::new(core.cores.clone(), config, self.body_bytes));
         let http = Rc::new(Http::new(services.http_dependencies(), access_log));
         let _ = registry.services.set(Rc::clone(&services));
         let _ = registry.http.set(Rc::clone(&http));

@@ -344,7 +344,8 @@ impl Node<'_> {
         });
         let (wals, hints_path) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-        let parts = MeshEndpoint::create_all(cores).into_iter().zip(barriers).zip(receivers).zip(sockets);
+        let endpoints = MeshEndpoint::create_all(cores, store_setup(config, self.resources, 0, &wals).bytes);
+        let parts = endpoints.into_iter().zip(barriers).zip(receivers).zip(sockets);
         let core_mains = parts.enumerate().map(|(core, (((endpoint, barrier), receiver), sockets))| {
             let (command_sender, commands) = flume::unbounded();
             let setup = CoreSetup {

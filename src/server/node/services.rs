@@ -49,8 +49,8 @@ pub(super) struct Services {
 }
 
 impl Services {
-    /// `body_bytes_max` and `query_bytes_max` limit this core's memory for request bodies and queries.
-    pub(crate) fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64, query_bytes_max: u64) -> Self {
+    /// `body_bytes_max` limits this core's memory for request bodies.
+    pub(crate) fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64) -> Self {
         let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
         cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let pools = RequestPools::new(
@@ -58,7 +58,7 @@ impl Services {
             cores.runtime().clone(),
             config.coordinator.write_timeout.std(),
         );
-        let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max);
+        let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
         let runtime = cores.runtime().clone();
         let connections = Connections::new(pools.anonymous.clone(), move || runtime.monotonic_ms());
         let services =

@@ -149,6 +149,9 @@ binary_enum!(ReadMessage, "unknown read response message", {
     6 => ServingStale(stale),
 });
 
+/// As the memory limit of a schema query, asks a node to run it even if its query pool is full.
+pub(crate) const ESSENTIAL_BUDGET: u64 = u64::MAX;
+
 /// Sends one message. Fails if the caller has disconnected.
 pub(crate) async fn send(responder: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {
     responder.send(encode(message)).await

@@ -31,6 +31,7 @@ pub(crate) mod remote;
 mod remote_service;
 mod renames;
 pub(crate) mod replica_selection;
+mod reply_memory;
 pub(crate) mod schema_cache;
 mod tag_values;
 pub(crate) mod tracker;
@@ -43,6 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
+use tidemark_engine::account::Account;
 use tidemark_engine::model::{NodeId, ShardRef, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{
     ScanChunk, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
@@ -56,6 +58,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{ChunkStream, DataSource, PolicyName};
 use tidemark_runtime::Priority;
+use tidemark_runtime::query_pool::Urgency;
 
 use crate::cores::{Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
@@ -63,6 +66,7 @@ use held_leases::HeldLeases;
 use own_writes::OwnWrites;
 use remote::{Peers, RemoteShards, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
+use reply_memory::ReplyMemory;
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 
 /// The memory limit per core for building a [`TagCoreIndex`].
@@ -82,6 +86,9 @@ const REROUTES_MAX: u32 = 8;
 
 /// The feature level from which partial sums of integers have carries.
 const EXACT_SUMS_LEVEL: u32 = 5;
+
+/// Below this feature level, a node may size its buffers from the memory limit in a scan request.
+const NODE_POOL_LEVEL: u32 = 5;
 
 /// The error of a read that [needs current replicas](FanOut::for_statement).
 pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
@@ -121,6 +128,7 @@ pub(crate) struct FanOut {
     /// yet confirmed as current.
     assumptions: Rc<SchemaAssumptions>,
     own_writes: Rc<OwnWrites>,
+    replies: ReplyMemory,
     needs_current_replicas: bool,
     /// The metadata when the current statement began.
     initial_meta: Option<Arc<ClusterMeta>>,
@@ -140,6 +148,7 @@ impl FanOut {
             stale_range,
             assumptions,
             own_writes: Rc::default(),
+            replies: ReplyMemory::default(),
             needs_current_replicas: false,
             initial_meta: None,
         }
@@ -155,6 +164,7 @@ impl FanOut {
     pub(crate) fn for_statement(&self, cores: Cores, needs_current_replicas: bool) -> Self {
         let (stale_range, assumptions, own_writes) = Default::default();
         Self {
+            replies: ReplyMemory::new(cores.charge()),
             initial_meta: Some(cores.view().current()),
             cores,
             stale_range,
@@ -163,6 +173,16 @@ impl FanOut {
             needs_current_replicas,
             ..self.clone()
         }
+    }
+
+    /// Keeps all schema replies charged to the statement, which collects them.
+    pub(crate) fn keep_replies(&mut self) {
+        self.replies.keeps_all = true;
+    }
+
+    /// Returns a copy whose reads are charged to `account`.
+    fn charging(&self, account: Account) -> Self {
+        Self { cores: self.cores.for_statement(account), ..self.clone() }
     }
 
     /// Returns the time range in which the statement's results may be missing writes, if there is one.
@@ -195,7 +215,8 @@ impl FanOut {
             && self.cores.runtime().monotonic_ns() >= self.next_index_build_ns.get()
         {
             self.next_index_build_ns.set(u64::MAX);
-            let (fan_out, by_core) = (self.clone(), by_core.clone());
+            let account = self.cores.query_pool().open(Urgency::Restartable).account();
+            let (fan_out, by_core) = (self.charging(account), by_core.clone());
             self.cores.runtime().spawn(Priority::Query, fan_out.cache_tag_index(cache_key, by_core));
         }
     }
@@ -331,7 +352,12 @@ impl FanOut {
                 shards.remote.shards.iter().any(|remote| remote.local_staleness.is_some());
             let result = read(shards, &selector).await;
             let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
+            let is_overloaded = selector.has_met_overload.get();
             match result {
+                // A busy replica is no reason to settle for a stale one.
+                Ok(_) if is_overloaded && stale_ranges[1..].iter().any(Option::is_some) => {
+                    return Err(Error::QUERY_POOL_FULL);
+                }
                 Ok(_) if self.needs_current_replicas && stale_ranges.iter().any(Option::is_some) => {
                     return Err(Error::Invalid(STALE_REPLICA_ERROR.to_owned()));
                 }
@@ -340,6 +366,9 @@ impl FanOut {
                     return Ok(result);
                 }
                 Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
+                Err(error) if is_overloaded || error == Error::QUERY_POOL_FULL => {
+                    return Err(Error::QUERY_POOL_FULL);
+                }
                 Err(_) if has_local_fallback && selector.take_changed() => {}
                 // The shard may have moved, in a metadata change that has yet to arrive here.
                 Err(error) if reroutes < REROUTES_MAX && selector.has_met_non_serving_owner() => {
@@ -400,8 +429,16 @@ impl FanOut {
         selector: &ReplicaSelector,
     ) -> EngineResult<Vec<SchemaQueryReply>> {
         let known = |node, shards: &[RemoteShard]| self.leased(node, shards)?.known_replies(request);
-        let remote =
-            self.peers.query_schema(shards.remote, request, &self.cache, &self.assumptions, selector, known);
+        let account = self.cores.account();
+        let remote = self.peers.query_schema(
+            shards.remote,
+            request,
+            &account,
+            &self.cache,
+            &self.assumptions,
+            selector,
+            known,
+        );
         // The remote requests are sent before the local cores start.
         let (remote, local) = zip(remote, self.query_local_schema(shards.local, request)).await;
         let mut replies = local?;
@@ -421,7 +458,12 @@ impl FanOut {
             self.leased(node, shards)
                 .is_some_and(|leased| leased.lacks_series(&request.measurement, request.series.as_ref()))
         };
-        let mut remote = pin!(self.peers.scan(remote, request, is_long, selector, lacks_series));
+        let (account, mut request) =
+            (self.cores.account(), ScanRequest { shards: Vec::new(), ..request.clone() });
+        if self.cores.view().current().feature_level < NODE_POOL_LEVEL {
+            request.budget_bytes = request.budget_bytes.min(account.scan_target());
+        }
+        let mut remote = pin!(self.peers.scan(remote, request, &account, is_long, selector, lacks_series));
         // Polls once to send the remote requests before the local cores start.
         let first_poll = poll_once(remote.as_mut()).await;
         let is_local_only = matches!(&first_poll, Some(Ok(remote)) if remote.is_empty());
@@ -518,7 +560,9 @@ impl DataSource for FanOut {
                 true => self.query_local_schema(shards.local, request).await,
                 false => Box::pin(self.query_cluster_schema(shards, request, selector)).await,
             };
-        Ok(self.read_from_replicas(policy, request.time, read).await?)
+        let replies = self.read_from_replicas(policy, request.time, read).await?;
+        self.replies.add(&replies)?;
+        Ok(replies)
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ScanStream>> {

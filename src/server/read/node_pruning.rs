@@ -5,10 +5,12 @@
 use std::rc::Rc;
 
 use tidemark_engine::Error;
+use tidemark_engine::account::Charge;
 use tidemark_engine::model::{NodeId, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_meta::SCHEMA_CHANGES_LEVEL;
 use tidemark_runtime::Priority;
+use tidemark_runtime::query_pool::Urgency;
 
 use super::core_pruning::requires_stored_tag;
 use super::messages::{ReadLimits, RemoteSchemaRequest, RemoteSchemaResponse};
@@ -48,7 +50,8 @@ impl FanOut {
     async fn cache_tag_values(self, key: SchemaCacheKey, version: u64, rpc: RemoteSchemaRequest) {
         let now_ns = || self.cores.runtime().monotonic_ns();
         let start_ns = now_ns();
-        let listed = match self.peers.fetch_schema(key.node, &rpc).await {
+        let grant = self.cores.query_pool().open(Urgency::Restartable);
+        let listed = match self.peers.fetch_schema(key.node, &rpc, Charge::new(grant.account())).await {
             Ok(RemoteSchemaResponse { schema_version, replies: Some(replies), .. }) => {
                 Some((schema_version, TagValueSet::from_replies(replies).await))
             }

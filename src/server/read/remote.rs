@@ -21,22 +21,24 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::model::binary::{Malformed, decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
+use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
 use tidemark_runtime::LocalFuture;
 
 use super::messages::{
-    KEEPALIVE_INTERVAL, ReadLimits, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
+    ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, ReadLimits, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
     RemoteSchemaResponse, ShardStaleness,
 };
 use super::replica_selection::{AssignedShard, RemoteShard, ReplicaSelector, covering_range};
 use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
 use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
-use crate::cores::{OnDemandScan, ScanStream};
+use crate::cores::{OnDemandScan, ScanStream, batch_bytes};
 
 /// A request fails if the node sends nothing, not even a keepalive, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,7 +93,7 @@ pub(crate) enum RemoteError {
     Unavailable(String),
     /// The node refused a read because some of these shards are too stale.
     Stale(ShardStaleness),
-    /// The request would fail on any replica.
+    /// The request would fail on any replica, or a query pool is full.
     Fatal(Error),
 }
 
@@ -111,6 +113,7 @@ impl From<Error> for RemoteError {
     fn from(error: Error) -> Self {
         match error {
             Error::Budget { .. } | Error::Limit { .. } | Error::Invalid(_) => Self::Fatal(error),
+            _ if error == Error::QUERY_POOL_FULL => Self::Fatal(error),
             _ => Self::Unavailable(error.to_string()),
         }
     }
@@ -169,15 +172,16 @@ impl Peers {
     pub(crate) async fn scan(
         &self,
         shards: RemoteShards,
-        request: &ScanRequest,
+        request: ScanRequest,
+        account: &Account,
         is_long: bool,
         selector: &ReplicaSelector,
         lacks_series: impl Fn(NodeId, &[RemoteShard]) -> bool,
     ) -> Result<Vec<ScanStream>> {
-        let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
+        let request = Rc::new(request);
         let send = async |node, shards: Vec<_>, limits| match lacks_series(node, &shards) {
             true => Ok(Default::default()),
-            false => self.scan_node(node, shards, Rc::clone(&request), is_long, limits).await,
+            false => self.scan_node(node, shards, Rc::clone(&request), account, is_long, limits).await,
         };
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
@@ -188,6 +192,7 @@ impl Peers {
         &self,
         shards: RemoteShards,
         request: &SchemaQuery,
+        account: &Account,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
         selector: &ReplicaSelector,
@@ -195,7 +200,7 @@ impl Peers {
     ) -> Result<Vec<SchemaQueryReply>> {
         let send = async |node, shards: Vec<_>, limits| match known_replies(node, &shards) {
             Some(replies) => Ok((replies, ShardStaleness::default())),
-            None => self.query_node_schema(node, shards, request, limits, cache, assumptions).await,
+            None => self.query_node_schema(node, shards, request, account, limits, cache, assumptions).await,
         };
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
@@ -208,7 +213,7 @@ impl Peers {
         body: Vec<u8>,
     ) -> Result<(), RemoteError> {
         let mut stream = self.stream(node, method, body).await?;
-        read_parts(&mut *stream, 0).await.map(|_| ())
+        read_parts(&mut *stream, 0, Charge::default()).await.map(|_| ())
     }
 
     /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
@@ -235,6 +240,10 @@ impl Peers {
                         selector.record_response(node, &node_shards, &stale);
                         responses.push(response);
                         continue;
+                    }
+                    Err(RemoteError::Fatal(error)) if error == Error::QUERY_POOL_FULL => {
+                        selector.has_met_overload.set(true);
+                        selector.record_failure(node, error.to_string());
                     }
                     Err(RemoteError::Fatal(error)) => return Err(error),
                     Err(RemoteError::Stale(stale)) => selector.record_refusal(node, &node_shards, &stale),
@@ -278,6 +287,7 @@ impl Peers {
         node: NodeId,
         shards: Vec<RemoteShard>,
         request: Rc<ScanRequest>,
+        account: &Account,
         is_long: bool,
         limits: ReadLimits,
     ) -> Served<Vec<ScanStream>> {
@@ -288,7 +298,7 @@ impl Peers {
             let requests = shard_lists.drain(..).map(|shards| {
                 let core_request = ScanRequest { shards, ..(*request).clone() };
                 let rpc = RemoteScanRequest { is_long, limits: limits.clone(), request: core_request };
-                self.begin_scan(node, time, rpc, Rc::clone(&request))
+                self.begin_scan(node, time, rpc, Rc::clone(&request), account)
             });
             for started in join_all(requests.collect()).await {
                 let (started, stale_shards) = started?;
@@ -312,6 +322,7 @@ impl Peers {
         time: TimeRange,
         rpc: RemoteScanRequest,
         request: Rc<ScanRequest>,
+        account: &Account,
     ) -> Served<ScanStart> {
         let stream = self.stream(node, RpcMethod::Scan, encode(&rpc)).await?;
         let mut scan = PeerScan {
@@ -320,6 +331,7 @@ impl Peers {
             stream,
             request,
             chunks: Vec::new().into_iter(),
+            charge: Charge::new(account.clone()),
             is_last: false,
             peak_bytes: 0,
         };
@@ -339,6 +351,7 @@ impl Peers {
         node: NodeId,
         shards: Vec<RemoteShard>,
         request: &SchemaQuery,
+        account: &Account,
         limits: ReadLimits,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
@@ -351,9 +364,16 @@ impl Peers {
             Some((cached_version, CachedValue::Reply(reply))) => (Some(cached_version), Some(reply)),
             _ => (None, None),
         };
-        let request = SchemaQuery { shards, ..request.clone() };
+        let budget_bytes = if account.is_essential() { ESSENTIAL_BUDGET } else { request.budget_bytes };
+        let request = SchemaQuery { shards, budget_bytes, ..request.clone() };
         let rpc = RemoteSchemaRequest { cached_version, limits, request };
-        let update = self.clone().fetch_schema_if_changed(node, rpc, cache_key, Rc::clone(cache));
+        let update = self.clone().fetch_schema_if_changed(
+            node,
+            rpc,
+            Charge::new(account.clone()),
+            cache_key,
+            Rc::clone(cache),
+        );
         let Some(cached) = cached else {
             let (replies, stale) = update.await?;
             let unexpected = || RemoteError::Unavailable("unexpected response type".to_owned());
@@ -377,9 +397,10 @@ impl Peers {
         &self,
         node: NodeId,
         rpc: &RemoteSchemaRequest,
+        charge: Charge,
     ) -> Result<RemoteSchemaResponse, RemoteError> {
         let mut stream = self.stream(node, RpcMethod::Schema, encode(rpc)).await?;
-        Ok(decode_exact(&read_parts(&mut *stream, rpc.request.budget_bytes).await?)?)
+        Ok(decode_exact(&read_parts(&mut *stream, rpc.request.budget_bytes, charge).await?)?)
     }
 
     /// Fetches and caches a node's schema reply. Returns `None` if the cached reply is still valid.
@@ -387,10 +408,11 @@ impl Peers {
         self,
         node: NodeId,
         rpc: RemoteSchemaRequest,
+        charge: Charge,
         cache_key: Option<SchemaCacheKey>,
         cache: Rc<RefCell<SchemaCache>>,
     ) -> Served<Option<Vec<SchemaQueryReply>>> {
-        let response = self.fetch_schema(node, &rpc).await?;
+        let response = self.fetch_schema(node, &rpc, charge).await?;
         if let (Some(cache_key), Some([reply])) = (cache_key, response.replies.as_deref()) {
             cache.borrow_mut().insert(cache_key, response.schema_version, CachedValue::Reply(reply.clone()));
         }
@@ -427,7 +449,11 @@ async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, Re
 
 /// Reads a response that is split into `Part` messages and concatenates them. Fails if it exceeds
 /// `bytes_max`.
-async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<Vec<u8>, RemoteError> {
+async fn read_parts(
+    stream: &mut dyn ResponseStream,
+    bytes_max: u64,
+    mut charge: Charge,
+) -> Result<Vec<u8>, RemoteError> {
     let mut body = Vec::new();
     loop {
         let ReadMessage::Part { mut bytes, is_last } = next_message(stream).await? else {
@@ -437,6 +463,8 @@ async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<V
         if requested > bytes_max {
             return Err(RemoteError::Fatal(Error::Budget { requested, max: bytes_max }));
         }
+        // Decoding copies the bytes.
+        charge.cover(2 * requested)?;
         match body.is_empty() {
             true => body = bytes,
             false => body.append(&mut bytes),
@@ -462,6 +490,8 @@ struct PeerScan {
     /// The request with an empty shard list, used to validate the chunks.
     request: Rc<ScanRequest>,
     chunks: std::vec::IntoIter<ScanChunk>,
+    /// Covers the chunks, and the messages that the node may send ahead.
+    charge: Charge,
     /// Whether the node has sent its last message.
     is_last: bool,
     /// The scan's highest memory use on the remote node.
@@ -474,6 +504,9 @@ impl PeerScan {
             ReadMessage::Chunks { chunks, is_last, peak_bytes }
                 if chunks.iter().all(|chunk| chunk.matches_request(&self.request)) =>
             {
+                let ahead = if is_last { 0 } else { u64::from(RESPONSE_WINDOW_BYTES) };
+                let bytes = batch_bytes(chunks.len(), chunks.iter().map(ScanChunk::bytes).sum());
+                self.charge.cover(self.charge.chunk_share(bytes + ahead))?;
                 (self.chunks, self.is_last, self.peak_bytes) = (chunks.into_iter(), is_last, peak_bytes);
                 Ok(())
             }

@@ -1,20 +1,32 @@
 //! Serves scans and schema queries from other nodes.
 //!
 //! As for local queries, requests go only to the cores that may have matching series. The coordinator
-//! receives a keepalive every second. If it disconnects, the work is canceled.
+//! receives a keepalive every second. If it disconnects, the work is canceled. A read never waits for
+//! memory, because its query holds memory on other nodes.
 
+use std::pin::pin;
+use std::time::Duration;
+
+use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
+use tidemark_runtime::query_pool::{Grant, Urgency};
 
+use super::reply_memory::reply_bytes;
 use super::{FanOut, ShardsByCore};
 use crate::cluster::{Responder, RpcError};
+use crate::cores::{ScanBatch, ScanStream};
 use crate::read::messages::{
-    PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse, send,
-    with_keepalive,
+    ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
+    RemoteSchemaResponse, send, with_keepalive,
 };
 
 type SendResult = Result<(), RpcError>;
+
+/// While queries wait for memory, a scan ends if its coordinator takes nothing for this long. That node does
+/// not know of the waiters, so it is patient with a stalled client. This is shorter than a query may wait.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl FanOut {
     /// Handles a scan RPC. Fails only if the caller has disconnected.
@@ -49,29 +61,48 @@ impl FanOut {
             .await;
         };
         request.shards = shards;
-        let started =
-            with_keepalive(self.cores.runtime(), self.cores.scan(vec![(core, request)], true), responder)
-                .await?;
-        let mut stream = match started {
+        let grant = self.cores.query_pool().open(Urgency::Admitted);
+        let cores = self.cores.for_statement(grant.account());
+        match with_keepalive(cores.runtime(), cores.scan(vec![(core, request)], true), responder).await? {
             // A scan on one core has exactly one stream.
-            Ok(mut streams) => streams.remove(0),
-            Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
-        };
-        loop {
-            let message = match with_keepalive(self.cores.runtime(), stream.next_batch(), responder).await? {
-                Ok(message) => message,
-                Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
-            };
-            let is_last = message.is_last;
-            let message =
-                ReadMessage::Chunks { chunks: message.chunks, is_last, peak_bytes: message.peak_bytes };
+            Ok(mut streams) => self.forward_scan(streams.remove(0), grant, responder).await,
+            Err(error) => send(responder, &ReadMessage::Failed(error)).await,
+        }
+    }
+
+    async fn forward_scan(
+        &self,
+        mut stream: ScanStream,
+        grant: Grant,
+        responder: &mut dyn Responder,
+    ) -> SendResult {
+        let (runtime, account) = (self.cores.runtime(), grant.account());
+        let error = loop {
+            let ScanBatch { chunks, is_last, peak_bytes, charge: _charge, .. } =
+                match with_keepalive(runtime, next_committed(&mut stream, &account), responder).await? {
+                    Ok(batch) if batch.chunks.is_empty() && !batch.is_last => continue,
+                    Ok(batch) => batch,
+                    Err(error) => break error,
+                };
+            let message = encode(&ReadMessage::Chunks { chunks, is_last, peak_bytes });
             if is_last {
                 // Frees the scan's memory before the coordinator receives the last chunk.
-                drop(stream);
-                return send(responder, &message).await;
+                drop((stream, grant));
+                return responder.send(message).await;
             }
-            send(responder, &message).await?;
-        }
+            let mut sending = pin!(responder.send(message));
+            let mut sent = runtime.timeout(STALL_TIMEOUT, sending.as_mut()).await;
+            while sent.is_none() && !self.cores.query_pool().has_waiters() {
+                sent = runtime.timeout(KEEPALIVE_INTERVAL, sending.as_mut()).await;
+            }
+            let Some(sent) = sent else {
+                drop((stream, grant));
+                sending.await?;
+                break Error::QUERY_POOL_FULL;
+            };
+            sent?;
+        };
+        send(responder, &ReadMessage::Failed(error)).await
     }
 
     /// Handles a schema RPC. Fails only if the caller has disconnected.
@@ -86,11 +117,20 @@ impl FanOut {
             Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
         };
         let schema_version = self.cores.schema_changes();
+        let mut charge = Charge::default();
         let replies = if cached_version == Some(schema_version) {
             None
         } else {
-            let replies =
-                async { self.query_local_schema(self.group_by_core(&request.shards)?, &request).await };
+            let urgency =
+                if request.budget_bytes == ESSENTIAL_BUDGET { Urgency::Essential } else { Urgency::Admitted };
+            let grant = self.cores.query_pool().open(urgency);
+            let source = self.charging(grant.account());
+            charge = source.cores.charge();
+            let replies = async {
+                let replies =
+                    source.query_local_schema(self.group_by_core(&request.shards)?, &request).await?;
+                charge.cover(replies.iter().map(reply_bytes).sum()).map(|()| replies)
+            };
             match with_keepalive(self.cores.runtime(), replies, responder).await? {
                 Ok(replies) => Some(replies),
                 Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
@@ -102,6 +142,7 @@ impl FanOut {
             let message = ReadMessage::Part { bytes: part.to_vec(), is_last: parts.peek().is_none() };
             send(responder, &message).await?;
         }
+        drop(charge);
         Ok(())
     }
 
@@ -116,6 +157,16 @@ impl FanOut {
         }
         Ok(by_core)
     }
+}
+
+/// Returns the next batch. Once it is sent no other replica can take over, so the scan first secures the
+/// memory for the batches that follow.
+async fn next_committed(stream: &mut ScanStream, account: &Account) -> EngineResult<ScanBatch> {
+    let batch = stream.next_batch(account).await?;
+    if !batch.is_last {
+        account.commit(2 * batch.bytes)?;
+    }
+    Ok(batch)
 }
 
 /// Decodes a request body. Responds with "unsupported" if another release encoded it in an unknown format.

@@ -20,7 +20,7 @@ pub(crate) struct Context {
     pub user: Option<UserInfo>,
     /// The current time in nanoseconds since the Unix epoch.
     pub now: i64,
-    /// Bytes of memory one statement may hold on each core.
+    /// Bytes of memory one statement may hold on each node.
     pub budget_bytes: u64,
     /// Makes loops over long lists yield to other tasks periodically.
     pub yield_budget: Rc<YieldBudget>,

@@ -11,18 +11,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::Config;
+use tidemark_engine::account::Charge;
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{SelectStatement, Statement};
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::UserInfo;
-use tidemark_query::Limits;
 use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::into::KeptWindows;
 use tidemark_query::result::ResultSink;
+use tidemark_query::{Limits, StatementContext};
 use tidemark_runtime::Priority;
 
+use super::admission::{Admission, lists_schema};
 use super::delete::coordinator::Deletes;
 use super::node_environment::NodeEnvironment;
 use super::node_status::ReportCollector;
@@ -38,8 +40,8 @@ use crate::read::remote::Peers;
 use crate::read::tracker::{AdmissionClass, Tracker};
 use crate::write::{WriteBackend, Writer};
 
-/// One query may use at most half of the core's query memory pool.
-const QUERY_POOL_DIVISOR: u64 = 2;
+/// The approximate memory of any running statement: its futures, its plan and its small buffers.
+const STATEMENT_BYTES: u64 = 24 << 10;
 
 /// The warning for a query that read a stale replica. Clients match this text and the next.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
@@ -70,6 +72,8 @@ pub struct RequestContext {
     pub received_ns: Option<u64>,
     /// Makes a statement fail, instead of warning, if it may miss rows.
     pub needs_current_replicas: bool,
+    /// Set if no client awaits the result. A statement then waits for memory as long as it takes.
+    pub is_detached: bool,
 }
 
 impl RequestContext {
@@ -104,7 +108,7 @@ struct Inner {
 }
 
 /// Runs `run` until it completes or the query is canceled.
-async fn until_canceled(query_context: &QueryContext, run: impl Future<Output = Result<()>>) -> Result<()> {
+async fn until_canceled<T>(query_context: &QueryContext, run: impl Future<Output = Result<T>>) -> Result<T> {
     futures_lite::future::or(run, async { Err(query_context.canceled().await) }).await
 }
 
@@ -177,13 +181,7 @@ pub(crate) fn has_secret(statement: &Statement) -> bool {
 }
 
 impl Executor {
-    /// Creates an executor. `query_bytes` is the size of the core's query memory pool.
-    pub fn new(
-        cores: Cores,
-        config: &Rc<Config>,
-        writer: Rc<Writer<WriteBackend>>,
-        query_bytes: u64,
-    ) -> Self {
+    pub fn new(cores: Cores, config: &Rc<Config>, writer: Rc<Writer<WriteBackend>>) -> Self {
         let coordinator = &config.coordinator;
         let peers = Peers::default();
         let deletes = Deletes::new(cores.clone(), peers.clone());
@@ -210,7 +208,7 @@ impl Executor {
                 buckets_max: coordinator.max_select_buckets,
                 series_max: coordinator.max_select_series,
                 points_max: coordinator.max_select_point,
-                budget_bytes: query_bytes / QUERY_POOL_DIVISOR,
+                budget_bytes: cores.query_pool().query_limit(),
             },
             timeout: non_zero(coordinator.query_timeout),
             log_after: non_zero(coordinator.log_queries_after),
@@ -220,7 +218,7 @@ impl Executor {
         }))
     }
 
-    /// Returns the memory that one query may hold on a core.
+    /// Returns the memory that one query may hold on this node.
     pub(crate) fn query_bytes_max(&self) -> u64 {
         self.0.limits.budget_bytes
     }
@@ -311,9 +309,6 @@ impl Executor {
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
-        if let Some(reason) = inner.cores.fence_reason() {
-            return Err(QueryError::statement(reason.to_owned()));
-        }
         let runtime = inner.cores.runtime();
         let query_context = QueryContext::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
@@ -338,25 +333,8 @@ impl Executor {
             );
             sink.message("warning", &warning).await?;
         }
-        let cores = inner.cores.for_statement();
-        let source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
-        let mut lacks_lease = false;
-        let execution = async {
-            // A draining node may have been removed already, and nobody waits for the lease of such a node.
-            lacks_lease = reads_cluster_state(statement)
-                && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
-            let members: Option<Vec<_>> = is_drop_or_delete(statement)
-                .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
-            let user = request.user.as_ref();
-            let outcome =
-                self.run_with_meta_retry(resolved, user, kept, query_context.clone(), &source, sink).await;
-            // The queued rows come before the statement's error.
-            sink.drain().await.and(outcome)?;
-            if let Some(members) = members {
-                inner.cores.wait_for_leases(members).await?;
-            }
-            Ok::<(), QueryError>(())
-        };
+        let context = StatementContext { now: runtime.wall_ns(), query: query_context.clone() };
+        let execution = pin!(self.run_in_turn(resolved, request, kept, &context, started_ns, sink));
         let deadline = async {
             if let Some(timeout) = inner.timeout {
                 runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;
@@ -364,13 +342,8 @@ impl Executor {
             }
             std::future::pending().await
         };
-        let execution = futures_lite::future::or(until_canceled(&query_context, execution), deadline);
-        let mut result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
-        if let (Ok(()), Some(warning)) = (&result, staleness_warning(source.stale_range(), lacks_lease)) {
-            result = sink.message("warning", &warning).await;
-        }
-        // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
-        cores.wait_for_cancelled().await;
+        let execution = futures_lite::future::or(execution, deadline);
+        let result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
         let elapsed_ns = runtime.monotonic_ns() - started_ns;
         counters.record_query_duration(elapsed_ns);
         counters::add(&counters.query_memory_bytes, query_context.peak_bytes());
@@ -391,6 +364,7 @@ impl Executor {
             tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
         }
         match &result {
+            Err(QueryError::Overloaded) => counters::add(&counters.queries_refused, 1),
             Err(QueryError::Timeout) if inner.log_timeouts => {
                 let query = display_text(statement);
                 tracing::warn!(%query, database = %request.database, "query timed out");
@@ -404,6 +378,78 @@ impl Executor {
         result
     }
 
+    /// Runs a statement once it has memory, and again if it finds that it needs to wait for more.
+    async fn run_in_turn(
+        &self,
+        resolved: &ResolvedStatement,
+        request: &RequestContext,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        started_ns: u64,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let mut admission = Admission::new(&self.0.cores, resolved.original(), request, started_ns);
+        let mut first_grant = admission.try_admit();
+        loop {
+            let grant = match first_grant.take() {
+                Some(grant) => grant,
+                None => until_canceled(&context.query, Box::pin(admission.wait())).await?,
+            };
+            let cores = self.0.cores.for_statement(grant.account());
+            context.query.attach(cores.charge());
+            sink.attach(cores.charge());
+            let result = {
+                let attempt = pin!(self.attempt(resolved, request, kept, context, &cores, sink));
+                until_canceled(&context.query, attempt).await
+            };
+            // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
+            cores.wait_for_cancelled().await;
+            context.query.attach(Charge::default());
+            if !matches!(result, Err(QueryError::Overloaded)) || !admission.give_back(grant) || !sink.rewind()
+            {
+                return result;
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        resolved: &ResolvedStatement,
+        request: &RequestContext,
+        kept: Option<&KeptWindows>,
+        context: &StatementContext,
+        cores: &Cores,
+        sink: &mut dyn ResultSink,
+    ) -> Result<()> {
+        let (inner, statement) = (&*self.0, resolved.original());
+        if let Some(reason) = cores.fence_reason() {
+            return Err(QueryError::statement(reason.to_owned()));
+        }
+        let mut charge = cores.charge();
+        charge.cover(STATEMENT_BYTES)?;
+        let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
+        if lists_schema(statement) {
+            source.keep_replies();
+        }
+        // A draining node may have been removed already, and nobody waits for the lease of such a node.
+        let lacks_lease = reads_cluster_state(statement)
+            && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
+        let members: Option<Vec<_>> = is_drop_or_delete(statement)
+            .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
+        match self.run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &source, sink).await {
+            Err(QueryError::Overloaded) => return Err(QueryError::Overloaded),
+            // The queued rows come before the statement's error.
+            outcome => sink.drain().await.and(outcome)?,
+        }
+        if let Some(members) = members {
+            inner.cores.wait_for_leases(members).await?;
+        }
+        match staleness_warning(source.stale_range(), lacks_lease) {
+            Some(warning) => sink.message("warning", &warning).await,
+            None => Ok(()),
+        }
+    }
+
     /// Runs a statement. After a "not found" error, catches up with the cluster metadata and retries once if
     /// it changed, so that stale metadata never causes that error.
     async fn run_with_meta_retry(
@@ -411,16 +457,16 @@ impl Executor {
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
         kept: Option<&KeptWindows>,
-        query_context: QueryContext,
+        context: &StatementContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
-        match self.run(statement, user, kept, query_context.clone(), source, sink).await {
+        match self.run(statement, user, kept, context, source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
-                    true => self.run(statement, user, kept, query_context, source, sink).await,
+                    true => self.run(statement, user, kept, context, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -433,7 +479,7 @@ impl Executor {
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
         kept: Option<&KeptWindows>,
-        query_context: QueryContext,
+        context: &StatementContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
@@ -441,12 +487,11 @@ impl Executor {
         privilege::reauthorize(statement, user, &inner.cores.view().current())
             .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
         match statement.statement() {
-            Statement::Select(select) => self.select(select, kept, query_context, source, sink).await,
+            Statement::Select(select) => self.select(select, kept, context, source, sink).await,
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
-                tidemark_query::explain::explain(source, explain, &self.context(query_context), &clock, sink)
-                    .await
+                tidemark_query::explain::explain(source, explain, context, &clock, sink).await
             }
             other => {
                 let now = inner.cores.runtime().wall_ns();
@@ -468,22 +513,17 @@ impl Executor {
         &self,
         select: &SelectStatement,
         kept: Option<&KeptWindows>,
-        query_context: QueryContext,
+        context: &StatementContext,
         source: &FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let inner = &*self.0;
-        let context = self.context(query_context);
         normalize::check(select, &inner.environment.meta())?;
         if select.target.is_none() {
-            return tidemark_query::select(source, select, &context, sink).await;
+            return tidemark_query::select(source, select, context, sink).await;
         }
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
-        tidemark_query::into::select_into(source, select, &context, kept, &mut writer, sink).await
-    }
-
-    fn context(&self, query_context: QueryContext) -> tidemark_query::StatementContext {
-        tidemark_query::StatementContext { now: self.0.cores.runtime().wall_ns(), query: query_context }
+        tidemark_query::into::select_into(source, select, context, kept, &mut writer, sink).await
     }
 }
 

@@ -4,6 +4,7 @@
 //! [`crate::auth::privilege`] authorizes statements beforehand. Metadata commands and requests to cores go
 //! through [`Environment`], so tests can run statements against in-memory metadata.
 
+mod admission;
 pub(crate) mod cluster_queries;
 mod ddl;
 pub(crate) mod delete;

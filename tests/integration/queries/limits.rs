@@ -50,7 +50,7 @@ fn unchunked_msgpack_counts_against_query_memory() {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let text = "x".repeat(1_000);
-    let lines: String = (0..4_000).map(|at| format!("m s=\"{text}\" {at}\n")).collect();
+    let lines: String = (0..6_000).map(|at| format!("m s=\"{text}\" {at}\n")).collect();
     assert_eq!(client.write("db=db", &lines).status, 204);
     let query = |parameters: &str, accept: &str, statement: &str| {
         let path = format!("/query?db=db&{parameters}q={}", encode(statement));

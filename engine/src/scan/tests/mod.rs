@@ -18,6 +18,7 @@ use crate::cache::ReadSelection;
 use crate::codec::CompressionTier;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
+use crate::error::Error;
 use crate::model::batch::put_value;
 use crate::model::{
     BatchBuilder, Column, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,

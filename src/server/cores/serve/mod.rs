@@ -57,8 +57,8 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
                     serve_call(server.handle(request), reply, cancel).await;
                 });
             }
-            Message::Scan { request, is_long, batches, cancel } => {
-                runtime.spawn_query(is_long, server.send_scan(request, batches, cancel));
+            Message::Scan { request, account, is_long, batches, cancel } => {
+                runtime.spawn_query(is_long, server.send_scan(request, account, batches, cancel));
             }
             Message::Encode { jobs, is_long } => runtime.spawn_query(is_long, run_worker(jobs)),
             Message::WakeForScan => runtime.spin_briefly(),

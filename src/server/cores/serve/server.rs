@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidemark_engine::account::{Account, Charge};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::FieldTypes;
 use tidemark_engine::model::{NodeId, ShardId};
@@ -26,11 +27,14 @@ use super::schema_leases::SchemaLeases;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
-use crate::cores::scans::next_batch;
+use crate::cores::scans::{next_batch, send_batch};
 use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets};
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The approximate memory of a read for each shard: its view, and a position in each file.
+const SHARD_READ_BYTES: u64 = 512;
 
 /// One core's record of the shards that have left this node since it started.
 #[derive(Default)]
@@ -70,21 +74,22 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
         Box::pin(async move { server.handle(request).await })
     }
 
-    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
+    fn scan(&self, request: ScanRequest, account: Account) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         let server = Rc::clone(self);
-        Box::pin(async move { server.open_scan(request).await })
+        Box::pin(async move { server.open_scan(request, account).await })
     }
 
     fn send_scan(
         &self,
         request: ScanRequest,
+        account: Account,
         batches: flume::Sender<Result<ScanBatch>>,
         cancel: flume::Receiver<()>,
     ) -> LocalFuture<()> {
         let server = Rc::clone(self);
         Box::pin(async move {
             // Stops as soon as the caller drops its stream.
-            until_cancelled(server.send_batches(request, batches), cancel).await;
+            until_cancelled(server.send_batches(request, account, batches), cancel).await;
         })
     }
 }
@@ -154,7 +159,9 @@ impl<D: Disk> Server<D> {
             CoreRequest::ForgetMeasurement { group, measurement, fields: None } => {
                 CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
             }
-            CoreRequest::SchemaQuery(request) => CoreReply::Schema(self.query_schema(request).await),
+            CoreRequest::SchemaQuery(request, charge) => {
+                CoreReply::Schema(self.query_schema(request, charge).await)
+            }
             CoreRequest::GrantSchemaLease { holder, meta_index } => {
                 CoreReply::SchemaLease(self.schema_leases.grant(holder, meta_index))
             }
@@ -335,25 +342,38 @@ impl<D: Disk> Server<D> {
             store: self.store.stats(),
             ..CoreStats::default()
         };
+        // Each core reports an equal part of the node's pool, so that the sum over the cores is right.
+        let pool = self.cores.query_pool();
+        let part = |total: u64| (total + self.cores.this() as u64) / self.cores.count() as u64;
+        stats.store.query_pool_used_now = part(pool.held());
+        stats.store.query_pool_max_now = part(pool.size());
+        stats.store.query_pool_rejections = part(pool.refusals());
         self.services.fill_stats(&mut stats);
         stats
     }
 
-    async fn query_schema(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
+    async fn query_schema(&self, request: SchemaQuery, mut charge: Charge) -> Result<SchemaQueryReply> {
+        charge.cover(SHARD_READ_BYTES * request.shards.len() as u64)?;
         let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
-        let reservation = self.store.pools().query.reserve(0)?;
-        tidemark_engine::scan::query_schema(sources, &request, Some(reservation)).await
+        tidemark_engine::scan::query_schema(sources, &request, Some(charge.sibling())).await
     }
 
-    async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn OnDemandScan>> {
+    async fn open_scan(&self, request: ScanRequest, account: Account) -> Result<Box<dyn OnDemandScan>> {
+        let mut charge = Charge::new(account);
+        charge.cover(size_of::<Scan<D>>() as u64 + SHARD_READ_BYTES * request.shards.len() as u64)?;
         let sources = self.unless_moved(&request.shards, self.store.read_views(&request.shards)).await?;
-        let reservation = self.store.pools().query.reserve(0)?;
-        Ok(Box::new(Scan::<D>::start(sources, request, Some(reservation)).await?))
+        let scan = Scan::<D>::start(sources, request, Some(charge.sibling())).await?;
+        Ok(Box::new(LocalScan { scan, _charge: charge }))
     }
 
     /// Runs a scan and sends its chunks in batches, followed by the error if it fails.
-    async fn send_batches(&self, request: ScanRequest, batches: flume::Sender<Result<ScanBatch>>) {
-        if let Err(error) = self.scan_into(request, &batches).await {
+    async fn send_batches(
+        &self,
+        request: ScanRequest,
+        account: Account,
+        batches: flume::Sender<Result<ScanBatch>>,
+    ) {
+        if let Err(error) = self.scan_into(request, account, &batches).await {
             let _ = batches.send_async(Err(error)).await;
         }
     }
@@ -361,30 +381,37 @@ impl<D: Disk> Server<D> {
     async fn scan_into(
         &self,
         request: ScanRequest,
+        account: Account,
         batches: &flume::Sender<Result<ScanBatch>>,
     ) -> Result<()> {
-        let mut scan = self.open_scan(request).await?;
+        let mut scan = self.open_scan(request, account.clone()).await?;
         loop {
-            let batch = next_batch(&mut *scan).await?;
+            let batch = next_batch(&mut *scan, &account).await?;
             if batch.is_last {
                 // Free the scan's memory before the consumer receives the last chunk.
                 drop(scan);
                 let _ = batches.send_async(Ok(batch)).await;
                 return Ok(());
             }
-            if batches.send_async(Ok(batch)).await.is_err() {
+            if !send_batch(batches, batch, &account).await {
                 return Ok(());
             }
         }
     }
 }
 
-impl<D: Disk> OnDemandScan for Scan<D> {
+struct LocalScan<D: Disk> {
+    scan: Scan<D>,
+    /// Covers the scan itself and its views of the shards.
+    _charge: Charge,
+}
+
+impl<D: Disk> OnDemandScan for LocalScan<D> {
     fn peak_bytes(&self) -> u64 {
-        Scan::peak_bytes(self)
+        self.scan.peak_bytes()
     }
 
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
-        Box::pin(Scan::next(self))
+        Box::pin(self.scan.next())
     }
 }

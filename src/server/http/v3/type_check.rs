@@ -167,7 +167,7 @@ impl TypeChecker<'_> {
             limit: 0,
             budget_bytes: self.http.executor.query_bytes_max(),
         };
-        let source = self.http.executor.fan_out().for_statement(self.http.cores.for_statement(), false);
+        let source = self.http.executor.fan_out().for_statement(self.http.cores.clone(), false);
         let replies = source.query_schema(&self.policy, &query).await;
         let failed = |error| ApiError::overload(format!("failed to read the field types: {error}"));
         let mut types: HashMap<_, Vec<_>> = HashMap::new();

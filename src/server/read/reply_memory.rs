@@ -1,0 +1,64 @@
+//! Charges a statement for the replies to its schema queries, and for what it builds from them.
+
+use std::cell::{Cell, RefCell};
+
+use tidemark_engine::Result;
+use tidemark_engine::account::Charge;
+use tidemark_engine::scan::request::SchemaQueryReply;
+
+/// The vector of a name, and the allocator's rounding.
+const NAME_BYTES: usize = 32;
+
+/// Merging, sorting and planning copy a reply about once.
+const COPIES: u64 = 2;
+
+#[derive(Default)]
+pub(super) struct ReplyMemory {
+    charge: RefCell<Charge>,
+    bytes: Cell<u64>,
+    /// Whether the statement collects all replies, as SHOW does. Others keep only the schema of their plan.
+    pub keeps_all: bool,
+}
+
+/// A copy serves background work, which holds none of the replies.
+impl Clone for ReplyMemory {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl ReplyMemory {
+    pub(super) fn new(charge: Charge) -> Self {
+        Self { charge: charge.into(), ..Self::default() }
+    }
+
+    pub(super) fn add(&self, replies: &[SchemaQueryReply]) -> Result<()> {
+        let (kept, added) = (self.bytes.get(), COPIES * replies.iter().map(reply_bytes).sum::<u64>());
+        let mut charge = self.charge.borrow_mut();
+        charge.cover(kept + added)?;
+        self.bytes.set(match replies.first() {
+            _ if self.keeps_all => kept + added,
+            Some(SchemaQueryReply::Schema(_)) => kept.max(added),
+            _ => kept,
+        });
+        charge.cover(self.bytes.get())
+    }
+}
+
+pub(super) fn reply_bytes(reply: &SchemaQueryReply) -> u64 {
+    let name = |name: &Vec<u8>| (NAME_BYTES + name.len()) as u64;
+    match reply {
+        SchemaQueryReply::Measurements(names) | SchemaQueryReply::Series(names) => {
+            names.iter().map(name).sum()
+        }
+        SchemaQueryReply::Schema(schemas) => {
+            // Measuring each name would cost every query a pass over the fields.
+            let names: usize = schemas.iter().map(|it| 2 + it.fields.len() + it.tag_keys.len()).sum();
+            (2 * NAME_BYTES * names) as u64
+        }
+        SchemaQueryReply::TagValues(values) => {
+            values.iter().map(|(measurement, key, value)| name(measurement) + name(key) + name(value)).sum()
+        }
+        SchemaQueryReply::Cost(_) => 0,
+    }
+}
