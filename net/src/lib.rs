@@ -5,6 +5,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`socket`] | stream and listener traits with production and simulated implementations, TLS and UDP |
+//! | [`budget`] | per-core memory and descriptors for connections |
 //! | [`pool`] | per-core memory for requests |
 //! | [`http1`] | an HTTP/1.1 server and a minimal client over any stream |
 //! | [`mux`] | the I/O-free state machine that multiplexes RPCs over one connection |
@@ -15,6 +16,7 @@
 //! This crate knows nothing about points, series, shards, tasks or clocks. The caller supplies the time and
 //! spawns tasks.
 
+pub mod budget;
 mod error;
 pub mod http1;
 mod limits;

@@ -66,5 +66,14 @@ pub(crate) const UNSENT_BYTES_MAX: u32 = 64 << 10;
 pub(crate) const ACCEPT_BACKLOG: i32 = 1024;
 
 /// A connection counts as idle after this long without a request. Idle connections are ignored when new
-/// connections are balanced across cores.
+/// connections are balanced across cores, and free their buffers.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_millis(500);
+
+/// While other connections lack memory, a client must send or receive [`PROGRESS_BYTES_MIN`] in this time.
+/// It allows for several TCP retransmissions.
+pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const PROGRESS_BYTES_MIN: u64 = 2 << 10;
+
+/// TCP keepalive starts after this much silence, and repeats at this interval. With Linux's default of nine
+/// probes, an unreachable peer is dropped after five minutes.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);

@@ -95,6 +95,12 @@ impl RequestBody {
         Self { incoming: Some(incoming), connection, headroom: 0 }
     }
 
+    /// Declares that this request may last long and is not a write, so that its connection does not hold
+    /// memory that writes wait for. Returns false if there is no room for it; reject the request then.
+    pub fn admit_refusable(&self) -> bool {
+        self.connection.memory.admit_refusable()
+    }
+
     /// Returns the handle that makes this request cancellable.
     pub fn cancellation(&self) -> Cancellation {
         Cancellation::new(&self.connection)

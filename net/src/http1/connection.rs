@@ -7,23 +7,21 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use futures_lite::{AsyncRead, AsyncReadExt};
+use futures_lite::AsyncWriteExt;
 use hyper::body::{Body as _, Incoming};
 
 use super::hangup::DisconnectDetector;
+use super::memory::ConnectionMemory;
 use super::upload::Upload;
+use crate::budget::Budget;
 use crate::limits::{self, BODY_DRAIN_BYTES_MAX};
-use crate::pool::Pool;
+use crate::socket::Stream;
 use crate::stats::Stats;
-
-/// Buffer size for discarding input while lingering.
-const LINGER_READ_BYTES: usize = 16 << 10;
 
 pub(super) struct ConnectionTable {
     /// Returns the time in milliseconds.
     pub clock: Box<dyn Fn() -> u64>,
-    /// Accounts for the memory of long URLs.
-    pub pool: Pool,
+    pub budget: Budget,
     pub next_id: Cell<u64>,
     pub open_connections: RefCell<HashMap<u64, Rc<Connection>>>,
     pub stats: Cell<Stats>,
@@ -67,6 +65,13 @@ pub(super) struct Connection {
     /// Time of the last write, or the time at which writing became blocked if that is later.
     pub last_write_ms: Cell<u64>,
     pub disconnect_detector: DisconnectDetector,
+    pub memory: ConnectionMemory,
+    pub parking: Cell<Parking>,
+    /// The last read found no input.
+    pub is_read_blocked: Cell<bool>,
+    /// When the client last kept up, and the bytes read and written since then.
+    progress_ms: Cell<u64>,
+    progress_bytes: Cell<u64>,
     pub state: Cell<ConnectionState>,
     pub waker: RefCell<Option<Waker>>,
 }
@@ -78,6 +83,19 @@ pub(super) enum ConnectionState {
     ShuttingDown,
     /// Timed out in the named phase, such as "reading the request body".
     TimedOut(&'static str),
+}
+
+/// A *parked* connection waits for its next request without hyper and its buffers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Parking {
+    Unparked,
+    /// Idle, and asked to park.
+    Due,
+    Parked,
+    /// Parked, and asked to close unless input has arrived.
+    Shed,
+    /// Has input, and waits for memory.
+    Queued,
 }
 
 impl Connection {
@@ -118,6 +136,12 @@ impl Connection {
         self.requests_active.get() == 0 && self.head_since_ms.get().is_none()
     }
 
+    pub(crate) fn can_park(&self) -> bool {
+        self.awaits_request()
+            && self.lingering_since_ms.get().is_none()
+            && self.state.get() == ConnectionState::Serving
+    }
+
     /// Discards the unread part of the body, and returns whether the connection can be reused. If
     /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
     pub(crate) async fn drain_unread_body(&self, expects_continue: bool) -> bool {
@@ -156,14 +180,15 @@ impl Connection {
         reached_end
     }
 
-    /// Discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
-    pub(crate) async fn linger(&self, mut stream: impl AsyncRead + Unpin) {
+    /// Sends any `response`, then discards input until the peer closes or [`limits::LINGER_MAX`] has passed.
+    pub(crate) async fn linger(&self, mut stream: impl Stream, response: Option<&[u8]>) {
         self.lingering_since_ms.set(Some(self.now_ms()));
-        let mut scratch = vec![0; LINGER_READ_BYTES];
         let mut reading = pin!(async {
-            while stream.read(&mut scratch).await.is_ok_and(|count| count > 0) {
-                futures_lite::future::yield_now().await;
+            if let Some(response) = response {
+                let _ = stream.write_all(response).await;
+                let _ = stream.close().await;
             }
+            self.table.budget.discard_input(&mut stream).await;
         });
         poll_fn(|cx| {
             self.register_waker(cx.waker());
@@ -173,6 +198,20 @@ impl Connection {
             }
         })
         .await;
+    }
+
+    /// Returns whether the client is too slow to keep memory that other connections lack. Call it every tick.
+    pub(crate) fn is_too_slow(&self, now_ms: u64) -> bool {
+        let expects_input = self.head_since_ms.get().is_some()
+            || self.draining_since_ms.get().is_some()
+            || self.is_reading_body.get();
+        let awaits_client = self.is_write_blocked.get() || (expects_input && self.is_read_blocked.get());
+        if !awaits_client || self.progress_bytes.get() >= limits::PROGRESS_BYTES_MIN {
+            self.progress_ms.set(now_ms);
+            self.progress_bytes.set(0);
+        }
+        now_ms.saturating_sub(self.progress_ms.get()) > limits::PROGRESS_TIMEOUT.as_millis() as u64
+            && self.memory.is_contended()
     }
 
     /// Returns the phase that has timed out, if any.
@@ -204,7 +243,9 @@ impl Connection {
 
     pub(crate) fn is_idle(&self, now_ms: u64) -> bool {
         let inactive_ms = now_ms.saturating_sub(self.last_read_ms.get());
-        self.requests_active.get() == 0 && inactive_ms >= limits::IDLE_AFTER.as_millis() as u64
+        self.requests_active.get() == 0
+            && self.parking.get() != Parking::Queued
+            && inactive_ms >= limits::IDLE_AFTER.as_millis() as u64
     }
 
     pub(crate) fn record_read(&self, count: usize) {
@@ -213,6 +254,7 @@ impl Connection {
         if count > 0 && self.awaits_request() {
             self.head_since_ms.set(Some(now_ms));
         }
+        self.progress_bytes.update(|bytes| bytes + count as u64);
         self.table.update_stats(|stats| stats.bytes_read += count as u64);
     }
 
@@ -220,6 +262,7 @@ impl Connection {
         self.is_write_blocked.set(false);
         self.disconnect_detector.output_written();
         self.last_write_ms.set(self.now_ms());
+        self.progress_bytes.update(|bytes| bytes + count as u64);
         self.table.update_stats(|stats| stats.bytes_written += count as u64);
     }
 
@@ -254,6 +297,11 @@ impl TableEntry {
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
             disconnect_detector: DisconnectDetector::default(),
+            memory: ConnectionMemory::new(&table.budget),
+            parking: Cell::new(Parking::Unparked),
+            is_read_blocked: Cell::new(false),
+            progress_ms: Cell::new(now_ms),
+            progress_bytes: Cell::new(0),
             state: Cell::new(if table.is_stopping.get() {
                 ConnectionState::ShuttingDown
             } else {
@@ -283,6 +331,7 @@ impl ActiveRequest {
         connection.head_since_ms.set(None);
         connection.was_body_polled.set(false);
         connection.holds_memory.update(|holds| holds && connection.is_write_blocked.get());
+        connection.memory.begin_request();
         Self(Rc::clone(connection))
     }
 

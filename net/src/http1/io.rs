@@ -9,6 +9,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -17,6 +18,7 @@ use std::task::{Context, Poll, ready};
 use super::connection::Connection;
 use super::hangup::{Probe, STATUS_PREFIX, Step};
 use super::request_target::{QueryTail, RequestLine};
+use crate::budget::SCRATCH_BYTES;
 use crate::socket::Stream;
 
 /// Maximum bytes zeroed for one `poll_read` call.
@@ -35,6 +37,12 @@ pub(super) struct HyperIo<S> {
     peeked: Option<u8>,
     /// Number of bytes of the next response that were already sent as probes.
     probe_bytes_sent: usize,
+    /// hyper's last read was for a request head, and found no input.
+    awaits_head: bool,
+    /// Neither hyper nor the stream holds output.
+    is_flushed: bool,
+    /// A read failed because there was no memory for a long head.
+    is_head_refused: bool,
 }
 
 impl<S: Stream> HyperIo<S> {
@@ -53,11 +61,33 @@ impl<S: Stream> HyperIo<S> {
             buffered,
             peeked: None,
             probe_bytes_sent: 0,
+            awaits_head: false,
+            is_flushed: true,
+            is_head_refused: false,
         }
     }
 
     pub(super) fn into_stream(self) -> S {
         self.stream
+    }
+
+    /// Returns whether hyper, which has just been polled, has nothing to do until a request arrives.
+    pub(super) fn is_between_requests(&self) -> bool {
+        self.awaits_head && self.is_flushed
+    }
+
+    /// Returns whether a long head was refused, and a response to it would not interrupt another.
+    pub(super) fn owes_refusal(&self) -> bool {
+        self.is_head_refused && self.is_flushed
+    }
+
+    /// Takes back the input that an instance of hyper has not parsed. Call it only between requests.
+    pub(super) fn unread(&mut self, bytes: &[u8]) {
+        self.buffered = bytes.to_vec().into();
+    }
+
+    pub(super) fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.stream.poll_readable(cx)
     }
 
     /// See [`RequestLine::take_query_tail`].
@@ -147,34 +177,19 @@ impl<S: Stream> HyperIo<S> {
     /// Records a read. Returns replacement bytes for hyper if the request line was rewritten.
     fn on_read(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let connection = self.connection.as_ref()?;
-        let encoded = self.request_line.encode(read, connection.awaits_request(), &connection.table.pool);
+        let encoded = self.request_line.encode(read, connection.awaits_request(), &connection.table.budget);
         connection.record_read(read.len());
         encoded
     }
 
-    /// Moves as many buffered bytes as fit into `memory`, and returns their count.
-    fn read_buffered(&mut self, memory: &mut [MaybeUninit<u8>]) -> usize {
-        let count = memory.len().min(self.buffered.len());
-        for (slot, byte) in memory.iter_mut().zip(self.buffered.drain(..count)) {
-            slot.write(byte);
-        }
-        count
-    }
-}
-
-impl<S: Stream> hyper::rt::Read for HyperIo<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
+    /// Initializes the start of `memory` with input, and returns its length.
+    fn poll_fill(
+        &mut self,
         cx: &mut Context<'_>,
-        mut cursor: hyper::rt::ReadBufCursor<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        // SAFETY: the memory is only written to, never de-initialized.
-        let memory = unsafe { cursor.as_mut() };
+        memory: &mut [MaybeUninit<u8>],
+    ) -> Poll<std::io::Result<usize>> {
         if !self.buffered.is_empty() {
-            let count = self.read_buffered(memory);
-            // SAFETY: `count` bytes were just initialized.
-            unsafe { cursor.advance(count) };
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(self.read_buffered(memory)));
         }
         let immediate = match self.peeked.take_if(|_| !memory.is_empty()) {
             Some(byte) => {
@@ -211,6 +226,46 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
             self.buffered = encoded.into();
             count = self.read_buffered(memory);
         }
+        Poll::Ready(Ok(count))
+    }
+
+    /// Moves as many buffered bytes as fit into `memory`, and returns their count.
+    fn read_buffered(&mut self, memory: &mut [MaybeUninit<u8>]) -> usize {
+        let count = memory.len().min(self.buffered.len());
+        for (slot, byte) in memory.iter_mut().zip(self.buffered.drain(..count)) {
+            slot.write(byte);
+        }
+        count
+    }
+}
+
+impl<S: Stream> hyper::rt::Read for HyperIo<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        mut cursor: hyper::rt::ReadBufCursor<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        // SAFETY: the memory is only written to, never de-initialized.
+        let memory = unsafe { cursor.as_mut() };
+        let length = match &self.connection {
+            Some(connection) => connection.memory.plan_read(memory.len()),
+            None => Some(memory.len()),
+        };
+        let Some(length) = length else {
+            self.is_head_refused = true;
+            return Poll::Ready(Err(std::io::ErrorKind::OutOfMemory.into()));
+        };
+        let this = &mut *self;
+        let polled = this.poll_fill(cx, &mut memory[..length]);
+        if let Some(connection) = &this.connection {
+            let is_head = connection.requests_active.get() == 0;
+            connection.is_read_blocked.set(polled.is_pending());
+            this.awaits_head = is_head && polled.is_pending();
+            if is_head && let Poll::Ready(Ok(count)) = polled {
+                connection.memory.add_head_bytes(count);
+            }
+        }
+        let count = ready!(polled)?;
         // SAFETY: the first `count` bytes are initialized.
         unsafe { cursor.advance(count) };
         Poll::Ready(Ok(()))
@@ -223,6 +278,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
+        self.is_flushed = false;
         let written = match self.skip_output(buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
@@ -236,10 +292,24 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        if self.is_disconnected() {
-            return Poll::Ready(Ok(()));
+        let flushed = match self.is_disconnected() {
+            true => Poll::Ready(Ok(())),
+            false => Pin::new(&mut self.stream).poll_flush(cx),
+        };
+        // hyper flushes the stream only after it has written everything.
+        self.is_flushed = flushed.is_ready();
+        match &self.connection {
+            Some(connection) if self.is_flushed => {
+                connection.is_write_blocked.set(false);
+                connection.memory.set_unsent(0);
+                if connection.requests_active.get() == 0 {
+                    connection.memory.end_response();
+                }
+            }
+            Some(connection) => connection.record_write_blocked(),
+            None => {}
         }
-        Pin::new(&mut self.stream).poll_flush(cx)
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -251,7 +321,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
 }
 
 /// A stream shared between hyper and the disconnect check, which runs between polls of hyper.
-pub(super) struct SharedIo<'a, S>(pub &'a RefCell<HyperIo<S>>);
+pub(super) struct SharedIo<'a, S>(pub &'a RefCell<HyperIo<S>>, pub &'a Connection);
 
 impl<S: Stream> hyper::rt::Read for SharedIo<'_, S> {
     fn poll_read(
@@ -266,6 +336,39 @@ impl<S: Stream> hyper::rt::Read for SharedIo<'_, S> {
 impl<S: Stream> hyper::rt::Write for SharedIo<'_, S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut *self.0.borrow_mut()).poll_write(cx, buffer)
+    }
+
+    /// Makes hyper queue the chunks of a response, instead of copying them to a buffer that never shrinks.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// Joins the slices in the core's shared buffer, because not every stream can send several at once.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<std::io::Result<usize>> {
+        let connection = self.1;
+        let written = match slices {
+            [first, rest @ ..] if rest.is_empty() || first.len() >= SCRATCH_BYTES => {
+                self.poll_write(cx, first)
+            }
+            _ => connection.table.budget.with_scratch(|scratch| {
+                let mut length = 0;
+                for slice in slices {
+                    let count = slice.len().min(scratch.len() - length);
+                    scratch[length..length + count].copy_from_slice(&slice[..count]);
+                    length += count;
+                }
+                self.poll_write(cx, &scratch[..length])
+            }),
+        };
+        // The chunks of a query's response carry their own charge.
+        if written.is_pending() && !connection.holds_memory.get() {
+            connection.memory.set_unsent(slices.iter().map(|slice| slice.len()).sum());
+        }
+        written
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {

@@ -9,6 +9,9 @@
 //! 3. [`ResponseBody`] is empty, buffered or streamed, optionally with gzip.
 //! 4. [`Cancellation`] lets a handler opt in to being dropped when its client disconnects.
 //!
+//! hyper's buffers never shrink, so an idle connection is *parked*: its instance of hyper is dropped, and a
+//! new one starts when the next request arrives and the [`Budget`] has room.
+//!
 //! A request may be rejected before its body is read. If little of the body remains, it is discarded so that
 //! the connection can be reused. Otherwise the response carries `Connection: close`, and the server discards
 //! input for a while before closing, so that the peer can read the response.
@@ -18,46 +21,59 @@ pub mod client;
 mod connection;
 mod hangup;
 mod io;
+mod memory;
 mod request_target;
 mod response;
 mod upload;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use http::header::{CONNECTION, EXPECT, RETRY_AFTER};
+use http::header::{CONNECTION, CONTENT_ENCODING, EXPECT, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 
+use crate::budget::{Budget, Usage};
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
-use connection::{ActiveRequest, ConnectionState, ConnectionTable, TableEntry};
+use connection::{ActiveRequest, Connection, ConnectionState, ConnectionTable, Parking, TableEntry};
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
 pub use request_target::query;
 pub use response::{ResponseBody, response_length};
 
+/// The response to a long request head that there is no memory for.
+const HEAD_REFUSAL: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\r\n\
+    not enough memory for a long URL or long headers; retry later\n";
+
+/// One in this many parked connections is shed at a time, so that the table is not searched for each.
+const SHED_DIVISOR: usize = 16;
+
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]
 pub struct Connections(Rc<ConnectionTable>);
 
 impl Connections {
-    /// Creates an empty set. `clock` returns the time in milliseconds. Memory for long URLs is reserved from
-    /// `pool`.
-    pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
+    /// Creates an empty set. `clock` returns the time in milliseconds.
+    pub fn new(budget: Budget, clock: impl Fn() -> u64 + 'static) -> Self {
         let (next_id, open_connections, stats, is_stopping) = Default::default();
         let clock = Box::new(clock);
-        Self(Rc::new(ConnectionTable { clock, pool, next_id, open_connections, stats, is_stopping }))
+        Self(Rc::new(ConnectionTable { clock, budget, next_id, open_connections, stats, is_stopping }))
+    }
+
+    pub fn budget(&self) -> &Budget {
+        &self.0.budget
     }
 
     pub fn open_count(&self) -> usize {
@@ -65,16 +81,22 @@ impl Connections {
     }
 
     pub fn stats(&self) -> Stats {
-        Stats { connections_open: self.open_count() as u64, ..self.0.stats.get() }
+        Stats {
+            connections_open: self.open_count() as u64,
+            memory_used: self.0.budget.used(),
+            memory_limit: self.0.budget.limit(),
+            ..self.0.stats.get()
+        }
     }
 
-    /// Closes connections that have timed out, and returns the number of idle ones. Call about once per
-    /// second.
+    /// Closes connections that have timed out, parks the idle ones and returns their number. Call about once
+    /// per second.
     pub fn tick(&self) -> usize {
         let now_ms = (self.0.clock)();
         let mut idle = 0;
         for connection in self.0.open_connections.borrow().values() {
-            if let Some(phase) = connection.timed_out_phase(now_ms) {
+            let too_slow = connection.is_too_slow(now_ms).then_some("waiting for a slow client");
+            if let Some(phase) = connection.timed_out_phase(now_ms).or(too_slow) {
                 self.0.update_stats(|stats| stats.connections_timed_out += 1);
                 connection.set_state(ConnectionState::TimedOut(phase));
             }
@@ -82,7 +104,16 @@ impl Connections {
             if connection.disconnect_detector.tick() {
                 connection.wake();
             }
-            idle += usize::from(connection.is_idle(now_ms));
+            if connection.is_idle(now_ms) {
+                idle += 1;
+                if connection.parking.get() == Parking::Unparked {
+                    connection.parking.set(Parking::Due);
+                    connection.wake();
+                }
+            }
+        }
+        if self.0.budget.is_crowded() {
+            self.shed();
         }
         idle
     }
@@ -98,6 +129,19 @@ impl Connections {
                 self.0.update_stats(|stats| stats.connections_timed_out += 1);
                 connection.set_state(ConnectionState::TimedOut("writing the response"));
             }
+        }
+    }
+
+    /// Closes some of the connections that have been idle longest, but none on which a request has arrived.
+    pub fn shed(&self) {
+        let (open, now_ms) = (self.0.open_connections.borrow(), (self.0.clock)());
+        let parked = open.values().filter(|connection| connection.parking.get() == Parking::Parked);
+        let mut idle: Vec<_> = parked.filter(|connection| connection.is_idle(now_ms)).collect();
+        let Some(last) = idle.len().div_ceil(SHED_DIVISOR).checked_sub(1) else { return };
+        idle.select_nth_unstable_by_key(last, |connection| connection.last_read_ms.get());
+        for connection in &idle[..=last] {
+            connection.parking.set(Parking::Shed);
+            connection.wake();
         }
     }
 
@@ -121,70 +165,147 @@ impl Connections {
     {
         let entry = TableEntry::new(&self.0);
         let connection = &entry.connection;
-        let peer = stream.peer();
+        let (peer, extra_bytes) = (stream.peer(), stream.buffer_bytes() + size_of::<F>());
         let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
-        let service = service_fn(|request: Request<Incoming>| {
-            let active = ActiveRequest::new(connection);
-            let version = request.version();
-            let expects_continue = request.headers().contains_key(EXPECT);
-            let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
-            let query_tail = io.borrow_mut().take_query_tail().transpose();
-            let response_future = query_tail.map(|query_tail| {
-                let reservation = query_tail.map(|query_tail| query_tail.attach(&mut request));
-                // Box the future, because it is kilobytes in size and hyper moves it several times.
-                (Box::pin(handler(peer, request)), reservation)
-            });
-            async move {
-                // The client of a cancelled request has disconnected. This empty response only lets hyper
-                // continue with the next request.
-                let cancelled = poll_fn(|_| match active.is_cancelled() {
-                    true => Poll::Ready(Response::new(ResponseBody::empty())),
-                    false => Poll::Pending,
-                });
-                let mut response = match response_future {
-                    Ok((response, _reservation)) => futures_lite::future::or(response, cancelled).await,
-                    Err(error) => reject_url(&error),
-                };
-                if !connection.drain_unread_body(expects_continue).await {
-                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                }
-                Ok::<_, Infallible>(response.map(|response| response.start(active, version)))
+        let mut should_park = !self.0.budget.is_ample();
+        let result = loop {
+            if should_park && !park(connection, &io).await? {
+                self.0.update_stats(|stats| stats.connections_shed += 1);
+                return Ok(());
             }
-        });
-        let mut serving = Builder::new()
-            .max_buf_size(limits::READ_BUFFER_BYTES_MAX)
-            .max_headers(limits::HEADERS_MAX)
-            .header_read_timeout(None)
-            .half_close(true)
-            .title_case_headers(true)
-            // `pipeline_flush` stays off because it delays responses while input is unread, including the
-            // error response about that input.
-            .serve_connection(io::SharedIo(&io), service);
-        let mut is_shutting_down = false;
-        let result = poll_fn(|cx| {
-            connection.register_waker(cx.waker());
-            match connection.state.get() {
-                ConnectionState::TimedOut(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
-                ConnectionState::ShuttingDown if !is_shutting_down => {
-                    is_shutting_down = true;
-                    Pin::new(&mut serving).graceful_shutdown();
-                }
-                _ => {}
+            connection.parking.set(Parking::Unparked);
+            connection.memory.allocate(extra_bytes);
+            // Boxed, so that a parked connection does not hold hyper's state.
+            match Box::pin(serve_requests(connection, &io, peer, &handler)).await {
+                ControlFlow::Break(result) => break result,
+                ControlFlow::Continue(()) => should_park = connection.awaits_request(),
             }
-            let polled = Pin::new(&mut serving).poll(cx).map_err(Error::from);
-            if polled.is_pending() {
-                io.borrow_mut().poll_disconnect(connection, cx);
-            }
-            polled
-        })
-        .await;
-        drop(serving);
+        };
+        let refusal = io.borrow().owes_refusal().then_some(HEAD_REFUSAL);
         // Malformed HTTP also gets an error response, which the peer must be able to read.
-        if connection.lingering_since_ms.get().is_some() || matches!(result, Err(Error::Protocol(_))) {
-            connection.linger(io.into_inner().into_stream()).await;
+        let is_rejected = refusal.is_some() || matches!(result, Err(Error::Protocol(_)));
+        if is_rejected || connection.lingering_since_ms.get().is_some() {
+            connection.memory.release();
+            let stream = io.into_inner().into_stream();
+            connection.linger(stream, refusal).await;
         }
         result
     }
+}
+
+/// Waits for input and for the memory to read it, or for shutdown. Returns false if the connection was shed.
+async fn park<S: Stream>(connection: &Connection, io: &RefCell<io::HyperIo<S>>) -> Result<bool> {
+    connection.memory.release();
+    connection.parking.set(Parking::Parked);
+    let resumes = poll_fn(|cx| {
+        connection.register_waker(cx.waker());
+        match connection.state.get() {
+            ConnectionState::TimedOut(phase) => Poll::Ready(Err(Error::Timeout(phase))),
+            ConnectionState::ShuttingDown => Poll::Ready(Ok(true)),
+            _ if io.borrow_mut().poll_readable(cx).is_ready() => Poll::Ready(Ok(true)),
+            _ if connection.parking.get() == Parking::Shed => Poll::Ready(Ok(false)),
+            _ => Poll::Pending,
+        }
+    })
+    .await?;
+    if resumes {
+        connection.parking.set(Parking::Queued);
+        connection.table.budget.acquire(Usage::Request, 0).await;
+    }
+    Ok(resumes)
+}
+
+/// Runs one instance of hyper until the connection ends (`Break`) or should free its buffers (`Continue`).
+async fn serve_requests<S, H, F>(
+    connection: &Rc<Connection>,
+    io: &RefCell<io::HyperIo<S>>,
+    peer: Peer,
+    handler: &H,
+) -> ControlFlow<Result<()>>
+where
+    S: Stream,
+    H: Fn(Peer, Request<RequestBody>) -> F,
+    F: Future<Output = Response<ResponseBody>>,
+{
+    let (budget, has_served) = (&connection.table.budget, Cell::new(false));
+    let service = service_fn(|request: Request<Incoming>| {
+        let active = ActiveRequest::new(connection);
+        has_served.set(true);
+        let version = request.version();
+        let expects_continue = request.headers().contains_key(EXPECT);
+        let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
+        let query_tail = io.borrow_mut().take_query_tail().transpose();
+        let response_future = query_tail.map(|query_tail| {
+            let charge = query_tail.map(|query_tail| query_tail.attach(&mut request));
+            // Box the future, because it is kilobytes in size and hyper moves it several times.
+            (Box::pin(handler(peer, request)), charge)
+        });
+        async move {
+            // The client of a cancelled request has disconnected. This empty response only lets hyper
+            // continue with the next request.
+            let cancelled = poll_fn(|_| match active.is_cancelled() {
+                true => Poll::Ready(Response::new(ResponseBody::empty())),
+                false => Poll::Pending,
+            });
+            let mut response = match response_future {
+                Ok((response, _charge)) => futures_lite::future::or(response, cancelled).await,
+                Err(error) => reject_url(&error),
+            };
+            if response_length(response.body()).is_none() && response.headers().contains_key(CONTENT_ENCODING)
+            {
+                connection.memory.begin_compressing();
+            }
+            // If no connection is idle long enough to be shed, the busy ones have to make room.
+            if !connection.drain_unread_body(expects_continue).await || !budget.has_room(Usage::HttpSocket) {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response.map(|response| response.start(active, version)))
+        }
+    });
+    let mut serving = Builder::new()
+        .max_buf_size(limits::READ_BUFFER_BYTES_MAX)
+        .max_headers(limits::HEADERS_MAX)
+        .header_read_timeout(None)
+        .half_close(true)
+        .title_case_headers(true)
+        // `pipeline_flush` stays off because it delays responses while input is unread, including the
+        // error response about that input.
+        .serve_connection(io::SharedIo(io, connection), service);
+    let mut is_shutting_down = false;
+    poll_fn(|cx| {
+        connection.register_waker(cx.waker());
+        match connection.state.get() {
+            ConnectionState::TimedOut(phase) => {
+                return Poll::Ready(ControlFlow::Break(Err(Error::Timeout(phase))));
+            }
+            ConnectionState::ShuttingDown if !is_shutting_down => {
+                is_shutting_down = true;
+                Pin::new(&mut serving).graceful_shutdown();
+            }
+            _ => {}
+        }
+        if let Poll::Ready(result) = Pin::new(&mut serving).poll(cx) {
+            return Poll::Ready(ControlFlow::Break(result.map_err(Error::from)));
+        }
+        let is_due = connection.parking.replace(Parking::Unparked) == Parking::Due;
+        if (is_due || (has_served.get() && !budget.is_ample()))
+            && connection.can_park()
+            && io.borrow().is_between_requests()
+        {
+            return Poll::Ready(ControlFlow::Continue(()));
+        }
+        io.borrow_mut().poll_disconnect(connection, cx);
+        Poll::Pending
+    })
+    .await?;
+    // The start of a pipelined request may have arrived with the previous one.
+    let unparsed = serving.into_parts().read_buf;
+    let unparsed = unparsed.trim_ascii_start();
+    io.borrow_mut().unread(unparsed);
+    if !unparsed.is_empty() {
+        connection.head_since_ms.set(Some(connection.now_ms()));
+    }
+    ControlFlow::Continue(())
 }
 
 /// Returns the error response for a URL that is too long or does not fit in the memory pool.

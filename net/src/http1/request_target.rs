@@ -9,9 +9,9 @@
 use http::Request;
 use http::request::Parts;
 
+use crate::budget::{Budget, Charge, Usage};
 use crate::error::{Error, Result};
 use crate::limits::{QUERY_OVERFLOW_BYTES_MAX, REQUEST_LINE_BYTES_MAX};
-use crate::pool::{Pool, Reservation};
 
 /// Returns a request's complete query string. Its `Uri` may hold only a prefix.
 pub fn query(parts: &Parts) -> &str {
@@ -29,29 +29,33 @@ pub(super) struct QueryTail {
     encoded: Vec<u8>,
     /// Length in bytes before percent-encoding.
     unencoded_len: usize,
-    reservation: Reservation,
+    charge: Charge,
 }
 
 impl QueryTail {
     /// Number of copies of the query string in memory at once: `encoded` and the handler's decoded copy.
-    const COPIES: u64 = 2;
+    const COPIES: usize = 2;
 
     fn push(&mut self, bytes: &[u8]) -> Result<()> {
         self.unencoded_len += bytes.len();
         if self.unencoded_len > QUERY_OVERFLOW_BYTES_MAX {
             return Err(Error::TooLarge { bytes_max: QUERY_OVERFLOW_BYTES_MAX as u64 });
         }
-        let before = self.encoded.len();
+        if self.charge.is_contended() {
+            let (requested, limit) = (self.unencoded_len as u64, self.charge.budget().limit());
+            return Err(Error::PoolFull { requested, limit });
+        }
         bytes.iter().for_each(|byte| put_encoded(&mut self.encoded, *byte));
-        self.reservation.grow(Self::COPIES * (self.encoded.len() - before) as u64)
+        self.charge.set(Self::COPIES * self.encoded.len());
+        Ok(())
     }
 
-    /// Completes the request's query string. Keep the returned reservation until the request has ended.
-    pub(crate) fn attach<B>(self, request: &mut Request<B>) -> Reservation {
+    /// Completes the request's query string. Keep the returned charge until the request has ended.
+    pub(crate) fn attach<B>(self, request: &mut Request<B>) -> Charge {
         let start = request.uri().query().unwrap_or_default();
         let query = [start, &String::from_utf8_lossy(&self.encoded)].concat();
         request.extensions_mut().insert(LongQuery(query));
-        self.reservation
+        self.charge
     }
 }
 
@@ -78,8 +82,8 @@ enum Part {
 impl RequestLine {
     /// Scans the next input bytes, which may start a request if `may_begin` is set. Returns replacement bytes
     /// (possibly empty) for hyper, or `None` to pass the input unchanged. Memory for a [`QueryTail`] is
-    /// reserved from `pool`.
-    pub(crate) fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
+    /// charged to `budget`.
+    pub(crate) fn encode(&mut self, bytes: &[u8], may_begin: bool, budget: &Budget) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {
                 return None;
@@ -94,7 +98,7 @@ impl RequestLine {
         while let Some(part) = self.part {
             if part == Part::Query && self.bytes_passed + encoded.len() >= REQUEST_LINE_BYTES_MAX {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                self.push_query_tail(&rest[..end], pool);
+                self.push_query_tail(&rest[..end], budget);
                 rest = &rest[end..];
             }
             let Some((&byte, after)) = rest.split_first() else { break };
@@ -119,8 +123,14 @@ impl RequestLine {
         self.query_tail.take()
     }
 
-    fn push_query_tail(&mut self, bytes: &[u8], pool: &Pool) {
-        let new = || Ok(QueryTail { encoded: Vec::new(), unencoded_len: 0, reservation: pool.empty() });
+    fn push_query_tail(&mut self, bytes: &[u8], budget: &Budget) {
+        let new = || {
+            Ok(QueryTail {
+                encoded: Vec::new(),
+                unencoded_len: 0,
+                charge: budget.charge(Usage::Refusable, 0),
+            })
+        };
         if let Ok(query_tail) = self.query_tail.get_or_insert_with(new)
             && let Err(error) = query_tail.push(bytes)
         {
@@ -159,7 +169,7 @@ mod tests {
         let mut line = RequestLine::default();
         let mut actual = Vec::new();
         for (at, read) in reads.iter().enumerate() {
-            let encoded = line.encode(read.as_bytes(), at == 0, &Pool::new(0));
+            let encoded = line.encode(read.as_bytes(), at == 0, &Budget::unlimited());
             actual.extend(encoded.unwrap_or_else(|| read.as_bytes().to_vec()));
         }
         assert_eq!(String::from_utf8(actual).unwrap(), expected);

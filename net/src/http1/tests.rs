@@ -9,6 +9,7 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response, StatusCode};
 
 use super::*;
+use crate::pool::Pool;
 use crate::socket::sim::{Faults, pair};
 
 /// Responds with the body's length and first bytes, or with the error.
@@ -37,7 +38,7 @@ async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Resp
 fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String {
     block_on(async {
         let (mut client, server) = pair(seed, Faults { chunk_bytes_max: 4096, ..Faults::default() });
-        let connections = Connections::new(Pool::new(0), || 0);
+        let connections = Connections::new(Budget::unlimited(), || 0);
         let pool = Pool::new(pool_bytes);
         let serve = connections.serve(server, |_, request| echo(pool.clone(), bytes_max, request));
         let mut received = Vec::new();
@@ -150,7 +151,7 @@ fn short_rejected_body_keeps_the_connection_open() {
     for seed in 0..20 {
         block_on(async {
             let (mut client, server) = pair(seed, Faults::default());
-            let connections = Connections::new(Pool::new(0), || 0);
+            let connections = Connections::new(Budget::unlimited(), || 0);
             let client_task = async {
                 let lengths = [5, limits::BODY_DRAIN_BYTES_MAX as usize];
                 for length in lengths {
@@ -178,7 +179,7 @@ fn long_rejected_body_closes_after_the_response() {
     ] {
         block_on(async {
             let (mut client, server) = pair(3, Faults::default());
-            let connections = Connections::new(Pool::new(0), || 0);
+            let connections = Connections::new(Budget::unlimited(), || 0);
             let client_task = async {
                 client.write_all(format!("POST / HTTP/1.1\r\nHost: x\r\n{head}").as_bytes()).await.unwrap();
                 // The server consumes the whole body even though the client is not reading yet.
@@ -203,7 +204,7 @@ fn client_stalled_in_a_rejected_body_gets_the_response() {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(Pool::new(0), move || clock.get());
+        let connections = Connections::new(Budget::unlimited(), move || clock.get());
         let client_task = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n")
@@ -227,7 +228,7 @@ fn endless_rejected_body_is_cut_off_after_lingering() {
         let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(Pool::new(0), move || clock.get());
+        let connections = Connections::new(Budget::unlimited(), move || clock.get());
         let client_task = async {
             client
                 .write_all(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999999\r\n\r\nx")
@@ -254,7 +255,7 @@ fn url_may_contain_unescaped_characters() {
     for seed in 0..20 {
         block_on(async {
             let (mut client, server) = pair(seed, Faults { chunk_bytes_max: 9, ..Faults::default() });
-            let connections = Connections::new(Pool::new(0), || 0);
+            let connections = Connections::new(Budget::unlimited(), || 0);
             let serve = connections.serve(server, |_, request| async move {
                 Response::new(ResponseBody::full(request.uri().query().unwrap_or_default().to_owned()))
             });
@@ -283,23 +284,22 @@ fn long_query_string_arrives_intact_and_is_accounted() {
     let query_bytes_max = limits::REQUEST_LINE_BYTES_MAX - "GET /?".len();
     let too_long = query_bytes_max + limits::QUERY_OVERFLOW_BYTES_MAX + 1;
     for (sent, pool_bytes, status) in [
-        ("a".repeat(query_bytes_max - 1), 0, 200),
-        ("a".repeat(query_bytes_max), 0, 200),
+        ("a".repeat(query_bytes_max - 1), 1 << 20, 200),
+        ("a".repeat(query_bytes_max), 1 << 20, 200),
         ("a".repeat(query_bytes_max + 1), 8 << 20, 200),
         ("é".repeat(50_000), 8 << 20, 200),
         ("a".repeat(too_long - 1), 8 << 20, 200),
         ("a".repeat(too_long), 8 << 20, 414),
-        ("a".repeat(200_000), 100_000, 414),
-        ("a".repeat(200_000), 0, 414),
+        ("a".repeat(200_000), 100_000, 503),
     ] {
         block_on(async {
             let (mut client, server) = pair(1, Faults::default());
-            let pool = Pool::new(pool_bytes);
+            let pool = Budget::new(pool_bytes, 8);
             let connections = Connections::new(pool.clone(), || 0);
             let (pool, expected) = (&pool, &sent.replace('é', "%C3%A9"));
             let serve = connections.serve(server, |_, request| async move {
                 assert!(query(&request.into_parts().0) == expected);
-                assert_eq!(pool.used() > 0, expected.len() > query_bytes_max);
+                assert!(pool.used() > expected.len() as u64);
                 Response::new(ResponseBody::empty())
             });
             let mut response = String::new();
@@ -311,7 +311,7 @@ fn long_query_string_arrives_intact_and_is_accounted() {
                 client.close().await.unwrap();
                 client.read_to_string(&mut response).await.unwrap();
             };
-            zip(serve, client_task).await.0.unwrap();
+            assert_eq!(zip(serve, client_task).await.0.is_ok(), status != 503);
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{} bytes: {response}", sent.len());
             assert_eq!(pool.used(), 0);
         });
@@ -345,7 +345,7 @@ fn inactive_connection_times_out_in_each_phase() {
             let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
             let now_ms = Rc::new(Cell::new(0));
             let clock = Rc::clone(&now_ms);
-            let connections = Connections::new(Pool::new(0), move || clock.get());
+            let connections = Connections::new(Budget::unlimited(), move || clock.get());
             let pool = Pool::new(1 << 20);
             let serve = connections.serve(server, |_, request| echo(pool.clone(), 1 << 20, request));
             let ticks = async {
@@ -374,7 +374,7 @@ fn idle_time_counts_from_accept_not_from_the_last_tick() {
         let (_client, server) = pair(1, Faults::default());
         let now_ms = Rc::new(Cell::new(0));
         let clock = Rc::clone(&now_ms);
-        let connections = Connections::new(Pool::new(0), move || clock.get());
+        let connections = Connections::new(Budget::unlimited(), move || clock.get());
         connections.tick();
         now_ms.set(60_000);
         let pool = Rc::new(Pool::new(1));
@@ -395,7 +395,7 @@ fn idle_time_counts_from_accept_not_from_the_last_tick() {
 fn shutdown_closes_an_idle_connection() {
     block_on(async {
         let (_client, server) = pair(1, Faults::default());
-        let connections = Connections::new(Pool::new(0), || 0);
+        let connections = Connections::new(Budget::unlimited(), || 0);
         let pool = Rc::new(Pool::new(1));
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
         let (served, ()) = zip(serve, async {

@@ -22,6 +22,9 @@ const IDLE_PING_AFTER_MS: u64 = 60_000;
 /// closing leaves the outcome of in-flight calls unknown.
 const PING_TIMEOUT_MS: u64 = 10_000;
 
+/// Buffers are freed after this long without input, so that a connection in use keeps them.
+const TRIM_AFTER_MS: u64 = 5_000;
+
 /// Frame buffers and keepalive state of one connection.
 #[derive(Debug, Default)]
 pub struct FramedConnection {
@@ -66,6 +69,15 @@ impl FramedConnection {
             self.input.resize(if is_first { INPUT_BYTES_MIN } else { INPUT_BYTES_MAX }, 0);
         }
         &mut self.input[self.unread.end..]
+    }
+
+    /// Frees the buffers of an idle connection. Returns the size of the buffers that remain.
+    pub(crate) fn trim(&mut self, now_ms: u64) -> usize {
+        let is_idle = now_ms.saturating_sub(self.last_received_ms) >= TRIM_AFTER_MS;
+        if is_idle && self.unread.is_empty() && self.output.is_empty() {
+            (self.input, self.unread, self.payload, self.output) = Default::default();
+        }
+        self.input.capacity() + self.output.capacity()
     }
 
     /// Records that `count` bytes were read into the read buffer.

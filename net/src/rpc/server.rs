@@ -187,6 +187,11 @@ impl Server {
         self.0.tick(false);
     }
 
+    /// Frees the buffers if the connection is idle. Returns the size of the buffers that remain.
+    pub fn trim(&self) -> usize {
+        self.0.with(|side| side.mux.wire.trim(self.0.now_ms()))
+    }
+
     /// Asks the client to start no new calls. The client closes the connection once it has all its responses.
     pub fn begin_shutdown(&self) {
         self.0.update(|side| side.mux.wire.go_away(CloseReason::GoingAway));

@@ -17,11 +17,13 @@ use super::{Peer, Stream};
 pub struct DrainingStream<S> {
     stream: S,
     has_failed: bool,
+    /// The result of the read in `poll_readable`: a byte, or `None` at the end of the stream.
+    peeked: Option<io::Result<Option<u8>>>,
 }
 
 impl<S: Stream> DrainingStream<S> {
     pub fn new(stream: S) -> Self {
-        Self { stream, has_failed: false }
+        Self { stream, has_failed: false, peeked: None }
     }
 
     /// Runs a write, flush or close. If it fails, or an earlier one did, reports success with the value of
@@ -47,7 +49,16 @@ impl<S: Stream> Stream for DrainingStream<S> {
     }
 
     fn read_now(&mut self, memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
-        self.stream.read_now(memory)
+        if self.peeked.is_some() { None } else { self.stream.read_now(memory) }
+    }
+
+    fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.peeked.is_none() {
+            let mut byte = [0];
+            let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut byte));
+            self.peeked = Some(read.map(|count| (count > 0).then_some(byte[0])));
+        }
+        Poll::Ready(())
     }
 
     fn limit_unsent_bytes(&self) {
@@ -65,7 +76,20 @@ impl<S: Stream> AsyncRead for DrainingStream<S> {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let Some(peeked) = self.peeked.take_if(|_| !buffer.is_empty()) else {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        };
+        let Some(byte) = peeked? else { return Poll::Ready(Ok(0)) };
+        buffer[0] = byte;
+        // Also return what arrived with the byte, because the first read may select the protocol.
+        if buffer.len() > 1 {
+            match Pin::new(&mut self.stream).poll_read(cx, &mut buffer[1..]) {
+                Poll::Ready(Ok(count)) => return Poll::Ready(Ok(1 + count)),
+                Poll::Ready(Err(error)) => self.peeked = Some(Err(error)),
+                Poll::Pending => {}
+            }
+        }
+        Poll::Ready(Ok(1))
     }
 }
 

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use futures_lite::{AsyncRead, AsyncWrite};
@@ -32,6 +33,16 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
         None
     }
 
+    /// Waits for input, its end or an error, without needing a buffer. The next read may still have to wait.
+    fn poll_readable(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
+
+    /// Returns the memory that the stream's own buffers need while it is in use.
+    fn buffer_bytes(&self) -> usize {
+        0
+    }
+
     /// Limits unsent data in the kernel, so that urgent messages do not queue behind bulk data.
     fn limit_unsent_bytes(&self) {}
 
@@ -52,6 +63,14 @@ impl Stream for BoxStream {
 
     fn read_now(&mut self, memory: &mut [MaybeUninit<u8>]) -> Option<io::Result<usize>> {
         (**self).read_now(memory)
+    }
+
+    fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        (**self).poll_readable(cx)
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        (**self).buffer_bytes()
     }
 
     fn limit_unsent_bytes(&self) {

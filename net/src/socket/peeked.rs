@@ -39,6 +39,14 @@ impl Stream for PeekedStream {
         self.stream.peer()
     }
 
+    fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.peeked().is_empty() { self.stream.poll_readable(cx) } else { Poll::Ready(()) }
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        self.stream.buffer_bytes()
+    }
+
     fn is_broken(&self) -> bool {
         self.stream.is_broken()
     }
@@ -57,6 +65,9 @@ impl AsyncRead for PeekedStream {
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
         self.offset += count;
+        if self.peeked().is_empty() {
+            (self.prefix, self.offset) = (Vec::new(), 0);
+        }
         Poll::Ready(Ok(count))
     }
 }

@@ -20,6 +20,9 @@ const PLAIN_HTTP: &[u8] =
 /// Bytes peeked before the handshake, enough for most plain HTTP requests.
 const PEEK_BYTES: usize = 4 << 10;
 
+/// The maximum size of a TLS record.
+const RECORD_BYTES: usize = 16 << 10;
+
 /// A TLS stream.
 pub struct Tls(TlsStream<BoxStream>);
 
@@ -56,6 +59,16 @@ impl Tls {
 impl Stream for Tls {
     fn peer(&self) -> Peer {
         self.0.get_ref().0.peer()
+    }
+
+    fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let (stream, session) = self.0.get_mut();
+        if session.wants_read() { stream.poll_readable(cx) } else { Poll::Ready(()) }
+    }
+
+    /// A record and its plaintext.
+    fn buffer_bytes(&self) -> usize {
+        2 * RECORD_BYTES
     }
 
     fn is_broken(&self) -> bool {

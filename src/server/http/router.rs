@@ -223,7 +223,9 @@ impl Http {
         if let Some(log) = self.access_log.as_ref().filter(|_| !skip_log) {
             log.write(&self.config.http, &head, &reply, runtime.wall_ns(), elapsed_ns);
         }
-        if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply) {
+        if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply)
+            && self.connections.budget().has_room_for_encoder()
+        {
             let (mut parts, response_body) = reply.into_parts();
             parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             parts.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
@@ -233,6 +235,12 @@ impl Http {
     }
 
     async fn handle(self: &Rc<Self>, route: Route, head: &Head, body: RequestBody) -> HttpResult {
+        let is_probe = matches!(route, Route::Ping | Route::Health | Route::Ready);
+        if !head.is_write() && !body.admit_refusable() && !is_probe {
+            return Err(ApiError::overload(
+                "too many concurrent requests for the memory budget; retry later",
+            ));
+        }
         // A GET request changes nothing, so it can be canceled when the client disconnects. `/query` decides
         // this itself, because its statements may make changes.
         if head.parts.method == Method::GET && route != Route::Query {

@@ -1,8 +1,8 @@
 //! Collects the points that a listener receives and writes them in batches.
 //!
 //! A background task writes a batch when it is full (`batch-size`) or `batch-timeout` expires. At most
-//! `batch-pending` batches are queued. When the queue is full, adding a point waits, which applies
-//! backpressure to TCP senders.
+//! `batch-pending` batches are queued, within the core's connection budget. When the queue is full, adding a
+//! point waits, which applies backpressure to TCP senders.
 //!
 //! Senders receive no errors, so failures are counted, and rejected points are recorded with their sender in
 //! [`crate::write::rejects`].
@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_line_protocol::{Points, Precision};
+use tidemark_net::budget::{Budget, Charge, Usage};
 use tidemark_net::socket::Peer;
 use tidemark_runtime::{Priority, Runtime};
 
@@ -75,7 +76,8 @@ struct Batch {
 pub(crate) struct Batcher {
     pub settings: Settings,
     open_batch: RefCell<Batch>,
-    queue: flume::Sender<Batch>,
+    pub budget: Budget,
+    queue: flume::Sender<(Batch, Charge)>,
     /// The number of flushed batches whose write has not finished.
     unwritten: Rc<Cell<usize>>,
     rejects: RejectCollector,
@@ -87,15 +89,17 @@ impl Batcher {
     pub(crate) fn start<B: Backend + 'static>(
         settings: Settings,
         writer: Rc<Writer<B>>,
+        budget: &Budget,
         runtime: &Runtime,
     ) -> Rc<Self> {
-        let (queue, receiver) = flume::bounded::<Batch>(settings.batch_pending.max(1));
+        let (queue, receiver) = flume::bounded::<(Batch, Charge)>(settings.batch_pending.max(1));
         let counters = Rc::<BatchCounters>::default();
         let (current, rejects) = (RefCell::default(), writer.rejects.clone());
         let unwritten = Rc::<Cell<usize>>::default();
         let batcher = Rc::new(Self {
             settings,
             open_batch: current,
+            budget: budget.clone(),
             queue,
             unwritten: Rc::clone(&unwritten),
             rejects,
@@ -104,7 +108,7 @@ impl Batcher {
         let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batcher));
         let settings = batcher.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
-            while let Ok(batch) = receiver.recv_async().await {
+            while let Ok((batch, _charge)) = receiver.recv_async().await {
                 write(&settings, &writer, &task_runtime, &counters, batch).await;
                 unwritten.set(unwritten.get() - 1);
             }
@@ -120,17 +124,28 @@ impl Batcher {
         batcher
     }
 
-    /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
-    pub(crate) async fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
-        let is_full = {
-            let Batch { points, senders } = &mut *self.open_batch.borrow_mut();
-            senders.record(points.len(), from);
-            append(points);
-            points.len() >= self.settings.batch_size || points.bytes() >= BATCH_BYTES_MAX
-        };
-        if is_full {
-            self.flush().await;
+    /// Calls `append` to add points with nanosecond timestamps. Call [`Self::make_room`] before parsing them,
+    /// so that a sender that has to wait holds only its input, and again after the last one.
+    pub(crate) fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
+        let Batch { points, senders } = &mut *self.open_batch.borrow_mut();
+        senders.record(points.len(), from);
+        append(points);
+    }
+
+    /// Queues the current batch if it is full. Waits while the queue is full.
+    pub(crate) async fn make_room(&self) {
+        while self.is_full() {
+            let charge = self.budget.acquire(Usage::Batch, 0).await;
+            if self.is_full() {
+                // Boxed, so that the tasks of idle connections have no space for a batch.
+                Box::pin(self.enqueue(charge)).await;
+            }
         }
+    }
+
+    fn is_full(&self) -> bool {
+        let points = &self.open_batch.borrow().points;
+        points.len() >= self.settings.batch_size.max(1) || points.bytes() >= BATCH_BYTES_MAX
     }
 
     /// Records lines that failed to parse, verbatim. Timestamps in the lines are in seconds; `now` is in
@@ -142,10 +157,16 @@ impl Batcher {
 
     /// Queues the current batch for writing, unless it is empty. Canceling this loses the batch.
     pub(crate) async fn flush(&self) {
+        self.enqueue(self.budget.acquire(Usage::Batch, 0).await).await;
+    }
+
+    async fn enqueue(&self, charge: Charge) {
         let current = self.open_batch.take();
         if !current.points.is_empty() {
             self.unwritten.set(self.unwritten.get() + 1);
-            let _ = self.queue.send_async(current).await;
+            // The size of the points excludes spare capacity and hash tables.
+            charge.set(size_of::<Batch>() + 2 * current.points.bytes());
+            let _ = self.queue.send_async((current, charge)).await;
         }
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_lite::AsyncReadExt;
 use tidemark_line_protocol::BYTE_ORDER_MARK;
 use tidemark_meta::{ClusterMeta, Privilege};
+use tidemark_net::budget::{Budget, Usage};
 use tidemark_net::socket::BoxStream;
 use tidemark_runtime::{LocalFuture, Runtime};
 
@@ -30,8 +31,10 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn login(
     stream: &mut BoxStream,
     authenticate: &Authenticator,
+    budget: &Budget,
     runtime: &Runtime,
 ) -> io::Result<(String, Vec<u8>)> {
+    let _charge = budget.charge(Usage::Buffer, LINE_BYTES_MAX);
     let received = runtime.timeout(LOGIN_TIMEOUT, read_first_line(stream)).await;
     let (line, rest) = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
     let result = match parse_credentials(&line) {
@@ -42,7 +45,7 @@ pub(crate) async fn login(
         Ok(user) => return Ok((user, rest)),
         Err(error) => error,
     };
-    closing_error::send_and_close(stream, &format!("{error}\n"), runtime).await?;
+    closing_error::send_and_close(stream, &format!("{error}\n"), budget, runtime).await?;
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
@@ -120,7 +123,7 @@ mod tests {
                 });
                 client.write_all(input.as_bytes()).await.expect("failed to send to the server");
                 let mut server: BoxStream = Box::new(server);
-                login(&mut server, &authenticate, &runtime).await
+                login(&mut server, &authenticate, &Budget::unlimited(), &runtime).await
             });
             assert_eq!(actual.map_err(|_| ()), expected, "{input:?}");
         }

@@ -6,6 +6,7 @@ pub(crate) mod collectd;
 pub(crate) mod graphite;
 pub(crate) mod login;
 pub(crate) mod opentsdb;
+pub(crate) mod reader;
 pub(crate) mod shutdown;
 pub(crate) mod tcp;
 pub(crate) mod udp;

@@ -8,9 +8,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::AsyncReadExt;
 use futures_lite::future::or;
-use tidemark_net::socket::BoxStream;
 use tidemark_runtime::Runtime;
 
 use super::batch::Batcher;
@@ -103,11 +101,10 @@ impl ShutdownGuard<'_> {
         or(async { Some(input.await) }, stopped).await
     }
 
-    /// Reads from a stream. Reports shutdown as an error instead of the end of the stream, so that the caller
-    /// does not write a truncated last line.
-    pub async fn read(&mut self, stream: &mut BoxStream, into: &mut [u8]) -> io::Result<usize> {
+    /// Like [`Self::run_until_shutdown`], but reports shutdown as an error.
+    pub async fn run_io<T>(&mut self, input: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let stopped = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server is shutting down"));
-        self.run_until_shutdown(stream.read(into)).await.unwrap_or_else(stopped)
+        self.run_until_shutdown(input).await.unwrap_or_else(stopped)
     }
 }
 

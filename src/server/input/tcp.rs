@@ -17,9 +17,11 @@ use std::time::Duration;
 
 use futures_lite::AsyncWriteExt;
 use tidemark_line_protocol::{Precision, find_complete_line_end};
+use tidemark_net::budget::{Budget, Usage};
 use tidemark_net::socket::{BoxStream, Stream};
 use tidemark_runtime::Runtime;
 
+use super::reader::{Input, LineReader};
 use super::shutdown::Shutdown;
 use super::{closing_error, login};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
@@ -28,12 +30,12 @@ use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writ
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// A batch is written once it reaches this size, regardless of its line count.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The size of one socket read.
-const READ_BYTES: usize = 128 << 10;
 /// The retry delay while the node is overloaded.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The maximum size of the error text sent back for one batch.
 const ERROR_BYTES_MAX: usize = 64 << 10;
+/// The same limit while memory is short.
+const SHORT_ERROR_BYTES_MAX: usize = 2 << 10;
 
 /// The settings of one `[[tcp]]` section.
 #[derive(Debug, Clone)]
@@ -50,6 +52,7 @@ pub(crate) struct Settings {
 
 /// The per-core state of a TCP listener.
 pub(crate) struct TcpInput<B> {
+    pub budget: Budget,
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -138,59 +141,67 @@ impl<B: Backend> TcpInput<B> {
         let mut stats = ConnectionStats::default();
         let mut buffer = LineBuffer::default();
         if let Some(authenticate) = &self.authenticator {
-            (buffer.user, buffer.bytes) = login::login(&mut stream, authenticate, &self.runtime).await?;
+            let login = Box::pin(login::login(&mut stream, authenticate, &self.budget, &self.runtime));
+            (buffer.user, buffer.bytes) = login.await?;
         }
-        let mut guard = self.shutdown.guard();
+        let mut reader = LineReader::new(stream, LINE_BYTES_MAX, &self.budget, &self.shutdown, &self.runtime);
         let mut unacked_lines = 0;
-        let mut chunk = vec![0; READ_BYTES];
         let mut batch_start_ms = self.runtime.monotonic_ms();
         loop {
             match buffer.next_action(self.settings.batch_size.max(1)) {
                 Action::Read => {
                     let wait = self.time_until_flush(&buffer, batch_start_ms);
+                    let (bytes, complete_len) = (&mut buffer.bytes, buffer.complete_len);
                     let read = match wait {
-                        Some(wait) => self.runtime.timeout(wait, guard.read(&mut stream, &mut chunk)).await,
-                        None => Some(guard.read(&mut stream, &mut chunk).await),
+                        Some(wait) => {
+                            Box::pin(self.runtime.timeout(wait, reader.read(bytes, complete_len))).await
+                        }
+                        None => Some(reader.read(bytes, complete_len).await),
                     };
                     match read {
-                        None => self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?,
-                        Some(Ok(0)) => break,
-                        Some(Ok(count)) => {
+                        None | Some(Ok(Input::Full)) => {
+                            self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?
+                        }
+                        Some(Ok(Input::End)) => break,
+                        Some(Ok(Input::More)) => {
                             if buffer.lines == 0 {
                                 batch_start_ms = self.runtime.monotonic_ms();
                             }
-                            buffer.bytes.extend_from_slice(&chunk[..count]);
                         }
                         Some(Err(error)) => {
                             // Write the complete lines, but drop a partial one because it may be truncated
                             // anywhere.
-                            self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                            self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
                             return Err(error);
                         }
                     }
                 }
                 Action::Write => {
-                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                    self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
                     batch_start_ms = self.runtime.monotonic_ms();
                 }
                 Action::Acknowledge => {
-                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                    self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
                     buffer.consume_ack_request();
-                    stream.write_all(format!("ok {unacked_lines}\n").as_bytes()).await?;
-                    stream.flush().await?;
+                    reader.end_turn(&mut buffer.bytes);
+                    reader.stream.write_all(format!("ok {unacked_lines}\n").as_bytes()).await?;
+                    reader.stream.flush().await?;
                     unacked_lines = 0;
                 }
                 Action::TooLong => {
-                    self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
+                    self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
+                    buffer.bytes.clear();
+                    reader.end_turn(&mut buffer.bytes);
                     let text = format!("line longer than {LINE_BYTES_MAX} bytes\n");
-                    closing_error::send_and_close(&mut stream, &text, &self.runtime).await?;
+                    closing_error::send_and_close(&mut reader.stream, &text, &self.budget, &self.runtime)
+                        .await?;
                     return Ok(stats);
                 }
             }
         }
         buffer.complete_last_line();
-        self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
-        stream.close().await?;
+        self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
+        reader.stream.close().await?;
         Ok(stats)
     }
 
@@ -204,13 +215,14 @@ impl<B: Backend> TcpInput<B> {
     async fn write(
         &self,
         buffer: &mut LineBuffer,
-        stream: &mut BoxStream,
+        reader: &mut LineReader<'_>,
         stats: &mut ConnectionStats,
         unacked_lines: &mut u64,
     ) -> io::Result<()> {
         if buffer.lines == 0 {
             return Ok(());
         }
+        reader.begin_turn(buffer.complete_len).await;
         let mut request = WriteRequest {
             database: &self.settings.database,
             retention_policy: &self.settings.retention_policy,
@@ -230,12 +242,13 @@ impl<B: Backend> TcpInput<B> {
             {
                 break Err(WriteError::Failed(error));
             }
-            match self.writer.write_lines(&request, lines).await {
+            // Boxed, so that an idle connection does not hold this large future.
+            match Box::pin(self.writer.write_lines(&request, lines)).await {
                 Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_RETRY_DELAY).await,
                 written => break written,
             }
         };
-        let senders = || Senders::single(&buffer.user, stream.peer());
+        let senders = || Senders::single(&buffer.user, reader.stream.peer());
         self.writer.rejects.record_lines(&request, &written, lines, senders);
         stats.lines += buffer.lines as u64;
         stats.batches += 1;
@@ -248,15 +261,21 @@ impl<B: Backend> TcpInput<B> {
             }
             Err(error) => error,
         };
-        let mut text = format_error_lines(&error);
+        let bytes_max = if self.budget.is_ample() { ERROR_BYTES_MAX } else { SHORT_ERROR_BYTES_MAX };
+        let mut text = format_error_lines(&error, bytes_max);
         text.push('\n');
-        match error {
-            WriteError::Unparsable(_) => {}
-            WriteError::Partial { written, .. } => stats.points += written,
-            error => {
-                closing_error::send_and_close(stream, &text, &self.runtime).await?;
-                return Err(io::Error::other(error.to_string()));
-            }
+        let is_fatal = !matches!(error, WriteError::Unparsable(_) | WriteError::Partial { .. });
+        if let WriteError::Partial { written, .. } = error {
+            stats.points += written;
+        }
+        // The client may never read the text, so hold nothing else.
+        drop(error);
+        text.shrink_to_fit();
+        reader.end_turn(&mut buffer.bytes);
+        let (stream, _charge) = (&mut reader.stream, self.budget.charge(Usage::Buffer, text.len()));
+        if is_fatal {
+            closing_error::send_and_close(stream, &text, &self.budget, &self.runtime).await?;
+            return Err(io::Error::other(text.trim_end()));
         }
         stream.write_all(text.as_bytes()).await?;
         stream.flush().await?;
@@ -265,15 +284,15 @@ impl<B: Backend> TcpInput<B> {
     }
 }
 
-/// Formats an error with one line per failure, truncated at a line boundary to [`ERROR_BYTES_MAX`].
-fn format_error_lines(error: &WriteError) -> String {
+/// Formats an error with one line per failure, truncated at a line boundary to `bytes_max`.
+fn format_error_lines(error: &WriteError, bytes_max: usize) -> String {
     let mut text = match error {
         // There were only parse errors. Send them without the "partial write" wrapper.
         WriteError::Partial { reason, dropped: 0, .. } => reason.clone(),
         error => error.to_string(),
     };
-    if text.len() > ERROR_BYTES_MAX {
-        let end = text.floor_char_boundary(ERROR_BYTES_MAX);
+    if text.len() > bytes_max {
+        let end = text.floor_char_boundary(bytes_max);
         text.truncate(text[..end].rfind('\n').unwrap_or(end));
     }
     text
@@ -320,7 +339,7 @@ mod tests {
     #[test]
     fn long_error_text_is_truncated_at_a_line_boundary() {
         let error = WriteError::Unparsable("unable to parse 'é': missing fields\n".repeat(10_000));
-        let text = format_error_lines(&error);
+        let text = format_error_lines(&error, ERROR_BYTES_MAX);
         assert!(text.len() <= ERROR_BYTES_MAX);
         assert!(text.ends_with("missing fields"));
     }
@@ -346,6 +365,7 @@ mod tests {
                 validate_keys: false,
             };
             TcpInput {
+                budget: Budget::unlimited(),
                 writer: Rc::new(Writer::new(fake_backend(0))),
                 runtime: simulation.runtime(),
                 shutdown: Shutdown::new(simulation.runtime()),

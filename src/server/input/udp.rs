@@ -2,7 +2,7 @@
 //!
 //! Each wakeup reads all queued datagrams. Their lines are batched up to `batch-size` or `batch-timeout` and
 //! written by a second task, so the socket is still drained during a write. At most `batch-pending` batches
-//! are queued; further batches are dropped.
+//! are queued, within the core's connection budget; further batches are dropped.
 //!
 //! Senders receive no errors, so the listener counts kernel drops, invalid lines and lines dropped under
 //! overload. Rejected lines are recorded with their senders in [`crate::write::rejects`].
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::encoding::detect_utf16;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, find_complete_line_end};
+use tidemark_net::budget::{Budget, Charge, Usage};
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
@@ -56,6 +57,8 @@ struct LineBatch {
     bytes: Vec<u8>,
     lines: usize,
     senders: Senders,
+    /// Set when the batch is queued.
+    _charge: Option<Charge>,
 }
 
 impl LineBatch {
@@ -91,6 +94,7 @@ impl LineBatch {
 
 /// The per-core state of a UDP listener.
 pub(crate) struct UdpInput<B> {
+    pub budget: Budget,
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -182,7 +186,7 @@ impl<B: Backend + 'static> UdpInput<B> {
             // Write this datagram as its own batch, so that it cannot affect others. The write path reports
             // its invalid lines.
             let senders = Senders::single("", from);
-            let mut isolated_batch = LineBatch { bytes: datagram.to_vec(), lines: 1, senders };
+            let mut isolated_batch = LineBatch { bytes: datagram.to_vec(), lines: 1, senders, _charge: None };
             self.flush(&mut isolated_batch, queue);
         }
         if current_batch.lines >= self.settings.batch_size || current_batch.bytes.len() >= BATCH_BYTES_MAX {
@@ -194,7 +198,10 @@ impl<B: Backend + 'static> UdpInput<B> {
         let batch = std::mem::take(current_batch);
         let lines = batch.lines as u64;
         add(&self.counters.lines, lines);
-        if lines > 0 && queue.try_send(batch).is_err() {
+        let has_room = self.budget.has_room(Usage::Batch);
+        let bytes = size_of::<LineBatch>() + batch.bytes.capacity() + batch.senders.bytes();
+        let batch = LineBatch { _charge: Some(self.budget.charge(Usage::Batch, bytes)), ..batch };
+        if lines > 0 && (!has_room || queue.try_send(batch).is_err()) {
             add(&self.counters.lines_dropped, lines);
         }
     }

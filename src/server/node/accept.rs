@@ -2,11 +2,15 @@
 //! [`open`] to set up their connections.
 
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::future::or;
+use tidemark_net::budget::{Budget, Charge, Usage};
+use tidemark_net::http1::Connections;
 use tidemark_net::socket::draining::DrainingStream;
 use tidemark_net::socket::system::{AcceptedConnection, SocketListener};
 use tidemark_net::socket::tls::Tls;
@@ -17,12 +21,26 @@ use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
 use crate::cores::Cores;
 use crate::http::Http;
+use crate::input::reader::overdue;
 
 /// How often a core recounts its idle connections while at least one connection is active.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same limit while other connections lack memory. It allows for several TCP retransmissions.
+const CONTENDED_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The measured memory of an idle connection, without and with TLS.
+const SOCKET_BYTES: usize = 2_500;
+const TLS_SOCKET_BYTES: usize = 10 << 10;
+
+/// The largest handshake message that rustls buffers.
+const HANDSHAKE_BYTES: usize = 64 << 10;
+
+/// How often a listener that has no room for a connection checks again.
+const ADMISSION_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,6 +61,7 @@ pub(crate) fn start_listening(
     let acceptor = Acceptor {
         cores: services.cores.clone(),
         http: Rc::clone(http),
+        connections: services.connections.clone(),
         certificates: certificates.clone(),
         connections_max: services.config.http.max_connection_limit,
     };
@@ -55,7 +74,7 @@ pub(crate) fn start_listening(
             let stop = async {
                 let _ = stopped.recv_async().await;
             };
-            futures_lite::future::or(acceptor.accept(&listener), stop).await;
+            or(acceptor.accept(&listener), stop).await;
         });
     }
     runtime.spawn(Priority::Ingest, async move {
@@ -87,6 +106,7 @@ pub(crate) fn start_listening(
 struct Acceptor {
     cores: Cores,
     http: Rc<Http>,
+    connections: Connections,
     certificates: ActiveCertificates,
     /// The limit on the node's open connections, or 0 for no limit.
     connections_max: u64,
@@ -101,6 +121,7 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept an HTTP connection");
+                    self.connections.shed();
                     cores.runtime().sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
@@ -109,6 +130,7 @@ impl Acceptor {
                 drop(accepted);
                 continue;
             }
+            make_room(&self.connections, Usage::HttpSocket, cores.runtime()).await;
             let target = least_loaded(cores);
             cores.connections().add(target, 1);
             if target == cores.this() {
@@ -123,9 +145,10 @@ impl Acceptor {
     fn serve(&self, accepted: AcceptedConnection) {
         let (cores, http, tls) = (self.cores.clone(), Rc::clone(&self.http), self.certificates.http());
         let runtime = cores.runtime().clone();
+        let charge = charge_socket(self.connections.budget(), Usage::HttpSocket, tls.is_some());
         let priority = Rc::new(Cell::new(Priority::Ingest));
         runtime.spawn_with_dynamic_priority(Rc::clone(&priority), async move {
-            let opened = open(accepted, tls, cores.runtime()).await;
+            let opened = open(accepted, tls, charge.budget(), cores.runtime()).await;
             match opened {
                 Ok(stream) => http.serve(stream, &priority).await,
                 Err(error) => tracing::debug!(%error, "failed to set up a connection"),
@@ -149,23 +172,53 @@ fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) ->
     (0..cores).min_by_key(|&core| (load(core), core != this)).unwrap_or(this)
 }
 
+/// Waits until this core has room for another connection, and closes idle HTTP connections if that helps.
+/// Further clients wait in the kernel's accept queue.
+pub(crate) async fn make_room(connections: &Connections, usage: Usage, runtime: &Runtime) {
+    while !connections.budget().has_room(usage) {
+        if !connections.budget().has_room(Usage::HttpSocket) {
+            connections.shed();
+        }
+        runtime.sleep(ADMISSION_RETRY_DELAY).await;
+    }
+}
+
+/// Returns the charge that a connection holds for as long as it is open.
+pub(crate) fn charge_socket(budget: &Budget, usage: Usage, uses_tls: bool) -> Charge {
+    budget.charge(usage, if uses_tls { TLS_SOCKET_BYTES } else { SOCKET_BYTES })
+}
+
 /// Opens the stream of an accepted connection, performing the TLS handshake if configured. Data that the peer
 /// sent stays readable after it closes its socket.
 pub(crate) async fn open(
     accepted: AcceptedConnection,
     tls: Option<Arc<rustls::ServerConfig>>,
+    budget: &Budget,
     runtime: &Runtime,
 ) -> std::io::Result<BoxStream> {
     let stream: BoxStream = Box::new(DrainingStream::new(accepted.open()?));
     match (stream, tls) {
         // Unix sockets do not use TLS.
         (stream, Some(config)) if stream.peer() != Peer::Unix => {
-            let handshake = runtime.timeout(HANDSHAKE_TIMEOUT, Tls::accept(stream, config)).await;
-            let timed_out = || Err(std::io::Error::from(std::io::ErrorKind::TimedOut));
-            handshake.unwrap_or_else(timed_out).map(|stream| Box::new(stream) as BoxStream)
+            // Boxed, so that the connection's task does not keep this large future.
+            Box::pin(handshake(stream, config, budget, runtime)).await
         }
         (stream, _) => Ok(stream),
     }
+}
+
+async fn handshake(
+    mut stream: BoxStream,
+    config: Arc<rustls::ServerConfig>,
+    budget: &Budget,
+    runtime: &Runtime,
+) -> std::io::Result<BoxStream> {
+    let timed_out = std::io::ErrorKind::TimedOut;
+    runtime.timeout(HANDSHAKE_TIMEOUT, poll_fn(|cx| stream.poll_readable(cx))).await.ok_or(timed_out)?;
+    let charge = budget.acquire(Usage::Request, HANDSHAKE_BYTES).await;
+    let stalled = async { Err(overdue(&charge, CONTENDED_HANDSHAKE_TIMEOUT, runtime).await) };
+    let accepting = or(Box::pin(Tls::accept(stream, config)), stalled);
+    Ok(Box::new(runtime.timeout(HANDSHAKE_TIMEOUT, accepting).await.ok_or(timed_out)??))
 }
 
 #[cfg(test)]

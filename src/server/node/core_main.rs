@@ -10,6 +10,7 @@ use tidemark_config::Config;
 use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::MetaStore;
+use tidemark_net::budget::Budget;
 use tidemark_net::http1::Connections;
 use tidemark_net::socket::system::{SocketConnector, SocketListener};
 use tidemark_runtime::{Priority, Runtime};
@@ -56,6 +57,9 @@ pub(crate) struct CoreMain {
     pub hints_dir: PathBuf,
     /// This core's memory budget for HTTP request bodies.
     pub body_bytes: u64,
+    /// This core's memory and descriptors for connections.
+    pub connection_bytes: u64,
+    pub sockets_max: u64,
     pub sockets: Sockets,
     pub certificates: Certificates,
     /// TLS configuration for `https://` subscriptions.
@@ -115,7 +119,9 @@ impl CoreMain {
 
         let access_log = self.access_log.map(|lines| AccessLog::new(lines, &self.config.http));
         let config = Rc::new(self.config);
-        let services = Rc::new(Services::new(core.cores.clone(), config, self.body_bytes));
+        let budget = Budget::new(self.connection_bytes, self.sockets_max);
+        rpc_server.charge_to(&budget);
+        let services = Rc::new(Services::new(core.cores.clone(), config, budget, self.body_bytes));
         let http = Rc::new(Http::new(services.http_dependencies(), access_log));
         let _ = registry.services.set(Rc::clone(&services));
         let _ = registry.http.set(Rc::clone(&http));

@@ -12,11 +12,12 @@ use futures_lite::Future;
 use tidemark_config::Config;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{Command, Privilege};
+use tidemark_net::budget::Usage;
 use tidemark_net::socket::system::{SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
-use super::accept::{ACCEPT_RETRY_DELAY, open};
+use super::accept::{ACCEPT_RETRY_DELAY, charge_socket, make_room, open};
 use super::bind_retry::{Transport, bind_listener};
 use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
@@ -219,6 +220,7 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
         validate_keys: services.config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
+        budget: services.connections.budget().clone(),
         shutdown: Rc::clone(shutdown),
         authenticator: services.config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
         writer: Rc::clone(&services.writer),
@@ -249,6 +251,7 @@ fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
     };
     ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
+        budget: services.connections.budget().clone(),
         shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
@@ -291,7 +294,12 @@ fn start_graphite(context: Context<'_>, position: usize, socket: OwnedFd) -> Res
     let input = Rc::new(graphite::GraphiteInput {
         shutdown: Rc::clone(shutdown),
         templates: templates(section)?,
-        batcher: shutdown.register(Batcher::start(settings, Rc::clone(&services.writer), runtime)),
+        batcher: shutdown.register(Batcher::start(
+            settings,
+            Rc::clone(&services.writer),
+            services.connections.budget(),
+            runtime,
+        )),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
@@ -343,6 +351,7 @@ fn start_opentsdb(context: Context<'_>, position: usize, socket: OwnedFd) -> Res
         batcher: shutdown.register(Batcher::start(
             settings,
             Rc::clone(&services.writer),
+            services.connections.budget(),
             services.cores.runtime(),
         )),
         connections: services.connections.clone(),
@@ -399,7 +408,12 @@ fn start_collectd(
         shutdown: Rc::clone(shutdown),
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batcher: shutdown.register(Batcher::start(batching, Rc::clone(&services.writer), runtime)),
+        batcher: shutdown.register(Batcher::start(
+            batching,
+            Rc::clone(&services.writer),
+            services.connections.budget(),
+            runtime,
+        )),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
         logged_types: RefCell::default(),
@@ -491,6 +505,7 @@ where
         .map_err(|error| format!("failed to listen for input connections: {error}"))?;
     let runtime = services.cores.runtime().clone();
     let (task_runtime, serve, shutdown) = (runtime.clone(), Rc::new(serve), Rc::clone(shutdown));
+    let connections = services.connections.clone();
     let accepting = async move {
         let mut guard = shutdown.guard();
         while let Some(accepted) = guard.run_until_shutdown(listener.accept()).await {
@@ -498,13 +513,17 @@ where
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept an input connection");
+                    connections.shed();
                     task_runtime.sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
+            // At shutdown, the connection is read even without room.
+            guard.run_until_shutdown(make_room(&connections, Usage::InputSocket, &task_runtime)).await;
             let (runtime, tls, serve) = (task_runtime.clone(), tls(), Rc::clone(&serve));
+            let charge = charge_socket(connections.budget(), Usage::InputSocket, tls.is_some());
             task_runtime.spawn(Priority::Ingest, async move {
-                let served = match open(accepted, tls, &runtime).await {
+                let served = match open(accepted, tls, charge.budget(), &runtime).await {
                     Ok(stream) => serve(stream).await,
                     Err(error) => Err(error),
                 };

@@ -64,6 +64,13 @@ const WAL_BYTES_MAX: u64 = 256 << 20;
 /// HTTP request bodies may use one quarter of a core's memory. The store and queries get the rest.
 const BODY_MEMORY_DIVISOR: u64 = 4;
 
+/// Connections and listeners may use an eighth as much memory as a core has.
+const CONNECTION_MEMORY_DIVISOR: u64 = 8;
+
+/// Data files may use a quarter of the descriptors, and connections the other three. Idle connections keep
+/// only two of them, which leaves one for the journals.
+const SOCKETS_PER_DATA_FILE: u64 = 3;
+
 /// Command-line options of the server.
 #[derive(Debug, Default)]
 pub struct RunOptions {
@@ -364,6 +371,8 @@ impl Node<'_> {
                 reserves: reserves.clone(),
                 hints_dir: hints_path.clone(),
                 body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
+                connection_bytes: self.resources.core_bytes / CONNECTION_MEMORY_DIVISOR,
+                sockets_max: self.resources.files_open_max as u64 * SOCKETS_PER_DATA_FILE,
                 sockets,
                 certificates: shared.certificates.clone(),
                 subscriber_tls: subscriber_tls.clone(),

@@ -12,6 +12,7 @@ use tidemark_config::Config;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::MetaStore;
+use tidemark_net::budget::Budget;
 use tidemark_net::http1::Connections;
 use tidemark_net::socket::system::SocketConnector;
 use tidemark_runtime::Priority;
@@ -50,7 +51,7 @@ pub(super) struct Services {
 
 impl Services {
     /// `body_bytes_max` limits this core's memory for request bodies.
-    pub(crate) fn new(cores: Cores, config: Rc<Config>, body_bytes_max: u64) -> Self {
+    pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget, body_bytes_max: u64) -> Self {
         let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
         cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let pools = RequestPools::new(
@@ -60,7 +61,7 @@ impl Services {
         );
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
         let runtime = cores.runtime().clone();
-        let connections = Connections::new(pools.anonymous.clone(), move || runtime.monotonic_ms());
+        let connections = Connections::new(budget, move || runtime.monotonic_ms());
         let services =
             Self { cores, config, writer, executor, credentials: Rc::default(), connections, pools };
         services.update_initial_watches();

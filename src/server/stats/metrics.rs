@@ -242,6 +242,13 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     for (name, help, value) in NETWORK_METRICS {
         push(name, help, &value);
     }
+    push("connection_pool_bytes_now", "bytes held by connections and listeners", &|core| {
+        core.net.memory_used
+    });
+    push("connection_pool_limit_bytes_now", "size limit of the connection pool in bytes", &|core| {
+        core.net.memory_limit
+    });
+    push("connections_shed", "idle connections closed to make room", &|core| core.net.connections_shed);
     push("rpc_pool_bytes_now", "bytes held by requests from other nodes", &|core| core.rpc_pool_used);
     push("rpc_pool_limit_bytes_now", "size limit of requests from other nodes in bytes", &|core| {
         core.rpc_pool_limit

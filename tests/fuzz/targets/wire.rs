@@ -9,6 +9,7 @@ use tidemark_engine::model::{
     Batch, Column, FieldType, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,
 };
 use tidemark_engine::scan::request::*;
+use tidemark_net::budget::Budget;
 use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
 use tidemark_net::socket::sim::{Faults, pair};
@@ -22,7 +23,7 @@ pub fn http1(bytes: &[u8]) {
     let pool = Pool::new(POOL_BYTES);
     block_on(async {
         let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
-        let connections = Connections::new(pool.clone(), || 0);
+        let connections = Connections::new(Budget::new(POOL_BYTES, 8), || 0);
         let serve = connections.serve(server, |_, request| read_body(pool.clone(), request));
         let run_client = async {
             let send_and_drain = async {

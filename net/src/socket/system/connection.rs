@@ -3,9 +3,9 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use socket2::Socket;
+use socket2::{Socket, TcpKeepalive};
 
-use crate::limits::UNSENT_BYTES_MAX;
+use crate::limits::{KEEPALIVE_INTERVAL, UNSENT_BYTES_MAX};
 use crate::socket::Peer;
 
 /// Sets the options of an accepted socket and returns its peer.
@@ -17,6 +17,13 @@ pub(super) fn prepare_accepted(socket: &Socket, is_unix: bool) -> io::Result<Pee
     // A connection that was reset has no peer address any more, but its data can still be read.
     let address = socket.peer_addr().ok().and_then(|address| address.as_socket());
     Ok(Peer::Tcp(address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into())))
+}
+
+/// Makes the kernel detect a peer that has vanished. Accepted sockets inherit this from their listener.
+pub(super) fn enable_keepalive(socket: &Socket) -> io::Result<()> {
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL),
+    )
 }
 
 pub(super) fn limit_unsent_bytes(socket: &Socket) {

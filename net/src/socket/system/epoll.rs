@@ -27,6 +27,7 @@ pub(super) fn open(accepted: Socket, is_unix: bool) -> io::Result<BoxStream> {
 pub(super) async fn connect(address: SocketAddr) -> io::Result<BoxStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     socket.set_tcp_nodelay(true)?;
+    connection::enable_keepalive(&socket)?;
     let registered = Registered::new(socket)?;
     // Repeating the call returns the outcome of the attempt that is in progress.
     let connect = |socket: &Socket| {

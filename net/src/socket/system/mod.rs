@@ -43,6 +43,7 @@ pub struct SocketListener {
 impl SocketListener {
     /// Listens on a socket from [`bind_tcp`]. Call it on the core that will accept.
     pub fn tcp(socket: OwnedFd) -> io::Result<Self> {
+        connection::enable_keepalive(&SockRef::from(&socket))?;
         Self::new(socket, false)
     }
 

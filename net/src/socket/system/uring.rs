@@ -83,6 +83,7 @@ impl Accepted {
 pub(super) async fn connect(address: SocketAddr) -> io::Result<BoxStream> {
     let stream = complete(glommio_net::TcpStream::connect(address)).await?;
     stream.set_nodelay(true).map_err(io_error)?;
+    connection::enable_keepalive(&SockRef::from(&descriptor(&stream)))?;
     Ok(Box::new(SocketStream { stream, peer: Peer::Tcp(address) }))
 }
 

@@ -3,7 +3,7 @@
 //! A rejected peer never reaches the service. It receives the reason for the rejection, which is also logged
 //! at most once a minute.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::model::NodeId;
 use tidemark_net::Error;
+use tidemark_net::budget::{Budget, Charge, Usage};
 use tidemark_net::mux::handshake::HandshakeError;
 use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::{self, Request};
@@ -29,6 +30,9 @@ const HANDSHAKES_MAX: usize = 64;
 /// Delay after a failed accept, because the process may be out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
+/// An estimate for a connection's task, protocol state and TLS session.
+const CONNECTION_BYTES: usize = 16 << 10;
+
 /// One core's RPC server.
 pub struct Server {
     handshaker: Handshaker,
@@ -40,6 +44,8 @@ pub struct Server {
     shutdown_sender: RefCell<Option<flume::Sender<()>>>,
     shutdown: flume::Receiver<()>,
     connections: RefCell<Vec<Weak<server::Server>>>,
+    /// The memory of all connections, updated on each tick.
+    charge: OnceCell<Charge>,
 }
 
 impl Server {
@@ -56,16 +62,33 @@ impl Server {
             shutdown_sender,
             shutdown,
             connections,
+            charge: OnceCell::new(),
         });
         let weak_server = Rc::downgrade(&server);
         runtime.clone().spawn(Priority::Control, async move {
             loop {
                 runtime.housekeeping_tick().await;
                 let Some(server) = weak_server.upgrade() else { return };
-                server.for_each_connection(server::Server::tick);
+                server.tick();
             }
         });
         server
+    }
+
+    /// Counts the connections in `budget`. Clients then get less, but peers never wait and are never shed.
+    pub(crate) fn charge_to(&self, budget: &Budget) {
+        self.charge.get_or_init(|| budget.charge(Usage::Buffer, 0));
+    }
+
+    fn tick(&self) {
+        let mut bytes = self.pending_handshakes.get() * CONNECTION_BYTES;
+        self.for_each_connection(|connection| {
+            connection.tick();
+            bytes += CONNECTION_BYTES + connection.trim();
+        });
+        if let Some(charge) = self.charge.get() {
+            charge.set(bytes);
+        }
     }
 
     /// Accepts connections until [`Self::begin_shutdown`] is called.
@@ -101,7 +124,7 @@ impl Server {
         self.for_each_connection(server::Server::begin_shutdown);
     }
 
-    fn for_each_connection(&self, action: impl Fn(&server::Server)) {
+    fn for_each_connection(&self, mut action: impl FnMut(&server::Server)) {
         self.connections.borrow_mut().retain(|open| open.strong_count() > 0);
         let open: Vec<_> = self.connections.borrow().iter().filter_map(Weak::upgrade).collect();
         open.iter().for_each(|server| action(server));

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use tidemark_engine::model::{TIME_MAX, Value};
 use tidemark_line_protocol::Points;
+use tidemark_net::budget::Usage;
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::system::UdpSocket;
 use tidemark_net::socket::udp::Datagrams;
@@ -48,6 +49,9 @@ const VALUES_MAX: usize = 256;
 
 /// The maximum number of unknown types to log, because a sender can invent any number of them.
 const LOGGED_TYPES_MAX: usize = 100;
+
+/// collectd's own limit on the length of a type's name.
+const LOGGED_TYPE_BYTES_MAX: usize = 128;
 
 /// The data source names of each type, from `types.db`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -145,14 +149,18 @@ impl CollectdInput {
         if let Some(type_name) = decoder.unknown_type {
             self.warn_unknown_type(type_name);
         }
+        let bytes = decoder.bytes + decoder.points.capacity() * size_of::<DecodedPoint>();
+        let _charge = self.batcher.budget.charge(Usage::Buffer, bytes);
         for point in &decoder.points {
-            self.batcher.add(from, |points| point.add_to(points)).await;
+            self.batcher.add(from, |points| point.add_to(points));
+            self.batcher.make_room().await;
         }
     }
 
     /// Warns once about a type with too few source names. Its values are stored under fallback names, so
     /// fixing `types.db` later starts new series.
     fn warn_unknown_type(&self, type_name: ByteString) {
+        let type_name = type_name[..type_name.len().min(LOGGED_TYPE_BYTES_MAX)].to_vec();
         let mut logged_types = self.logged_types.borrow_mut();
         if logged_types.len() < LOGGED_TYPES_MAX && !logged_types.contains(&type_name) {
             let name = String::from_utf8_lossy(&type_name);

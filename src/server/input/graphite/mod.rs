@@ -19,6 +19,7 @@ use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::Batcher;
+use super::reader::{Input, LineReader};
 use super::shutdown::Shutdown;
 use crate::cores::counters::{GaugeGuard, add};
 use crate::write::rejects::classify::RejectedLine;
@@ -27,8 +28,8 @@ use template::{ParsedPath, Templates};
 /// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The size of one socket read.
-const READ_BYTES: usize = 64 << 10;
+/// Invalid lines are recorded in groups of this many, because an error is much larger than a short line.
+const REJECTED_LINES_MAX: usize = 128;
 
 /// The delay after a failed receive, so that a broken socket does not keep a core busy.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -65,18 +66,19 @@ enum ParsedLine {
 
 impl GraphiteInput {
     /// Serves a connection until it closes or the server shuts down.
-    pub(crate) async fn serve(&self, mut stream: BoxStream) -> io::Result<()> {
+    pub(crate) async fn serve(&self, stream: BoxStream) -> io::Result<()> {
         add(&self.counters.connections, 1);
         let _open = GaugeGuard::new(&self.counters.connections_open_now);
         let (from, mut bytes) = (stream.peer(), Vec::new());
-        let (mut guard, mut chunk) = (self.shutdown.guard(), vec![0; READ_BYTES]);
+        let mut reader =
+            LineReader::new(stream, LINE_BYTES_MAX, &self.batcher.budget, &self.shutdown, &self.runtime);
         loop {
-            let count = guard.read(&mut stream, &mut chunk).await?;
-            if count == 0 {
+            let input = reader.read(&mut bytes, 0).await?;
+            reader.begin_turn(0).await;
+            if input == Input::End {
                 self.handle_lines(from, &bytes).await;
                 return Ok(());
             }
-            bytes.extend_from_slice(&chunk[..count]);
             let complete_len = memchr::memrchr(b'\n', &bytes).map_or(0, |end| end + 1);
             self.handle_lines(from, &bytes[..complete_len]).await;
             bytes.drain(..complete_len);
@@ -114,26 +116,36 @@ impl GraphiteInput {
                 continue;
             }
             add(&self.counters.points, 1);
+            self.batcher.make_room().await;
             match parse_line(&self.templates, line, self.runtime.wall_ns()) {
                 ParsedLine::Point(parsed_path, value, timestamp) => {
-                    self.batcher.add(from, |points| add_point(points, &parsed_path, value, timestamp)).await;
+                    self.batcher.add(from, |points| add_point(points, &parsed_path, value, timestamp));
                 }
                 ParsedLine::NotFinite => add(&self.counters.points_nan, 1),
                 ParsedLine::Invalid(error) => {
                     add(&self.counters.points_invalid, 1);
                     tracing::debug!(error, "failed to parse a graphite line");
                     rejected.push(RejectedLine::new(0, line, error));
+                    if rejected.len() == REJECTED_LINES_MAX {
+                        self.batcher.record_rejects(
+                            from,
+                            self.runtime.wall_ns(),
+                            std::mem::take(&mut rejected),
+                        );
+                    }
                 }
             }
         }
         self.batcher.record_rejects(from, self.runtime.wall_ns(), rejected);
+        self.batcher.make_room().await;
     }
 }
 
 /// Parses `path value [timestamp]`. `now` is in nanoseconds.
 fn parse_line(templates: &Templates, line: &[u8], now: i64) -> ParsedLine {
     let text = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
-    let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
+    let words: Vec<&[u8]> =
+        line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).take(4).collect();
     let (path, value, time) = match words[..] {
         [path, value] => (path, value, None),
         [path, value, time] => (path, value, Some(time)),

@@ -23,16 +23,14 @@ use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::Batcher;
-use super::shutdown::{Shutdown, ShutdownGuard};
+use super::reader::{Input, LineReader};
+use super::shutdown::Shutdown;
 use crate::cores::counters::{GaugeGuard, add};
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 
 /// A longer line closes the connection, to bound memory use.
 const LINE_BYTES_MAX: usize = 64 << 10;
-
-/// The size of one socket read.
-const READ_BYTES: usize = 16 << 10;
 
 /// Counters for one listener on one core.
 #[derive(Debug, Default)]
@@ -96,56 +94,57 @@ impl fmt::Display for PutError {
 
 impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// Serves a connection until it closes or the server shuts down.
-    pub(crate) async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
-        let (mut guard, mut prefix) = (self.shutdown.guard(), vec![0; READ_BYTES]);
-        let count = guard.read(&mut stream, &mut prefix).await?;
-        prefix.truncate(count);
+    pub(crate) async fn serve(self: &Rc<Self>, stream: BoxStream) -> io::Result<()> {
+        let mut reader =
+            LineReader::new(stream, LINE_BYTES_MAX, &self.batcher.budget, &self.shutdown, &self.runtime);
+        let mut prefix = Vec::new();
+        reader.read(&mut prefix, 0).await?;
         if is_http(&prefix) {
             // The HTTP server waits for this connection at shutdown, as it does for those of the main API.
-            drop(guard);
+            let stream = reader.into_stream();
             add(&self.counters.http_connections, 1);
             let stream: BoxStream = Box::new(PeekedStream::new(prefix, stream));
-            let result = self.connections.serve(stream, |peer, request| {
+            let result = Box::pin(self.connections.serve(stream, |peer, request| {
                 let input = Rc::clone(self);
                 async move { input.handle_http(peer, request).await }
-            });
+            }));
             return result.await.map_err(io::Error::other);
         }
         add(&self.counters.telnet_connections, 1);
         let _open = GaugeGuard::new(&self.counters.telnet_connections_open_now);
-        self.serve_telnet(&mut stream, &mut guard, prefix).await
+        self.serve_telnet(&mut reader, prefix).await
     }
 
-    async fn serve_telnet(
-        &self,
-        stream: &mut BoxStream,
-        guard: &mut ShutdownGuard<'_>,
-        mut bytes: Vec<u8>,
-    ) -> io::Result<()> {
-        let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
+    async fn serve_telnet(&self, reader: &mut LineReader<'_>, mut bytes: Vec<u8>) -> io::Result<()> {
+        let from = reader.stream.peer();
         loop {
-            while let Some(end) = memchr::memchr(b'\n', &bytes) {
-                let line: Vec<u8> = bytes.drain(..=end).collect();
-                if let Some(response) = self.handle_line(from, &line).await {
-                    stream.write_all(response).await?;
-                    stream.flush().await?;
+            let mut start = 0;
+            self.batcher.make_room().await;
+            while let Some(length) = memchr::memchr(b'\n', &bytes[start..]) {
+                if let Some(response) = self.handle_line(from, &bytes[start..=start + length]) {
+                    reader.end_turn(&mut bytes);
+                    reader.stream.write_all(response).await?;
+                    reader.stream.flush().await?;
                 }
+                start += length + 1;
+                self.batcher.make_room().await;
             }
+            bytes.drain(..start);
             if bytes.len() > LINE_BYTES_MAX {
                 add(&self.counters.telnet_read_errors, 1);
                 return Err(io::Error::other("opentsdb line exceeds the maximum length"));
             }
-            let count = guard.read(stream, &mut chunk).await?;
-            if count == 0 {
-                self.handle_line(from, &bytes).await;
+            if reader.read(&mut bytes, 0).await? == Input::End {
+                self.batcher.make_room().await;
+                self.handle_line(from, &bytes);
+                self.batcher.make_room().await;
                 return Ok(());
             }
-            bytes.extend_from_slice(&chunk[..count]);
         }
     }
 
     /// Handles one telnet line and returns the response, if any.
-    async fn handle_line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
+    fn handle_line(&self, from: Peer, line: &[u8]) -> Option<&'static [u8]> {
         add(&self.counters.telnet_bytes, line.len() as u64);
         let line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);
         let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
@@ -158,7 +157,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                 add(&self.counters.telnet_bad_tags, bad_tags);
                 match point {
                     Ok(point) if point.value.is_finite() => {
-                        self.batcher.add(from, |points| point.add_to(points)).await;
+                        self.batcher.add(from, |points| point.add_to(points));
                     }
                     Ok(_) => add(&self.counters.points_invalid, 1),
                     Err(error) => {
@@ -170,7 +169,9 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                         add(counter, 1);
                         let rejected = RejectedLine::new(0, line.trim_ascii(), error.to_string());
                         self.batcher.record_rejects(from, self.runtime.wall_ns(), vec![rejected]);
+                        // Other lines may be logins or HTTP headers that were meant for another port.
                         if self.log_errors {
+                            let line = if words[0] == b"put" { line } else { words[0] };
                             let line = String::from_utf8_lossy(line);
                             tracing::info!(line = %line.trim(), reason = ?error, "invalid opentsdb line");
                         }
@@ -220,16 +221,17 @@ fn parse_put(words: &[&[u8]]) -> (Result<DataPoint, PutError>, u64) {
     let Ok(value) = text(value).parse() else { return (Err(PutError::InvalidValue), 0) };
     let mut point = DataPoint { metric: metric.to_vec(), timestamp, value, tags: Vec::new() };
     let mut bad_tags = 0;
-    for tag in tags {
+    for tag in tags.iter().rev() {
         match memchr::memchr(b'=', tag).map(|at| (&tag[..at], &tag[at + 1..])) {
             Some((key, value)) if !key.is_empty() && !value.is_empty() => {
-                // The last duplicate key wins.
-                point.tags.retain(|(existing, _)| existing != key);
                 point.tags.push((key.to_vec(), value.to_vec()));
             }
             _ => bad_tags += 1,
         }
     }
+    // The sort is stable, so the last duplicate key of the line wins.
+    point.tags.sort_by(|a, b| a.0.cmp(&b.0));
+    point.tags.dedup_by(|a, b| a.0 == b.0);
     (Ok(point), bad_tags)
 }
 

@@ -53,6 +53,11 @@ impl Senders {
         }
     }
 
+    /// Returns the memory that the list uses.
+    pub(crate) fn bytes(&self) -> usize {
+        self.parts.capacity() * size_of::<(usize, Peer)>()
+    }
+
     fn sender_at(&self, at: usize) -> String {
         let part = self.parts.partition_point(|(start, _)| *start <= at).checked_sub(1);
         let peer = part.map_or(String::new(), |part| self.parts[part].1.to_string());
@@ -153,7 +158,10 @@ impl RejectCollector {
         senders: impl FnOnce() -> Senders,
     ) {
         if !rejected.is_empty() {
-            let bytes = rejected.iter().map(|line| line.text.len() + line.reason.len()).sum();
+            let bytes = rejected
+                .iter()
+                .map(|line| size_of_val(line) + line.text.capacity() + line.reason.capacity())
+                .sum();
             self.add(request, bytes, || (Payload::Rejected(rejected), senders()));
         }
     }

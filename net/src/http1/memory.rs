@@ -1,0 +1,108 @@
+//! The charges for the buffers of one HTTP connection. hyper owns them, so their sizes are inferred from its
+//! reads and writes.
+
+use std::cell::Cell;
+
+use crate::budget::{Budget, Charge, Usage};
+use crate::limits::READ_BUFFER_BYTES_MAX;
+
+/// The initial size of hyper's read buffer and of its buffer for response heads.
+const INITIAL_BUFFER_BYTES: usize = 8 << 10;
+
+/// Those two buffers, the read buffer that a request's head keeps alive, hyper's state and the header maps.
+const BASE_BYTES: usize = 3 * INITIAL_BUFFER_BYTES + (4 << 10);
+
+/// A longer request head is rejected when memory is short. Waiting with half a head could deadlock.
+const SHORT_HEAD_BYTES_MAX: usize = 8 << 10;
+
+/// The window, hash tables and unsent output of a gzip encoder.
+const ENCODER_BYTES: usize = 512 << 10;
+
+pub(super) struct ConnectionMemory {
+    buffers: Charge,
+    /// Output that the socket has not accepted.
+    unsent: Charge,
+    encoder: Charge,
+    /// The largest size that hyper's read buffer has had.
+    read_buffer_bytes: Cell<usize>,
+    /// Bytes of the next request's head that hyper has received.
+    head_bytes: Cell<usize>,
+}
+
+impl ConnectionMemory {
+    pub(super) fn new(budget: &Budget) -> Self {
+        Self {
+            buffers: budget.charge(Usage::Request, 0),
+            unsent: budget.charge(Usage::Refusable, 0),
+            encoder: budget.charge(Usage::Refusable, 0),
+            read_buffer_bytes: Cell::new(INITIAL_BUFFER_BYTES),
+            head_bytes: Cell::new(0),
+        }
+    }
+
+    /// Charges for a new instance of hyper, and `extra_bytes` for the stream and the handler.
+    pub(super) fn allocate(&self, extra_bytes: usize) {
+        self.buffers.move_to(Usage::Request);
+        self.buffers.set(BASE_BYTES + extra_bytes);
+        self.read_buffer_bytes.set(INITIAL_BUFFER_BYTES);
+        self.head_bytes.set(0);
+    }
+
+    pub(super) fn release(&self) {
+        self.buffers.set(0);
+    }
+
+    pub(super) fn is_contended(&self) -> bool {
+        self.buffers.is_contended()
+    }
+
+    /// Frees the connection's place among the writes. Returns false if there is no room elsewhere.
+    pub(super) fn admit_refusable(&self) -> bool {
+        let has_room = self.buffers.budget().has_room(Usage::Refusable);
+        if has_room {
+            self.buffers.move_to(Usage::Refusable);
+        }
+        has_room
+    }
+
+    /// Returns how many bytes to read into the `spare_bytes` of hyper's buffer, or `None` if there is no
+    /// memory for the rest of a long head.
+    pub(super) fn plan_read(&self, spare_bytes: usize) -> Option<usize> {
+        let (head_bytes, known_bytes) = (self.head_bytes.get(), self.read_buffer_bytes.get());
+        if head_bytes + spare_bytes > known_bytes {
+            // The handler may still hold the previous buffer.
+            self.buffers.add(2 * (head_bytes + spare_bytes - known_bytes));
+            self.read_buffer_bytes.set(head_bytes + spare_bytes);
+        }
+        if head_bytes > SHORT_HEAD_BYTES_MAX && !self.admit_refusable() {
+            return None;
+        }
+        Some(match self.buffers.budget().is_ample() {
+            true => spare_bytes,
+            // hyper doubles its buffer, a power of two, whenever a read fills it.
+            false => spare_bytes.min((1 << self.read_buffer_bytes.get().ilog2()) - 1),
+        })
+    }
+
+    pub(super) fn add_head_bytes(&self, count: usize) {
+        self.head_bytes.update(|bytes| bytes + count);
+    }
+
+    /// Charges for blocked output, up to what hyper queues. A larger chunk is charged by its producer.
+    pub(super) fn set_unsent(&self, bytes: usize) {
+        self.unsent.set(bytes.min(READ_BUFFER_BYTES_MAX));
+    }
+
+    pub(super) fn begin_request(&self) {
+        self.head_bytes.set(0);
+        self.buffers.move_to(Usage::Request);
+    }
+
+    pub(super) fn begin_compressing(&self) {
+        self.encoder.set(ENCODER_BYTES);
+    }
+
+    pub(super) fn end_response(&self) {
+        self.encoder.set(0);
+    }
+}
