@@ -1,4 +1,7 @@
 //! The access log: Apache's combined format, plus the request ID and the duration in microseconds.
+//!
+//! Any text that the server does not understand may be a misplaced password, and is redacted. Each part of a
+//! line has a limited length.
 
 use std::fmt::Write as _;
 
@@ -9,21 +12,44 @@ use tidemark_influxql::{
 };
 use tidemark_net::http1::{ResponseBody, response_length};
 
+use super::log_queue::{LogQueue, truncated};
 use super::parameters::decode;
-use super::query::{INLINE_PARSE_BYTES_MAX, trim_query};
+use super::query::trim_query;
 use super::{Head, Parameters};
+
+/// The logged length of a URL, and of a form.
+const TARGET_BYTES_MAX: usize = 64 << 10;
+
+/// The logged length of a header, a path, or a parameter other than `q` and `params`.
+const VALUE_BYTES_MAX: usize = 2 << 10;
+
+/// The number of logged parameters of a URL or form. No route reads as many.
+const PARAMETERS_MAX: usize = 24;
+
+/// How much of a query is parsed only to log it.
+const PARSED_BYTES_MAX: usize = 1 << 10;
+
+/// The parameters that the API reads, starting with the common ones.
+#[rustfmt::skip]
+const KNOWN_PARAMETERS: &[&str] = &[
+    "db", "q", "u", "p", "rp", "precision", "consistency", "epoch", "chunked", "chunk_size", "params",
+    "pretty", "org", "orgID", "bucket", "bucketID", "accept_partial", "action", "after", "async", "clock",
+    "cursor", "deprecated", "for", "force", "format", "group", "id", "import", "length", "limit", "name",
+    "no_sync", "node", "offset", "readonly", "seconds", "shard", "since", "spreadsheet", "suspect", "time",
+    "time_format", "unsigned", "verbose",
+];
 
 /// Queues lines for the thread that writes the access log. If the queue is full, lines are dropped so that
 /// requests never wait.
 #[derive(Clone)]
 pub(crate) struct AccessLog {
-    lines: flume::Sender<String>,
+    lines: LogQueue,
     /// Status patterns to log, such as "4xx" or "401". If empty, all requests are logged.
     filters: Vec<String>,
 }
 
 impl AccessLog {
-    pub(crate) fn new(lines: flume::Sender<String>, config: &tidemark_config::Http) -> Self {
+    pub(crate) fn new(lines: LogQueue, config: &tidemark_config::Http) -> Self {
         Self { lines, filters: config.access_log_status_filters.clone() }
     }
 
@@ -42,7 +68,7 @@ impl AccessLog {
         if !matches_filters(&self.filters, status) {
             return;
         }
-        let _ = self.lines.try_send(format_line(head, reply, now_ns, elapsed_ns));
+        self.lines.push(format_line(head, reply, now_ns, elapsed_ns));
     }
 }
 
@@ -60,10 +86,10 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
 }
 
 fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed_ns: u64) -> String {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { sanitize(text) };
+    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { sanitize(prefix(text)) };
     let user = match head.parameters.get("u") {
         "" => super::credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
-        user => user.to_owned(),
+        user => loggable_user(user),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
     let redactor = Redactor::for_request(head);
@@ -71,7 +97,7 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
         "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
         client_addresses(head),
         or_dash(&user),
-        head.parts.method,
+        prefix(head.parts.method.as_str()),
         format_target(head.parts.uri.path(), &head.parameters, &redactor),
         head.parts.version,
         head.form.get().map(|fields| format_form(fields, &redactor)).unwrap_or_default(),
@@ -79,7 +105,7 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
         response_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
         or_dash(&referer(head.header(header::REFERER))),
         or_dash(head.header(header::USER_AGENT)),
-        head.request_id.to_str().unwrap_or("-"),
+        prefix(head.request_id.to_str().unwrap_or("-")),
         elapsed_ns / 1000,
     );
     line.push('\n');
@@ -90,16 +116,44 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
 fn client_addresses(head: &Head) -> String {
     match head.header(HeaderName::from_static("x-forwarded-for")) {
         "" => head.peer.to_string(),
-        hosts => format!("{},{}", sanitize(hosts).replace(' ', ""), head.peer),
+        hosts => format!("{},{}", sanitize(prefix(hosts)).replace(' ', ""), head.peer),
     }
 }
 
 /// Formats the fields of a form with passwords redacted.
 fn format_form(parameters: &Parameters, redactor: &Redactor) -> String {
-    let fields = parameters.iter().map(|(name, value)| {
-        format!("'{}': '{}'", sanitize(name), sanitize(&redactor.loggable_value(name, value)))
-    });
-    format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
+    let mut text = String::new();
+    for (name, value) in parameters.iter().take(PARAMETERS_MAX) {
+        let separator = if text.is_empty() { "" } else { ", " };
+        let _ = match KNOWN_PARAMETERS.contains(&name) {
+            true => {
+                write!(text, "{separator}'{name}': '{}'", sanitize(&redactor.loggable_value(name, value)))
+            }
+            false => write!(text, "{separator}{REDACTED}"),
+        };
+        if text.len() > TARGET_BYTES_MAX {
+            break;
+        }
+    }
+    format!(" {{{}}}", truncated(text, TARGET_BYTES_MAX))
+}
+
+/// Returns a `u` parameter without the password that a client may have appended to it.
+pub(super) fn loggable_user(user: &str) -> String {
+    redact_after(user, b":=")
+}
+
+/// Returns the start of `text`, with everything after the first of the ASCII `delimiters` redacted.
+fn redact_after(text: &str, delimiters: &[u8]) -> String {
+    let text = prefix(text);
+    match text.bytes().position(|byte| !byte.is_ascii_alphanumeric() && delimiters.contains(&byte)) {
+        Some(at) => format!("{}{REDACTED}", &text[..=at]),
+        None => text.to_owned(),
+    }
+}
+
+fn prefix(text: &str) -> &str {
+    &text[..text.floor_char_boundary(VALUE_BYTES_MAX)]
 }
 
 /// Redacts the parameters of one request or URL.
@@ -118,8 +172,12 @@ impl<'a> Redactor<'a> {
         let queries = || fields().filter(|(name, _)| *name == "q").map(|(_, value)| value);
         let parsed = queries().next().zip(head.valid_query_bytes.get().copied());
         let mut redactor = Self { parsed, redact_params: false };
-        redactor.redact_params = fields().any(|(name, _)| name == "params")
-            && queries().any(|query| has_secret_clause(query) || !redactor.is_valid(query));
+        let is_public = |query: &str| {
+            query.len() <= TARGET_BYTES_MAX && !has_secret_clause(query) && redactor.is_valid(query)
+        };
+        let redact_params = fields().any(|(name, _)| name == "params")
+            && !(queries().count() == 1 && queries().all(is_public));
+        redactor.redact_params = redact_params;
         redactor
     }
 
@@ -135,7 +193,7 @@ impl<'a> Redactor<'a> {
             // The client may be unauthenticated, so limit the work. A slash may start a regular expression,
             // which can take milliseconds to compile.
             _ => {
-                let start = &text[..text.floor_char_boundary(INLINE_PARSE_BYTES_MAX)];
+                let start = &text[..text.floor_char_boundary(PARSED_BYTES_MAX)];
                 let start = start.split('/').next().unwrap_or_default();
                 parse_query(start, &Default::default())
                     .map_or_else(|error| error.valid_bytes(), |_| start.len())
@@ -149,40 +207,54 @@ impl<'a> Redactor<'a> {
 
     /// Returns a parameter's value, redacted and truncated for logging.
     fn loggable_value(&self, name: &str, value: &str) -> String {
-        let mut logged = match name {
+        match name {
             _ if is_secret_parameter(name) => REDACTED.to_owned(),
             "params" if self.redact_params => REDACTED.to_owned(),
+            "params" => {
+                let value = &value[..value.floor_char_boundary(TARGET_BYTES_MAX)];
+                if value.contains('?') { redact_url(value) } else { value.to_owned() }
+            }
+            "q" if value.len() > TARGET_BYTES_MAX => {
+                // Treat the last word as invalid, because the cut may hide that it has a secret.
+                let start = &value[..value.floor_char_boundary(TARGET_BYTES_MAX)];
+                redact_query(start, self.valid_bytes(value).min(start.floor_char_boundary(start.len() - 1)))
+            }
             "q" => redact_query(value, self.valid_bytes(value)),
-            // A client may have written `?` in place of `&`.
-            _ if value.contains('?') => redact_url(value),
-            _ => value.to_owned(),
-        };
-        truncate(&mut logged);
-        logged
+            "u" => loggable_user(value),
+            // The value may include the next parameter after a mistyped `&`, or be a statement or a URL.
+            _ if value.contains('@') => redact_after(value, b"='\":"),
+            _ => redact_after(value, b"='\""),
+        }
     }
 }
 
 /// Formats the path and parameters with passwords redacted.
 fn format_target(path: &str, parameters: &Parameters, redactor: &Redactor) -> String {
-    let mut text = path.to_owned();
+    // Without its `?`, the query string is a part of the path.
+    let mut text = redact_after(path, b"=%+:'");
     let mut separator = '?';
-    for (name, value) in parameters.iter() {
-        let _ = write!(
-            text,
-            "{separator}{}={}",
-            url_encode(name),
-            url_encode(&redactor.loggable_value(name, value))
-        );
+    for (name, value) in parameters.iter().take(PARAMETERS_MAX) {
+        let _ = match KNOWN_PARAMETERS.contains(&name) {
+            true => write!(text, "{separator}{name}={}", url_encode(&redactor.loggable_value(name, value))),
+            false => write!(text, "{separator}{REDACTED}"),
+        };
         separator = '&';
+        if text.len() > TARGET_BYTES_MAX {
+            break;
+        }
     }
-    truncate(&mut text);
-    text
+    truncated(text, TARGET_BYTES_MAX)
 }
 
 /// Returns the `Referer` URL with secrets redacted. Its query and its fragment may both hold the parameters
 /// of a request, or another URL.
 fn referer(url: &str) -> String {
     const SEPARATORS: [char; 3] = ['?', '&', '#'];
+    match url.len() {
+        0 => return String::new(),
+        1..=VALUE_BYTES_MAX => {}
+        _ => return REDACTED.to_owned(),
+    }
     let mut redactor = Redactor::default();
     let mut queries = url.split(SEPARATORS).filter_map(|pair| pair.strip_prefix("q="));
     redactor.redact_params =
@@ -194,22 +266,15 @@ fn referer(url: &str) -> String {
         let value = decode(value);
         let is_public =
             redactor.loggable_value(&decode(name), &value) == value && redact_url(&value) == value;
-        if is_public || value.is_empty() {
+        if decode(name).contains(['\'', '"']) {
+            let _ = write!(text, "{REDACTED}{}", &part[pair.len()..]);
+        } else if is_public || value.is_empty() {
             text.push_str(part);
         } else {
             let _ = write!(text, "{name}={REDACTED}{}", &part[pair.len()..]);
         }
     }
     text
-}
-
-/// Truncates a long URL or value, so that the queue of log lines stays small.
-fn truncate(text: &mut String) {
-    const BYTES_MAX: usize = 64 << 10;
-    if text.len() > BYTES_MAX {
-        text.truncate(text.floor_char_boundary(BYTES_MAX));
-        text.push_str("...");
-    }
 }
 
 fn url_encode(text: &str) -> String {

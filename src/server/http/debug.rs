@@ -69,6 +69,9 @@ impl Http {
                 "exceeded maximum interval time: {seconds}s > 6h0m0s"
             )));
         }
+        if !self.request_tracker.has_room_for_session() {
+            return Err(ApiError::overload("too many concurrent calls of /debug/requests; retry later"));
+        }
         let session = TrackingSession::begin(&self.cores).await;
         self.cores.runtime().sleep(interval).await;
         let tracked = session.end().await;

@@ -17,6 +17,7 @@ mod debug;
 mod decommission;
 mod encode_sink;
 mod head;
+pub(crate) mod log_queue;
 mod memory;
 mod node_stats;
 mod origin;

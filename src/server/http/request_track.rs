@@ -7,8 +7,14 @@ use tidemark_runtime::Priority;
 
 use crate::cores::{ClientRequestCount, Cores};
 
-/// Maximum number of distinct clients tracked.
-const CLIENTS_MAX: usize = 10_000;
+/// The memory for one core's counts, enough for 10,000 addresses. Further clients are not tracked.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The memory of an entry, excluding its key.
+const ENTRY_BYTES: usize = 80;
+
+/// Each session holds a copy of the counts.
+const SESSIONS_MAX: u32 = 4;
 
 /// The request counts of one core.
 #[derive(Default)]
@@ -17,6 +23,7 @@ pub(crate) struct RequestTracker {
     sessions: Cell<u32>,
     /// The numbers of writes and queries of each client, keyed by "user:address" or "address".
     counts: RefCell<BTreeMap<String, (u64, u64)>>,
+    bytes: Cell<usize>,
 }
 
 impl RequestTracker {
@@ -27,11 +34,18 @@ impl RequestTracker {
         }
         let mut counts = self.counts.borrow_mut();
         let client = client();
-        if counts.len() >= CLIENTS_MAX && !counts.contains_key(&client) {
-            return;
+        if !counts.contains_key(&client) {
+            if self.bytes.get() >= BYTES_MAX {
+                return;
+            }
+            self.bytes.update(|bytes| bytes + ENTRY_BYTES + client.capacity());
         }
         let count = counts.entry(client).or_default();
         if is_write { count.0 += 1 } else { count.1 += 1 }
+    }
+
+    pub(crate) fn has_room_for_session(&self) -> bool {
+        self.sessions.get() < SESSIONS_MAX
     }
 
     /// Begins a session if `begin` is true, and ends one otherwise. Returns the counts so far.
@@ -48,6 +62,7 @@ impl RequestTracker {
         self.sessions.set(sessions);
         if sessions == 0 {
             self.counts.borrow_mut().clear();
+            self.bytes.set(0);
         }
         counts
     }
@@ -76,9 +91,8 @@ impl TrackingSession {
         self.is_ended = true;
         for (core, before) in self.baselines.iter().enumerate() {
             for count in self.cores.count_client_requests(core, false).await.unwrap_or_default() {
-                let baseline = before.iter().find(|baseline| baseline.client == count.client);
-                let (writes, queries) =
-                    baseline.map_or((0, 0), |baseline| (baseline.writes, baseline.queries));
+                let baseline = before.binary_search_by(|baseline| baseline.client.cmp(&count.client));
+                let (writes, queries) = baseline.map_or((0, 0), |at| (before[at].writes, before[at].queries));
                 let sum = totals.entry(count.client).or_default();
                 sum.0 += count.writes - writes;
                 sum.1 += count.queries - queries;

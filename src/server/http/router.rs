@@ -10,6 +10,7 @@ use tidemark_net::http1::{self, RequestBody, ResponseBody};
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::Priority;
 
+use super::access_log::loggable_user;
 use super::reply::HttpResult;
 use super::v2::{BUCKET_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
@@ -195,7 +196,7 @@ impl Http {
         if head.is_write() || matches!(head.parts.uri.path(), "/query" | "/api/v1/prom/read") {
             let sender = || match head.parameters.get("u") {
                 "" => format!("{}", head.peer),
-                user => format!("{user}:{}", head.peer),
+                user => format!("{}:{}", loggable_user(user), head.peer),
             };
             self.request_tracker.record(sender, head.is_write());
         }

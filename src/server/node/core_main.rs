@@ -29,6 +29,7 @@ use crate::cluster::health::event_log;
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::{Handshaker, RpcAuth};
 use crate::cores::start::CoreSetup;
+use crate::http::log_queue::LogQueue;
 use crate::http::{AccessLog, Http};
 use crate::input::shutdown::Shutdown;
 use crate::service::continuous_query;
@@ -67,7 +68,7 @@ pub(crate) struct CoreMain {
     pub rpc_auth: RpcAuth,
     pub meta_rpc_channel: MetaRpcChannel,
     pub descriptor: NodeDescriptor,
-    pub access_log: Option<flume::Sender<String>>,
+    pub access_log: Option<LogQueue>,
     pub recent_warnings: RecentWarnings,
     pub events: flume::Sender<Event>,
     pub commands: flume::Receiver<ControlCommand>,

@@ -40,6 +40,7 @@ use crate::cores::MeshEndpoint;
 use crate::cores::start::{
     CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
 };
+use crate::http::log_queue::LogQueue;
 use bootstrap::io_backend::{CoreEntry, IoBackend};
 use bootstrap::resources::{Dirs, Resources};
 use control::{ControlCommand, Event};
@@ -209,7 +210,7 @@ struct SharedSetup {
     rpc_auth: RpcAuth,
     descriptor: bootstrap::join::NodeDescriptor,
     replay_gauges: ReplayGauges,
-    access_log: Option<flume::Sender<String>>,
+    access_log: Option<LogQueue>,
     events: flume::Sender<Event>,
     meta_rpc_channel: rpc_dispatch::MetaRpcChannel,
 }
@@ -222,7 +223,7 @@ impl Node<'_> {
     /// only if that is a file, which SIGHUP reopens.
     fn run(
         &self,
-        access_lines: Option<flume::Sender<String>>,
+        access_lines: Option<LogQueue>,
         access_log: Option<&LineWriter>,
         signals: Signals,
     ) -> Result<(), String> {

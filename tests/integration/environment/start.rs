@@ -168,8 +168,8 @@ fn serves_certificate(port: u16, certificate: &str) -> bool {
 fn access_log_falls_back_to_stderr() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let node = Node::start(&format!("log-enabled = true\naccess-log-path = {:?}\n", dir.path()));
-    node.client().request("GET", "/ping?there", &[], b"");
-    wait_until("the request is logged", || node.log().contains("/ping?there"));
+    node.client().request("GET", "/ping?id=there", &[], b"");
+    wait_until("the request is logged", || node.log().contains("/ping?id=there"));
     wait_until("the fallback is logged", || node.log().contains("failed to open the access log"));
 }
 

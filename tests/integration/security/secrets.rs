@@ -13,6 +13,8 @@ use crate::support::{Node, encode, wait_until};
 use crate::tools::foreign_files::{ONE_CORE, node_with_point, path_str, read_tree};
 use crate::tools::shell::shell;
 
+const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
+
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("failed to stat the path").permissions().mode() & 0o777
 }
@@ -121,10 +123,9 @@ fn the_access_log_hides_the_secrets_of_a_referer() {
     ];
     for (at, (referer, expected)) in cases.into_iter().enumerate() {
         let mut stream = TcpStream::connect(node.client().address).expect("failed to connect");
-        write!(stream, "GET /ping?case={at} HTTP/1.0\r\nReferer: {referer}\r\n\r\n")
+        write!(stream, "GET /ping?id={at} HTTP/1.0\r\nReferer: {referer}\r\n\r\n")
             .expect("failed to write to the socket");
-        let line =
-            || node.log().lines().find(|line| line.contains(&format!("?case={at} "))).map(str::to_owned);
+        let line = || node.log().lines().find(|line| line.contains(&format!("?id={at} "))).map(str::to_owned);
         wait_until("the request is logged", || line().is_some());
         assert!(line().is_some_and(|line| line.contains(&format!("\"{expected}\""))), "{:?}", line());
     }
@@ -133,7 +134,7 @@ fn the_access_log_hides_the_secrets_of_a_referer() {
 #[test]
 fn the_access_log_shows_a_query_only_as_far_as_it_parses() {
     let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
-    let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+    let headers = [FORM];
     let cases = [
         ("create usr a with password 'hunter2'", "create [REDACTED]"),
         ("create usr a hunter2", "create [REDACTED]"),
@@ -145,11 +146,10 @@ fn the_access_log_shows_a_query_only_as_far_as_it_parses() {
     for (at, (query, expected)) in cases.into_iter().enumerate() {
         let value = if query == expected { "x" } else { "hunter2" };
         let form = format!("q={}&params={}", encode(query), encode(&format!(r#"{{"p":"{value}"}}"#)));
-        node.client().request("POST", &format!("/query?case={at}"), &headers, form.as_bytes());
+        node.client().request("POST", &format!("/query?id={at}"), &headers, form.as_bytes());
         // The server does not parse the query of these requests.
         node.client().request("GET", &format!("/ping?{form}"), &[("Referer", &format!("/?{form}"))], b"");
-        let line =
-            || node.log().lines().find(|line| line.contains(&format!("?case={at} "))).map(str::to_owned);
+        let line = || node.log().lines().find(|line| line.contains(&format!("?id={at} "))).map(str::to_owned);
         wait_until("the request is logged", || line().is_some());
         assert!(line().is_some_and(|line| line.contains(&format!("{{'q': '{expected}', "))), "{:?}", line());
     }
@@ -160,12 +160,37 @@ fn the_access_log_shows_a_query_only_as_far_as_it_parses() {
 #[test]
 fn the_access_log_hides_misplaced_passwords() {
     let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
-    let cases = ["password=hunter2", "P=hunter2", "db=d?p=hunter2", "q=create+user+a+with+pasword+hunter2"];
+    let cases = [
+        "password=hunter2",
+        "P=hunter2",
+        "db=d?p=hunter2",
+        "db=d%26p%3Dhunter2",
+        "u=me:hunter2",
+        "p=a&hunter2",
+        "params=hunter2",
+        "query=SET+PASSWORD+FOR+a+%3D+'hunter2'",
+        "CREATE+USER+a+WITH+PASSWORD+'hunter2'",
+        "q=create+user+a+with+pasword+hunter2",
+    ];
     for (at, parameter) in cases.into_iter().enumerate() {
         let mut stream = TcpStream::connect(node.client().address).expect("failed to connect");
-        write!(stream, "GET /query?case={at}&{parameter} HTTP/1.0\r\n\r\n")
+        write!(stream, "GET /query?id={at}&{parameter} HTTP/1.0\r\n\r\n")
             .expect("failed to write to the socket");
-        wait_until("the request is logged", || node.log().contains(&format!("?case={at}&")));
+        node.client().request("POST", "/query", &[FORM], parameter.as_bytes());
+        wait_until("the request is logged", || node.log().contains(&format!("?id={at}&")));
     }
+    node.client().request("GET", "/query&p=hunter2", &[], b"");
+    wait_until("the request is logged", || node.log().contains("/query&p="));
     assert!(!node.log().contains("hunter2"), "{}", node.log());
+}
+
+#[test]
+fn an_access_log_line_is_bounded() {
+    let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
+    let long = "x".repeat(20_000);
+    let headers = [FORM, ("User-Agent", &long), ("Referer", &long), ("X-Forwarded-For", &long)];
+    let form = format!("{long}=1&db={long}&").repeat(5);
+    node.client().request("POST", &format!("/query?u={long}"), &headers, form.as_bytes());
+    wait_until("the request is logged", || node.log().contains("POST /query"));
+    assert!(node.log().len() < 40_000, "the log has {} bytes", node.log().len());
 }

@@ -14,9 +14,13 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::recent_logs::RecentWarnings;
+use crate::http::log_queue::{LogQueue, truncated};
 
-/// Capacity of the line queue. Lines are dropped when it is full.
-const LINES_MAX: usize = 10_000;
+/// A longer line is shortened. This leaves room for the 64 KiB of a body that `write-tracing` logs.
+const LINE_BYTES_MAX: usize = 128 << 10;
+
+/// The length to which each field of such a line is cut in the JSON format.
+const FIELD_BYTES_MAX: usize = 4 << 10;
 
 /// How long shutdown waits for a blocked log.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +28,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A handle to the thread that writes log lines.
 pub(crate) struct LineWriter {
     /// The queue of lines. An empty line is a flush marker.
-    lines: flume::Sender<String>,
+    lines: LogQueue,
     /// Receives one message each time the thread reaches a flush marker.
     flushed_receiver: flume::Receiver<()>,
     /// When logging to a file, its path and the channel that passes a reopened file to the thread.
@@ -38,7 +42,7 @@ impl LineWriter {
             None => Box::new(std::io::stderr()),
             Some(path) => Box::new(open(path)?),
         };
-        let (lines, receiver) = flume::bounded::<String>(LINES_MAX);
+        let (lines, receiver) = LogQueue::new();
         let (reopen, reopened) = flume::unbounded::<File>();
         let (flushed, written) = flume::unbounded();
         std::thread::Builder::new().name("log".to_owned()).spawn(move || {
@@ -65,15 +69,14 @@ impl LineWriter {
         Ok(())
     }
 
-    pub(crate) fn sender(&self) -> flume::Sender<String> {
+    pub(crate) fn sender(&self) -> LogQueue {
         self.lines.clone()
     }
 
     /// Waits, with a timeout, until all queued lines are written.
     pub(crate) fn drain(&self) {
-        if self.lines.send_timeout(String::new(), DRAIN_TIMEOUT).is_ok() {
-            let _ = self.flushed_receiver.recv_timeout(DRAIN_TIMEOUT);
-        }
+        self.lines.push(String::new());
+        let _ = self.flushed_receiver.recv_timeout(DRAIN_TIMEOUT);
     }
 }
 
@@ -83,7 +86,7 @@ fn open(path: &Path) -> std::io::Result<File> {
 
 /// Buffers one event and queues it for the log thread when dropped.
 pub(crate) struct EventWriter {
-    lines: flume::Sender<String>,
+    lines: LogQueue,
     text: Vec<u8>,
 }
 
@@ -102,9 +105,26 @@ impl Drop for EventWriter {
     fn drop(&mut self) {
         if !self.text.is_empty() {
             let text = String::from_utf8_lossy(&self.text).into_owned();
-            let _ = self.lines.try_send(with_released_target(text));
+            self.lines.push(with_released_target(shortened(text)));
         }
     }
+}
+
+/// Shortens a line that exceeds [`LINE_BYTES_MAX`]. JSON stays valid.
+fn shortened(line: String) -> String {
+    if line.len() <= LINE_BYTES_MAX {
+        return line;
+    }
+    let Ok(mut event) = serde_json::from_str::<serde_json::Value>(&line) else {
+        return truncated(line, LINE_BYTES_MAX) + "\n";
+    };
+    let fields = event.get_mut("fields").and_then(serde_json::Value::as_object_mut);
+    for (_, value) in fields.into_iter().flatten() {
+        if let serde_json::Value::String(text) = value {
+            *text = truncated(std::mem::take(text), FIELD_BYTES_MAX);
+        }
+    }
+    format!("{event}\n")
 }
 
 /// Gives the `node` module its released name, `server`, in the `target` of a JSON line, because log
@@ -117,7 +137,7 @@ fn with_released_target(line: String) -> String {
 }
 
 #[derive(Clone)]
-struct EventWriterFactory(flume::Sender<String>);
+struct EventWriterFactory(LogQueue);
 
 impl MakeWriter<'_> for EventWriterFactory {
     type Writer = EventWriter;
@@ -182,12 +202,20 @@ mod tests {
     }
 
     #[test]
+    fn long_lines_are_shortened() {
+        let long = "x".repeat(LINE_BYTES_MAX);
+        assert_eq!(shortened(format!("{long}y\n")), format!("{long}...\n"));
+        let json = |text: &str| format!("{}\n", serde_json::json!({ "fields": { "error": text } }));
+        assert_eq!(shortened(json(&long)), json(&format!("{}...", &long[..FIELD_BYTES_MAX])));
+    }
+
+    #[test]
     fn drain_writes_all_queued_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let writer = LineWriter::start(Some(&path)).unwrap();
         for round in 1..=100 {
-            (0..100).for_each(|_| writer.sender().send("a line\n".to_owned()).unwrap());
+            (0..100).for_each(|_| writer.sender().push("a line\n".to_owned()));
             writer.drain();
             assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 100 * round);
         }

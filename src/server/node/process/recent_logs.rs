@@ -9,9 +9,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 use crate::cores::Warning;
+use crate::http::log_queue::truncated;
 
 /// Capacity of the buffer. The oldest lines are evicted first.
 const LINES_MAX: usize = 200;
+
+/// The message and each field are cut to this length. The server log has more of them.
+const FIELD_BYTES_MAX: usize = 4 << 10;
 
 /// A ring buffer of log lines, implemented as a bounded channel.
 #[derive(Clone)]
@@ -51,7 +55,9 @@ impl<S: Subscriber> Layer<S> for RecentWarnings {
         let time_ms =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
         let is_error = *event.metadata().level() == Level::ERROR;
-        self.add(Warning { time_ms, is_error, text: parts.text, fields: parts.fields });
+        let fields = parts.fields.into_iter().map(|(name, value)| (name, truncated(value, FIELD_BYTES_MAX)));
+        let text = truncated(parts.text, FIELD_BYTES_MAX);
+        self.add(Warning { time_ms, is_error, text, fields: fields.collect() });
     }
 }
 
