@@ -10,6 +10,9 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 /// takes a few milliseconds to parse at most.
 pub(super) const ITEM_BYTES_MAX: usize = 256 << 10;
 
+/// The maximum number of arrays, objects and commas in one data point. Each takes up to 400 bytes as a tree.
+pub(super) const ITEM_NODES_MAX: usize = 4 << 10;
+
 /// The approximate CPU time to parse and convert one byte of JSON, in nanoseconds.
 const BYTE_NS: u64 = 20;
 
@@ -22,7 +25,7 @@ pub(super) enum BodyError {
     NotArrayOrObject,
     MalformedArray,
     MalformedObject,
-    /// A data point exceeds [`ITEM_BYTES_MAX`].
+    /// A data point exceeds [`ITEM_BYTES_MAX`] or [`ITEM_NODES_MAX`].
     ItemTooLarge,
 }
 
@@ -30,7 +33,7 @@ pub(super) enum BodyError {
 /// function returns an error, the caller must discard the items that it has received.
 pub(super) async fn for_each_item(
     text: &[u8],
-    mut on_item: impl FnMut(Json, usize),
+    mut on_item: impl AsyncFnMut(Json, usize),
 ) -> Result<(), BodyError> {
     let mut reader = Reader { rest: text, yield_budget: YieldBudget::new() };
     let malformed = match reader.peek().await {
@@ -42,7 +45,8 @@ pub(super) async fn for_each_item(
     let mut has_more = !(is_array && reader.skip(b']').await);
     while has_more {
         let (item, bytes) = reader.read_value(malformed).await?;
-        on_item(item, bytes);
+        on_item(item, bytes).await;
+        reader.yield_budget.consume(bytes as u64 * BYTE_NS).await;
         has_more = is_array && !reader.skip(b']').await;
         if has_more && !reader.skip(b',').await {
             return Err(malformed);
@@ -79,6 +83,9 @@ impl Reader<'_> {
     async fn read_value(&mut self, malformed: BodyError) -> Result<(Json, usize), BodyError> {
         self.peek().await;
         let window = &self.rest[..self.rest.len().min(ITEM_BYTES_MAX)];
+        if has_too_many_nodes(window) {
+            return Err(BodyError::ItemTooLarge);
+        }
         let mut values = Deserializer::from_slice(window).into_iter();
         let value = match values.next() {
             Some(Ok(value)) => value,
@@ -89,9 +96,28 @@ impl Reader<'_> {
         };
         let bytes = values.byte_offset();
         self.rest = &self.rest[bytes..];
-        self.yield_budget.consume(bytes as u64 * BYTE_NS).await;
         Ok((value, bytes))
     }
+}
+
+/// Returns whether the value at the start of `text` exceeds [`ITEM_NODES_MAX`].
+fn has_too_many_nodes(text: &[u8]) -> bool {
+    let (mut depth, mut nodes, mut in_string, mut is_escaped) = (0, 0, false, false);
+    for byte in text {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'"' => in_string = !in_string,
+            _ if in_string => is_escaped = *byte == b'\\',
+            b'[' | b'{' => (depth, nodes) = (depth + 1, nodes + 1),
+            b']' | b'}' => depth -= 1,
+            b',' => nodes += 1,
+            _ => {}
+        }
+        if depth <= 0 {
+            break;
+        }
+    }
+    nodes > ITEM_NODES_MAX
 }
 
 #[cfg(test)]
@@ -105,7 +131,7 @@ mod tests {
 
     fn check(text: &str, expected: Result<&str, BodyError>) {
         let mut items = Vec::new();
-        let result = block_on(for_each_item(text.as_bytes(), |item, _| items.push(item.to_string())));
+        let result = block_on(for_each_item(text.as_bytes(), async |item, _| items.push(item.to_string())));
         assert_eq!(result.map(|()| items.join(" ")), expected.map(str::to_owned), "{text:.100}");
     }
 
@@ -131,19 +157,20 @@ mod tests {
         check(&format!("[ {}]", item(ITEM_BYTES_MAX)), Ok(&item(ITEM_BYTES_MAX)));
         check(&format!("[{}]", item(ITEM_BYTES_MAX + 1)), Err(BodyError::ItemTooLarge));
         check(&item(ITEM_BYTES_MAX + 1), Err(BodyError::ItemTooLarge));
+        check(&format!("[[{}0]]", "0,".repeat(ITEM_NODES_MAX)), Err(BodyError::ItemTooLarge));
     }
 
     #[test]
     fn large_body_is_parsed_in_short_steps() {
         let point = r#"{"metric":"a","timestamp":1500000000,"value":1}"#;
         let (text, parsed) = (format!("[{}]", [point; 10_000].join(",")), Cell::new(0));
-        let mut parsing = pin!(for_each_item(text.as_bytes(), |_, _| parsed.set(parsed.get() + 1)));
+        let mut parsing = pin!(for_each_item(text.as_bytes(), async |_, _| parsed.set(parsed.get() + 1)));
         let mut is_done = false;
         while !is_done {
             is_done = block_on(poll_once(&mut parsing)).is_some();
             assert!(parsed.take() < 1_000, "too many points were parsed without yielding");
         }
         let padded = format!("[{}]", " ".repeat(1 << 20));
-        assert!(block_on(poll_once(for_each_item(padded.as_bytes(), |_, _| {}))).is_none());
+        assert!(block_on(poll_once(for_each_item(padded.as_bytes(), async |_, _| {}))).is_none());
     }
 }

@@ -7,10 +7,11 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
 use tidemark_line_protocol::Points;
-use tidemark_net::http1::{Encoding, RequestBody, ResponseBody, is_length_missing};
+use tidemark_net::http1::{Encoding, RequestBody, ResponseBody, content_length, is_length_missing};
+use tidemark_net::pool::Reservation;
 use tidemark_net::socket::Peer;
 
-use super::json_items::{BodyError, ITEM_BYTES_MAX, for_each_item};
+use super::json_items::{BodyError, ITEM_BYTES_MAX, ITEM_NODES_MAX, for_each_item};
 use super::{DataPoint, OpenTsdbInput};
 use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
@@ -18,6 +19,12 @@ use crate::write::{Backend, Senders, WriteError};
 
 /// The maximum body size, both before and after decompression.
 const BODY_BYTES_MAX: u64 = 25_000_000;
+
+/// The points of this much JSON are written together, which bounds their memory.
+const BATCH_TEXT_BYTES: usize = 512 << 10;
+
+/// The memory of a batch's points and errors, relative to their JSON, if every point has its own series.
+const EXPANSION: usize = 6;
 
 /// The maximum number of errors to report, which bounds the response size.
 const ERRORS_MAX: usize = 1_000;
@@ -34,7 +41,9 @@ type RequestError = (StatusCode, String);
 struct PutResult {
     stored: u64,
     failed: u64,
-    errors: Vec<Json>,
+    /// The JSON text of each error, which is much smaller than its tree.
+    errors: Vec<String>,
+    first_reason: Option<String>,
     /// The total size of the invalid data points' JSON text.
     quoted_bytes: usize,
 }
@@ -47,77 +56,102 @@ impl<B: Backend> OpenTsdbInput<B> {
     ) -> Response<ResponseBody> {
         let query = request.uri().query().unwrap_or_default().to_owned();
         let has_param = |name| query.split('&').any(|pair| pair.split('=').next() == Some(name));
-        let parsed = self.parse_body(from, request).await;
-        let result = match parsed {
-            Ok((points, put_result)) => self.store(from, points, put_result).await,
+        let (body, _reservation) = match self.read_body(request).await {
+            Ok(read) => read,
             Err((status, text)) => return super::text_response(status, text),
         };
-        match result {
+        match self
+            .put(from, body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body))
+            .await
+        {
             Ok(put_result) => put_result.into_response(has_param("summary"), has_param("details")),
-            Err(error) => error_response(&error),
+            Err(response) => response,
         }
     }
 
-    /// Parses the body. Returns the valid points and the errors for the invalid ones.
-    async fn parse_body(
-        &self,
-        from: Peer,
-        request: Request<RequestBody>,
-    ) -> Result<(Points, PutResult), RequestError> {
+    /// Returns the body, and the reservation for it and for what it expands into.
+    async fn read_body(&self, request: Request<RequestBody>) -> Result<(Vec<u8>, Reservation), RequestError> {
         let (parts, body) = request.into_parts();
         if is_length_missing(&parts) {
             return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n".to_owned()));
         }
+        let body = body.with_headroom(expanded_bytes(content_length(&parts.headers).unwrap_or(0) as usize));
         let collected =
             body.collect(Encoding::from_headers(&parts.headers), BODY_BYTES_MAX, self.body_pool.empty());
-        let body = collected.await.map_err(read_error)?;
-        let text = body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body);
-        let (mut points, mut put_result) = (Points::default(), PutResult::default());
-        let parsed = for_each_item(text, |item, bytes| match DataPoint::from_json(&item) {
-            Ok(point) => point.add_to(&mut points),
-            Err(reason) => {
-                put_result.record_failures(1, || json!({ "datapoint": item, "error": reason }));
-                put_result.quoted_bytes += bytes;
+        let (body, mut reservation) = collected.await.map_err(read_error)?.into_parts();
+        let total = (reservation.bytes() + expanded_bytes(body.len())).min(reservation.limit());
+        reservation.grow_to(total, total).await.map_err(read_error)?;
+        Ok((body, reservation))
+    }
+
+    /// Writes the valid points. Malformed JSON stores nothing.
+    async fn put(&self, from: Peer, text: &[u8]) -> Result<PutResult, Response<ResponseBody>> {
+        if text.len() > BATCH_TEXT_BYTES {
+            for_each_item(text, async |_, _| {}).await.map_err(parse_error)?;
+        }
+        let (mut points, mut put_result, mut rejected) =
+            (Points::default(), PutResult::default(), Vec::new());
+        let (mut batch_bytes, mut invalid_count, mut stored) = (0, 0, Ok(()));
+        let parsed = for_each_item(text, async |item, bytes| {
+            match DataPoint::from_json(&item) {
+                Ok(_) if stored.is_err() => {}
+                Ok(point) => point.add_to(&mut points),
+                Err(reason) => {
+                    put_result.record_failures(1, reason, || {
+                        rejected.push(RejectedLine::new(0, item.to_string().as_bytes(), reason.to_owned()));
+                        format!(r#"{{"datapoint":{item},"error":{}}}"#, json!(reason))
+                    });
+                    put_result.quoted_bytes += bytes;
+                    invalid_count += 1;
+                }
+            }
+            drop(item);
+            batch_bytes += bytes;
+            if batch_bytes > BATCH_TEXT_BYTES && stored.is_ok() {
+                batch_bytes = 0;
+                stored = self.store(from, std::mem::take(&mut points), &mut put_result).await;
             }
         });
         parsed.await.map_err(parse_error)?;
-        add(&self.counters.points_invalid, put_result.failed);
-        let rejected = put_result.errors.iter().map(|entry| {
-            let reason = entry["error"].as_str().unwrap_or_default().to_owned();
-            RejectedLine::new(0, entry["datapoint"].to_string().as_bytes(), reason)
-        });
-        self.batcher.record_rejects(from, self.runtime.wall_ns(), rejected.collect());
-        Ok((points, put_result))
+        add(&self.counters.points_invalid, invalid_count);
+        self.batcher.record_rejects(from, self.runtime.wall_ns(), rejected);
+        if stored.is_ok() {
+            stored = self.store(from, points, &mut put_result).await;
+        }
+        stored.map(|()| put_result).map_err(|error| error_response(&error))
     }
 
-    async fn store(
-        &self,
-        from: Peer,
-        points: Points,
-        mut put_result: PutResult,
-    ) -> Result<PutResult, WriteError> {
+    async fn store(&self, from: Peer, points: Points, put_result: &mut PutResult) -> Result<(), WriteError> {
         let mut request = self.batcher.settings.request(self.runtime.wall_ns());
         request.begin_attempt(&self.writer.backend().metadata());
         let written = self.writer.write_points(&request, &points).await;
         self.writer.rejects.record_points(&request, &written, points, || Senders::single("", from));
-        match written {
-            Ok(written) => put_result.stored = written.points,
+        let stored = match written {
+            Ok(written) => written.points,
             Err(WriteError::Partial { reason, dropped, written }) => {
-                put_result.stored = written;
-                put_result.record_failures(dropped, || json!({ "error": reason }));
+                put_result.record_failures(dropped, &reason, || json!({ "error": reason }).to_string());
+                put_result.quoted_bytes += reason.len();
+                written
             }
             Err(error) => return Err(error),
-        }
-        add(&self.batcher.counters.points, put_result.stored);
-        Ok(put_result)
+        };
+        put_result.stored += stored;
+        add(&self.batcher.counters.points, stored);
+        Ok(())
     }
 }
 
+/// Returns the memory that decoding a body of `length` bytes needs.
+fn expanded_bytes(length: usize) -> u64 {
+    (EXPANSION * length.min(BATCH_TEXT_BYTES)) as u64
+}
+
 impl PutResult {
-    fn record_failures(&mut self, count: u64, reason: impl FnOnce() -> Json) {
+    fn record_failures(&mut self, count: u64, reason: &str, error: impl FnOnce() -> String) {
         self.failed += count;
+        self.first_reason.get_or_insert_with(|| reason.to_owned());
         if self.errors.len() < ERRORS_MAX && self.quoted_bytes < QUOTED_BYTES_MAX {
-            self.errors.push(reason());
+            self.errors.push(error());
         }
     }
 
@@ -126,17 +160,18 @@ impl PutResult {
         let status = if self.failed == 0 { StatusCode::OK } else { StatusCode::BAD_REQUEST };
         if details {
             let Self { stored, failed, errors, .. } = self;
-            return json_response(status, &json!({ "success": stored, "failed": failed, "errors": errors }));
+            let body = format!(r#"{{"success":{stored},"failed":{failed},"errors":[{}]}}"#, errors.join(","));
+            return json_response(status, &body);
         }
         if summary {
             return json_response(status, &json!({ "success": self.stored, "failed": self.failed }));
         }
-        match self.errors.first() {
+        match &self.first_reason {
             None => super::text_response(StatusCode::NO_CONTENT, ""),
             Some(first) => {
                 let message =
                     format!("{} of {} data points had errors", self.failed, self.stored + self.failed);
-                let error = json!({ "code": 400, "message": message, "details": first["error"] });
+                let error = json!({ "code": 400, "message": message, "details": first });
                 json_response(status, &json!({ "error": error }))
             }
         }
@@ -155,15 +190,16 @@ fn read_error(error: tidemark_net::Error) -> RequestError {
     }
 }
 
-fn parse_error(error: BodyError) -> RequestError {
-    let bad_request = |message: &str| (StatusCode::BAD_REQUEST, format!("{message}\n"));
+fn parse_error(error: BodyError) -> Response<ResponseBody> {
+    let bad_request = |message: &str| super::text_response(StatusCode::BAD_REQUEST, format!("{message}\n"));
     match error {
         BodyError::NotArrayOrObject => bad_request("expected JSON array or hash"),
         BodyError::MalformedArray => bad_request("json array decode error"),
         BodyError::MalformedObject => bad_request("json object decode error"),
-        BodyError::ItemTooLarge => {
-            (StatusCode::PAYLOAD_TOO_LARGE, format!("a data point exceeds {ITEM_BYTES_MAX} bytes\n"))
-        }
+        BodyError::ItemTooLarge => super::text_response(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("a data point exceeds {ITEM_BYTES_MAX} bytes or {ITEM_NODES_MAX} values\n"),
+        ),
     }
 }
 
@@ -183,7 +219,7 @@ fn error_response(error: &WriteError) -> Response<ResponseBody> {
     response
 }
 
-fn json_response(status: StatusCode, body: &Json) -> Response<ResponseBody> {
+fn json_response(status: StatusCode, body: &impl ToString) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::full(body.to_string()));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=UTF-8"));
