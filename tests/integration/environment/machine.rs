@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Node, wait_until};
+use crate::support::{Node, free_port, wait_until};
 
 const DAY_NS: i64 = 86_400 * 1_000_000_000;
 /// Lower than any system's default limit for a service.
@@ -33,10 +33,26 @@ fn too_few_descriptors_prevent_startup_with_advice() {
     }
 }
 
+#[test]
+fn idle_connections_give_up_their_descriptors() {
+    let node = Node::start_prepared("[engine]\ncores = 1\n", |command| {
+        set_limit(command, libc::RLIMIT_NOFILE, FD_LIMIT as u64);
+    });
+    let client = node.client();
+    let connect = |_| TcpStream::connect(&client.address).expect("failed to connect");
+    let _idle: Vec<_> = (0..FD_LIMIT).map(connect).collect();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m v=1").body, "");
+}
+
 /// The test writes enough shards that each core has more data files than the process may open at once.
 #[test]
 fn low_fd_limit_works_and_health_reports_exhaustion() {
-    let mut node = Node::start_prepared("[engine]\ncores = 2\n", |command| {
+    let input = format!("127.0.0.1:{}", free_port());
+    let config = format!(
+        "[engine]\ncores = 2\n[[tcp]]\nenabled = true\ndatabase = \"db\"\nbind-address = {input:?}\n"
+    );
+    let mut node = Node::start_prepared(&config, |command| {
         set_limit(command, libc::RLIMIT_NOFILE, FD_LIMIT as u64);
     });
     let client = node.client();
@@ -59,11 +75,11 @@ fn low_fd_limit_works_and_health_reports_exhaustion() {
     let health = || client.request("GET", "/health", &[], b"");
     assert_eq!(health().status, 200, "{}", health().body);
     let mut connections = Vec::new();
-    // The server may close files in the meantime, so keep opening connections.
+    // The server may close files in the meantime, so keep opening connections of a kind that it keeps.
     wait_until("/health reports descriptor exhaustion", || {
         while node.open_descriptors() < FD_LIMIT - 4 {
             let open = node.open_descriptors();
-            connections.push(TcpStream::connect(&client.address).expect("failed to connect"));
+            connections.push(TcpStream::connect(&input).expect("failed to connect"));
             // The count may not rise, because the server may close a file as it accepts the connection.
             let started = Instant::now();
             while node.open_descriptors() <= open && started.elapsed() < Duration::from_secs(1) {

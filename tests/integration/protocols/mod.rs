@@ -1,6 +1,7 @@
 //! The HTTP API and the other inputs.
 
 mod clients;
+mod connections;
 mod console;
 mod hangup;
 mod inputs;
