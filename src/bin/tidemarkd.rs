@@ -13,18 +13,18 @@ use tidemark_config::{ConfigError, EffectiveConfig, Secrets};
 use tidemark_runtime::allocator::retain_freed_memory;
 #[cfg(feature = "sim")]
 use tidemark_runtime::heap::Counting;
+use tidemark_runtime::malloc::Malloc;
 
 const BUILD_BRANCH: &str = env!("TIDEMARK_BRANCH");
 const BUILD_COMMIT: &str = env!("TIDEMARK_COMMIT");
 
-/// Buffers are often freed on another core than the one that allocated them. mimalloc makes that cheap.
 #[cfg(not(feature = "sim"))]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Malloc = Malloc;
 
 #[cfg(feature = "sim")]
 #[global_allocator]
-static ALLOCATOR: Counting<mimalloc::MiMalloc> = Counting(mimalloc::MiMalloc);
+static ALLOCATOR: Counting<Malloc> = Counting(Malloc);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -26,6 +26,7 @@ mod heartbeat;
 mod helper;
 pub mod host;
 mod locked_memory;
+pub mod malloc;
 mod policy;
 pub mod query_pool;
 mod short_query;

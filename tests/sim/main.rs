@@ -38,10 +38,11 @@ mod stale_reads;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oracle::random::env_number;
+use tidemark_runtime::malloc::Malloc;
 
 /// The server's allocator. The system allocator would account for a seventh of the simulation's run time.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Malloc = Malloc;
 
 #[test]
 fn node_survives_random_faults() {
