@@ -77,6 +77,11 @@ impl Pool {
         self.0.limit
     }
 
+    /// Returns the maximum size of one reservation.
+    pub fn allowance(&self) -> u64 {
+        self.0.allowance
+    }
+
     pub fn used(&self) -> u64 {
         self.0.used.get()
     }
@@ -203,7 +208,7 @@ impl Reservation {
 
     /// Returns the maximum size of this reservation.
     pub fn limit(&self) -> u64 {
-        self.pool.0.allowance
+        self.pool.allowance()
     }
 
     /// Reserves `bytes` more without waiting. Fails with [`Error::TooLarge`] if even an empty pool would be

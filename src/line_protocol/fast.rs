@@ -343,7 +343,7 @@ impl<'a> ValueWriter<'a> {
         // A varint takes at most ten bytes, and the widest single store is eight.
         let needed = length + text_bytes + 10 * fields + 8;
         if bytes.len() < needed {
-            bytes.resize(2 * needed, 0);
+            bytes.resize(needed + needed.min(1 << 20), 0);
         }
         Self { bytes, length }
     }

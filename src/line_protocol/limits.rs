@@ -11,3 +11,33 @@ pub(crate) const ROW_FIELDS_MAX: usize = 4_096;
 /// The longest series key and field name on the fast path. Together they stay below the key size limit.
 pub(super) const FAST_KEY_BYTES_MAX: usize = 32_768;
 pub(super) const FAST_NAME_BYTES_MAX: usize = 16_384;
+
+/// The bytes of a line that an error quotes. A line with an overlong key is still quoted in full.
+const QUOTED_BYTES_MAX: usize = 128 << 10;
+
+/// Returns the part of a line that an error quotes.
+pub fn quoted(text: &[u8]) -> std::borrow::Cow<'_, str> {
+    String::from_utf8_lossy(&text[..text.len().min(QUOTED_BYTES_MAX)])
+}
+
+/// Limits on the memory that a parser cannot release between two lines.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// A line with more fields is invalid.
+    pub fields_max: usize,
+    /// The size at which a body's error text stops growing. Further invalid lines are only counted.
+    pub error_bytes_max: usize,
+}
+
+impl Limits {
+    /// Returns the limits for a request that may use `bytes`. A field takes up to 256 bytes besides its name.
+    pub fn within(bytes: usize) -> Self {
+        Self { fields_max: (bytes / 256).max(ROW_FIELDS_MAX), error_bytes_max: (bytes / 128).min(1 << 20) }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self::within(usize::MAX)
+    }
+}

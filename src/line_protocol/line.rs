@@ -21,7 +21,7 @@ use memchr::memchr;
 use tidemark_engine::model::varint::{put_varint, zigzag};
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::{KEY_BYTES_MAX, Options, number};
+use super::{KEY_BYTES_MAX, Limits, Options, number, quoted};
 
 /// A parse error: the text that follows `unable to parse '<line>': `.
 pub(super) type ParseError = Cow<'static, str>;
@@ -29,6 +29,7 @@ pub(super) type ParseError = Cow<'static, str>;
 /// A parsed line. All ranges are byte offsets into the line.
 #[derive(Debug, Default)]
 pub(super) struct Line {
+    pub limits: Limits,
     /// Measurement and tags as sent.
     pub key: Range<usize>,
     pub measurement: Range<usize>,
@@ -141,9 +142,6 @@ fn is_blank(byte: u8) -> bool {
 /// Parses a line that has no leading blanks and no line terminator.
 pub(super) fn read(line: &[u8], options: &Options, out: &mut Line) -> Result<(), ParseError> {
     let at = read_key(line, out)?;
-    if out.key.len() > KEY_BYTES_MAX {
-        return Err(key_too_long(out.key.len()));
-    }
     let fields = find_fields(line, at, options)?;
     let at = fields.end;
     split_fields(line, fields, out)?;
@@ -165,11 +163,17 @@ pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, ParseError>
     out.measurement = 0..at;
     while line[at] == b',' {
         let (tag, end) = read_tag(line, at + 1)?;
-        out.tags.push(tag);
+        // A longer key is rejected below.
+        if at <= KEY_BYTES_MAX {
+            out.tags.push(tag);
+        }
         at = end;
     }
     out.key = 0..at;
     sort_and_check_tags(line, out)?;
+    if out.key.len() > KEY_BYTES_MAX {
+        return Err(key_too_long(out.key.len()));
+    }
     Ok(at)
 }
 
@@ -268,7 +272,7 @@ fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(),
             .find(|&position| line[position] == b'=' && (position == at || line[position - 1] != b'\\'))
             .unwrap_or(fields.end);
         if name_end + 2 > fields.end {
-            let name = String::from_utf8_lossy(&line[at..name_end]);
+            let name = quoted(&line[at..name_end]);
             return Err(format!("invalid value: field-key={name}").into());
         }
         let value_end = end_of_value(line, name_end + 1, fields.end);
@@ -280,6 +284,9 @@ fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(),
         }
         let value = name_end + 1..value_end;
         let field_type = infer_type(&line[value.clone()])?;
+        if out.fields.len() == out.limits.fields_max {
+            return Err(format!("more than {} fields; split the line", out.fields.len()).into());
+        }
         out.fields.push(Field { name, value, field_type });
         at = value_end + 1;
     }

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use super::limits::quoted;
 use super::line::ParseError;
 
 /// InfluxDB's error message. The bounds are `TIME_MIN` and `TIME_MAX`.
@@ -58,7 +59,7 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
         if text.len() >= INTEGER_OVERFLOW_LENGTH_MIN
             && let Err(reason) = read_i64(text)
         {
-            return Err(format!("unable to parse integer {}: {reason}", String::from_utf8_lossy(text)).into());
+            return Err(format!("unable to parse integer {}: {reason}", quoted(text)).into());
         }
     } else if is_unsigned {
         if !accept_unsigned || line[at - 1] != b'u' || is_negative || at - 1 == start {
@@ -68,9 +69,7 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
         if text.len() >= UNSIGNED_OVERFLOW_LENGTH_MIN
             && let Err(reason) = read_u64(text)
         {
-            return Err(
-                format!("unable to parse unsigned {}: {reason}", String::from_utf8_lossy(text)).into()
-            );
+            return Err(format!("unable to parse unsigned {}: {reason}", quoted(text)).into());
         }
     } else if has_exponent || at - start >= FLOAT_OVERFLOW_LENGTH_MIN {
         read_f64(&line[start..at])?;
@@ -123,7 +122,7 @@ fn read_digits(digits: &[u8]) -> Result<u64, &'static str> {
 }
 
 fn strconv_error(function: &str, text: &[u8], reason: &str) -> ParseError {
-    format!("strconv.{function}: parsing \"{}\": {reason}", String::from_utf8_lossy(text)).into()
+    format!("strconv.{function}: parsing \"{}\": {reason}", quoted(text)).into()
 }
 
 /// Parses a finite decimal float.

@@ -8,14 +8,12 @@ use tidemark_engine::model::series_key;
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
 use super::fast;
+use super::limits::quoted;
 use super::line::{self, Line, ParseError};
 use super::masks::Classifier;
 use super::pattern::RowLayoutPattern;
 use super::tables::{RowLayout, extend_signature, start_signature};
 use super::{KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, Sink, SinkAction, uncached};
-
-/// The size at which a body's error text stops growing. Further invalid lines are only counted.
-const ERROR_BYTES_MAX: usize = 1 << 20;
 
 /// The reason that a call to [`Parser::step`] returned. Each call (a *step*) parses a bounded amount of
 /// input, so that the caller can yield in between.
@@ -161,6 +159,16 @@ impl Parser {
         }
     }
 
+    /// Returns the memory that the parser's caches, buffers and error text use.
+    pub fn allocated_bytes(&self) -> usize {
+        self.scratch.allocated_bytes() + self.errors.capacity()
+    }
+
+    /// Frees the caches and buffers. Series and row layout IDs restart at 0, so the sink must forget them.
+    pub fn release_memory(&mut self) {
+        self.scratch.release_memory();
+    }
+
     /// Returns the number of lines that have failed to parse so far.
     pub fn lines_failed(&self) -> u64 {
         self.lines_failed
@@ -181,14 +189,14 @@ impl Parser {
 
     fn record_error(&mut self, text: &[u8], reason: &str) {
         self.lines_failed += 1;
-        if self.errors.len() > ERROR_BYTES_MAX {
+        if self.errors.len() > self.scratch.line.limits.error_bytes_max {
             return;
         }
         if !self.errors.is_empty() {
             self.errors.push('\n');
         }
         self.errors.push_str("unable to parse '");
-        self.errors.push_str(&String::from_utf8_lossy(text));
+        self.errors.push_str(&quoted(text));
         self.errors.push_str("': ");
         self.errors.push_str(reason);
     }

@@ -91,6 +91,11 @@ impl Points {
         self.bytes
     }
 
+    /// Returns an upper bound on the memory in use, except for the text of rejected points (about 1 MiB).
+    pub fn allocated_bytes(&self) -> usize {
+        self.cache.allocated_bytes() + 2 * (self.bytes - self.rejected_lines.len())
+    }
+
     /// Returns the first name that had trailing backslashes trimmed, if any.
     #[inline]
     pub fn trimmed_name(&self) -> Option<&str> {

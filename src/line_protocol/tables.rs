@@ -10,7 +10,7 @@
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::pattern::RowLayoutPattern;
+use super::pattern::{FieldPattern, RowLayoutPattern};
 use super::reuse_sampler::ReuseSampler;
 
 /// A distinct combination of a measurement and an ordered list of field names and types.
@@ -92,6 +92,8 @@ pub(super) struct ParseCache {
     by_measurement: HashTable<u32>,
     layouts: Vec<RowLayout>,
     by_layout: HashTable<u32>,
+    /// The memory that the entries of `measurements` and `layouts` own.
+    names_bytes: usize,
     /// Key lookup hits and misses since the cache last outgrew its size limit.
     hits: u32,
     misses: u32,
@@ -135,6 +137,7 @@ impl ParseCache {
             self.by_measurement.clear();
             self.layouts.clear();
             self.by_layout.clear();
+            self.names_bytes = 0;
         }
     }
 
@@ -165,6 +168,18 @@ impl ParseCache {
     #[inline]
     pub(crate) fn record_miss(&mut self) {
         self.misses = self.misses.wrapping_add(1);
+    }
+
+    /// Returns the memory in use, including spare capacity.
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        /// An entry's share of its hash table.
+        const SLOT_BYTES: usize = 10;
+        self.arena.capacity()
+            + self.names_bytes
+            + self.raw_keys.capacity()
+                * (size_of::<RawKey>() + size_of::<Prediction>() + size_of::<Series>() + SLOT_BYTES)
+            + self.measurements.capacity() * (size_of::<Vec<u8>>() + SLOT_BYTES)
+            + self.layouts.capacity() * (size_of::<RowLayout>() + 2 * SLOT_BYTES)
     }
 
     /// Returns the approximate memory usage, excluding row layouts.
@@ -278,6 +293,7 @@ impl ParseCache {
         }
         let at = self.measurements.len() as u32;
         self.measurements.push(name.to_vec());
+        self.names_bytes += name.len();
         let measurements = &self.measurements;
         self.by_measurement.insert_unique(hash, at, |&at| series_key::hash(&measurements[at as usize]));
         at
@@ -297,7 +313,13 @@ impl ParseCache {
         }
         let hash = series_key::hash(signature);
         let id = self.layouts.len() as u32;
-        self.layouts.push(RowLayout { id, signature: signature.to_vec(), ..make_layout() });
+        let layout = RowLayout { id, signature: signature.to_vec(), ..make_layout() };
+        // The pattern has another copy of each name.
+        self.names_bytes += 2 * layout.measurement.len()
+            + 3 * signature.len()
+            + layout.fields.capacity() * size_of::<(FieldType, Vec<u8>)>()
+            + layout.fields.len() * size_of::<FieldPattern>();
+        self.layouts.push(layout);
         let layouts = &self.layouts;
         self.by_layout.insert_unique(hash, id, |&at| series_key::hash(&layouts[at as usize].signature));
         id

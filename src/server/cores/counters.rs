@@ -136,6 +136,9 @@ pub struct CoreStats {
     /// Bytes reserved for request bodies, out of `body_pool_limit`.
     pub body_pool_used: u64,
     pub body_pool_limit: u64,
+    /// Bytes of the writer's parser caches and batches, out of `batch_pool_limit`.
+    pub batch_pool_used: u64,
+    pub batch_pool_limit: u64,
     /// The number of Raft voters. Zero except on core 0, which runs the meta store.
     pub meta_voters: u64,
     /// Bytes reserved for inbound RPCs, out of `rpc_pool_limit`.

@@ -27,11 +27,12 @@ use std::rc::Rc;
 use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
 use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::model::binary::{self, Malformed};
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::codec::{FORMAT, decode_command, encode_meta, encode_meta_format_3};
 use tidemark_meta::{Command, MetaError};
-use tidemark_net::http1::{RequestBody, ResponseBody};
+use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
+use tidemark_net::pool::Reservation;
 
 use super::origin::is_cross_site;
 use super::{Head, Http, reply};
@@ -41,6 +42,12 @@ use crate::cores::{CoreReply, CoreRequest, FileRequest};
 use crate::error::ApiError;
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+/// The most memory that one byte of a command or a restore request decodes into.
+const DECODED_BYTES_PER_BYTE: u64 = 48;
+
+/// The memory of a decoded field definition and of its copy in the response, without their names.
+const FIELD_BYTES: u64 = 192;
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -70,7 +77,10 @@ impl Http {
                     _ => encode_meta_format_3(&meta),
                 }
             }
-            "catalogue" => self.apply_meta_command(&self.read_body(head, body).await?).await?,
+            "catalogue" => {
+                let (body, _memory) = self.read_transfer_body("catalogue", head, body).await?;
+                self.apply_meta_command(&body).await?
+            }
             "expiry" => binary::encode(&self.cores.now().possible.earliest),
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
@@ -94,7 +104,8 @@ impl Http {
             }
             path => {
                 let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));
-                let import = self.parse_import_request(path, head, body).await?;
+                let (body, _memory) = self.read_transfer_body(path, head, body).await?;
+                let import = Self::parse_import_request(path, head, body)?;
                 backup_source::import(&self.cores, self.nodes(), node, shard, import).await?
             }
         };
@@ -127,21 +138,31 @@ impl Http {
         Ok(binary::encode(&outcome.id))
     }
 
-    async fn parse_import_request(
-        self: &Rc<Self>,
+    /// Reads a body, and reserves the memory for decoding and forwarding it.
+    async fn read_transfer_body(
+        &self,
         path: &str,
         head: &Head,
         body: RequestBody,
-    ) -> Result<ImportRequest> {
+    ) -> Result<(Vec<u8>, Reservation)> {
+        let headroom = content_length(&head.parts.headers).unwrap_or(0).min(self.pools.allowance);
+        let (body, mut memory) = self.read_body(head, body.with_headroom(headroom)).await?.into_parts();
+        let length = body.len() as u64;
+        let total = match path {
+            "file" if head.parameters.find("offset").is_some() => 2 * length,
+            "fields" => 3 * length + FIELD_BYTES * u64::take(&mut &body[..]).map_err(malformed)?.min(length),
+            _ => DECODED_BYTES_PER_BYTE * length,
+        };
+        memory.grow_to(total, total).await?;
+        Ok((body, memory))
+    }
+
+    fn parse_import_request(path: &str, head: &Head, body: Vec<u8>) -> Result<ImportRequest> {
         if path == "fields" {
-            return Ok(ImportRequest::Fields(
-                binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
-            ));
+            return Ok(ImportRequest::Fields(binary::decode_exact(&body).map_err(malformed)?));
         }
         if path == "restore" {
-            return Ok(ImportRequest::Restore(
-                binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
-            ));
+            return Ok(ImportRequest::Restore(binary::decode_exact(&body).map_err(malformed)?));
         }
         if path == "complete" {
             return Ok(ImportRequest::Complete(number_parameter(head, "import")?));
@@ -149,13 +170,12 @@ impl Http {
         let name = number_parameter(head, "name")?;
         if head.parameters.find("offset").is_none() {
             let import_id = head.parameters.find("import").map(|_| number_parameter(head, "import"));
-            let body = self.read_body(head, body).await?;
             let position = (!body.is_empty()).then(|| binary::decode_exact(&body).map_err(malformed));
             let (import_id, position) = (import_id.transpose()?, position.transpose()?);
             return Ok(ImportRequest::Finish { name, import_id, position });
         }
         let offset = number_parameter(head, "offset")?;
-        Ok(ImportRequest::Chunk { name, offset, bytes: self.read_body(head, body).await?.to_vec() })
+        Ok(ImportRequest::Chunk { name, offset, bytes: body })
     }
 
     fn nodes(&self) -> Option<&dyn Nodes> {

@@ -217,7 +217,11 @@ async fn write<B: Backend>(
 /// Formats the points as line protocol.
 #[cfg(test)]
 pub(super) fn to_lines(points: &Points) -> Vec<String> {
-    let mut collector = crate::write::subscription_tap::LineCollector::default();
-    points.step(&mut 0, &mut collector, usize::MAX);
-    String::from_utf8_lossy(&collector.into_lines().bytes).lines().map(str::to_owned).collect()
+    let lines = std::cell::Cell::new(bytes::Bytes::new());
+    points.step(
+        &mut 0,
+        &mut crate::write::subscription_tap::LineCollector::new(u64::MAX, &|it| lines.set(it.bytes)),
+        usize::MAX,
+    );
+    String::from_utf8_lossy(&lines.take()).lines().map(str::to_owned).collect()
 }

@@ -72,6 +72,8 @@ impl NodeServices for ServiceRegistry {
             let pools = || services.pools.all().into_iter();
             stats.body_pool_used = pools().map(Pool::used).sum();
             stats.body_pool_limit = pools().map(Pool::limit).sum();
+            let batches = &services.writer.buffers.memory;
+            (stats.batch_pool_used, stats.batch_pool_limit) = (batches.used(), batches.limit());
             services.writer.backend().add_hint_counters(&mut stats.counters);
         }
     }

@@ -52,13 +52,14 @@ pub(super) struct Services {
 impl Services {
     /// `body_bytes_max` limits this core's memory for request bodies.
     pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget, body_bytes_max: u64) -> Self {
-        let writer = Rc::new(Writer::new(WriteBackend::new(cores.clone(), config.engine.shards_per_node)));
-        cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone()));
         let pools = RequestPools::new(
             body_bytes_max,
             cores.runtime().clone(),
             config.coordinator.write_timeout.std(),
         );
+        let backend = WriteBackend::new(cores.clone(), config.engine.shards_per_node);
+        let writer = Rc::new(Writer::with_memory(backend, pools.writes.clone()));
+        cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone(), writer.buffers.limits));
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
         let runtime = cores.runtime().clone();
         let connections = Connections::new(budget, move || runtime.monotonic_ms());

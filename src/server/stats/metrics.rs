@@ -249,6 +249,10 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
         core.net.memory_limit
     });
     push("connections_shed", "idle connections closed to make room", &|core| core.net.connections_shed);
+    push("batch_pool_bytes_now", "bytes of buffers for parsing writes", &|core| core.batch_pool_used);
+    push("batch_pool_limit_bytes_now", "size limit of the batch pool in bytes", &|core| {
+        core.batch_pool_limit
+    });
     push("rpc_pool_bytes_now", "bytes held by requests from other nodes", &|core| core.rpc_pool_used);
     push("rpc_pool_limit_bytes_now", "size limit of requests from other nodes in bytes", &|core| {
         core.rpc_pool_limit

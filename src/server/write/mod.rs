@@ -16,6 +16,7 @@
 //! ([`streaming`]). For a large body, steps 3 and 4 repeat every few megabytes, so that the batches never
 //! hold a second copy of the whole body.
 
+mod buffers;
 pub(crate) mod consistency;
 pub(crate) mod error;
 mod field_types;
@@ -35,18 +36,21 @@ mod window;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::sync::Arc;
 
 use tidemark_engine::model::Version;
 use tidemark_engine::store::WriteOutcome;
-use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
+use tidemark_line_protocol::{Parser, Points, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
+use tidemark_net::pool::{Pool, Reservation};
 
 use crate::cores::Now;
+use buffers::{BufferPool, Input, WriteBuffers};
 use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
 use stream_queue::StreamQueue;
+use subscription_tap::LineCollector;
 
 pub use consistency::Consistency;
 pub use error::WriteError;
@@ -62,13 +66,6 @@ pub use subscription_tap::SubscriberQueues;
 
 /// The server's write backend.
 pub type WriteBackend = WriteCoordinator<LocalCores>;
-
-/// Bytes parsed before yielding. This takes well under a millisecond, even on the parser's slow path.
-const BYTES_PER_YIELD: usize = 64 << 10;
-/// Points from other protocols that are routed before yielding.
-const POINTS_PER_YIELD: usize = 1_000;
-/// Sets of write buffers that each core retains for reuse.
-const POOLED_BUFFERS_MAX: usize = 4;
 
 /// The node services that the write path depends on.
 pub trait Backend {
@@ -118,18 +115,10 @@ enum Body<'b> {
     Points(&'b Points),
 }
 
-/// Buffers that are reused across writes.
-#[derive(Default)]
-struct WriteBuffers {
-    scratch: Scratch,
-    router: Router,
-}
-
 /// The write path of one core.
 pub struct Writer<B> {
     backend: B,
-    /// Idle buffers, at most `POOLED_BUFFERS_MAX`.
-    buffer_pool: RefCell<Vec<WriteBuffers>>,
+    pub(crate) buffers: BufferPool,
     /// The active streaming writes.
     streams: StreamQueue,
     /// Whether the one-time messages about trailing backslashes in names and about invalid UTF-8 were logged.
@@ -144,10 +133,16 @@ pub struct Writer<B> {
 }
 
 impl<B: Backend> Writer<B> {
+    /// Creates a writer without a memory limit.
     pub fn new(backend: B) -> Self {
+        Self::with_memory(backend, Pool::new(u64::MAX))
+    }
+
+    /// Creates a writer whose limits follow the pool for request bodies.
+    pub fn with_memory(backend: B, bodies: Pool) -> Self {
         Self {
             backend,
-            buffer_pool: RefCell::default(),
+            buffers: BufferPool::new(bodies),
             streams: StreamQueue::default(),
             has_logged_trimmed_name: Cell::new(false),
             has_logged_invalid_utf8: Cell::new(false),
@@ -184,7 +179,7 @@ impl<B: Backend> Writer<B> {
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut buffers = self.take_buffers();
+        let mut buffers = self.buffers.take();
         let result = self.parse_and_send_lines(request, body, &mut buffers).await;
         self.notify_observers(request, Body::Lines(body), path, &mut buffers).await;
         self.return_buffers(buffers);
@@ -208,8 +203,8 @@ impl<B: Backend> Writer<B> {
         }
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut buffers = self.take_buffers();
-        let result = self.route_and_send_points(request, points, &mut buffers.router).await;
+        let mut buffers = self.buffers.take();
+        let result = self.route_and_send_points(request, points, &mut buffers).await;
         self.notify_observers(request, Body::Points(points), ForwardPath::default(), &mut buffers).await;
         self.return_buffers(buffers);
         result
@@ -219,16 +214,11 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         points: &Points,
-        router: &mut Router,
+        WriteBuffers { scratch, router, memory }: &mut WriteBuffers,
     ) -> Result<WriteSummary, WriteError> {
         router.begin(self.policy(request)?, self.backend.now_at(request.now));
-        let mut at = 0;
-        self.route_and_send(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
+        self.route_and_send(request, router, memory, Input::Points(points, 0, scratch)).await?;
         build_result(router.points(), &router.drops, None)
-    }
-
-    fn take_buffers(&self) -> WriteBuffers {
-        self.buffer_pool.borrow_mut().pop().unwrap_or_default()
     }
 
     fn return_buffers(&self, mut buffers: WriteBuffers) {
@@ -241,10 +231,7 @@ impl<B: Backend> Writer<B> {
                  this message is logged only once"
             );
         }
-        let mut pool = self.buffer_pool.borrow_mut();
-        if pool.len() < POOLED_BUFFERS_MAX {
-            pool.push(buffers);
-        }
+        self.buffers.put(buffers);
     }
 
     async fn parse_and_send_lines(
@@ -253,30 +240,38 @@ impl<B: Backend> Writer<B> {
         body: &[u8],
         buffers: &mut WriteBuffers,
     ) -> Result<WriteSummary, WriteError> {
-        let WriteBuffers { scratch, router } = buffers;
+        let WriteBuffers { scratch, router, memory } = buffers;
         router.begin(self.policy(request)?, self.backend.now_at(request.now));
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
-        self.route_and_send(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
+        let sent = self.route_and_send(request, router, memory, Input::Lines(body, &mut parser)).await;
         let errors;
         (errors, *scratch) = parser.into_errors();
+        sent?;
         build_result(router.points(), &router.drops, errors)
     }
 
-    /// Feeds the rest of a body to the router by calling `step`, which routes a bounded number of points per
-    /// call. Sends the batches whenever the router is full, and at the end. The rest of the body is still
-    /// sent after a failure, because not every client retries. Returns the first error.
+    /// Feeds the rest of `input` to the router. Sends the batches whenever the router is full or memory is
+    /// short, and at the end. The rest is still sent after a failure, because not every client retries.
+    /// Returns the first error.
     async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,
         router: &mut Router,
-        mut step: impl FnMut(&mut Router) -> Step,
+        memory: &mut Reservation,
+        mut input: Input<'_>,
     ) -> Result<(), WriteError> {
         let mut result = Ok(());
         loop {
-            match step(router) {
-                Step::Paused | Step::More if router.is_full() => {
-                    result = result.and(self.send(request, router).await);
-                }
+            let step = input.step(router);
+            let is_short = !self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
+            if is_short {
+                input.release_memory();
+                memory.set(input.allocated_bytes() as u64);
+            }
+            if is_short || step == Step::Done || router.is_full() {
+                result = result.and(self.send(request, router, is_short.then_some(&*memory)).await);
+            }
+            match step {
                 Step::Paused => {
                     if let Err(error) = self.create_missing_group(request, router).await {
                         router.skip_points_without_group();
@@ -284,10 +279,9 @@ impl<B: Backend> Writer<B> {
                     }
                 }
                 Step::More => self.backend.yield_now().await,
-                Step::Done => break,
+                Step::Done => return result,
             }
         }
-        result.and(self.send(request, router).await)
     }
 
     /// Parses the body again if late-write tracking or subscriptions need its points (step 6 in the module
@@ -308,37 +302,50 @@ impl<B: Backend> Writer<B> {
         let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
         let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(policy);
         if is_late {
-            self.reparse(request, body, buffers, &mut self.late_tracker.recorder(policy, request.now)).await;
+            self.reparse(request, body, buffers, || self.late_tracker.recorder(policy, request.now), |_| 0)
+                .await;
         }
         if is_subscribed {
-            let mut collector = subscription_tap::LineCollector::default();
-            self.reparse(request, body, buffers, &mut collector).await;
-            self.taps.publish(policy, &subscription_tap::Lines { path, ..collector.into_lines() });
+            let publish =
+                |lines| self.taps.publish(policy, &subscription_tap::Lines { path: path.clone(), ..lines });
+            let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
+            self.reparse(request, body, buffers, collector, LineCollector::allocated_bytes).await;
         }
     }
 
-    async fn reparse(
+    /// Passes the points of `body` to a sink, which is replaced whenever memory is short.
+    async fn reparse<S: Sink>(
         &self,
         request: &WriteRequest<'_>,
         body: Body<'_>,
-        buffers: &mut WriteBuffers,
-        sink: &mut impl Sink,
+        WriteBuffers { scratch, router, memory }: &mut WriteBuffers,
+        new_sink: impl Fn() -> S,
+        sink_bytes: impl Fn(&S) -> usize,
     ) {
-        let body = match body {
-            Body::Lines(body) => body,
-            Body::Points(points) => {
-                let mut at = 0;
-                while points.step(&mut at, sink, POINTS_PER_YIELD) == Step::More {
-                    self.backend.yield_now().await;
-                }
-                return;
+        let (mut parser, mut sink) = (None, new_sink());
+        let mut input = match body {
+            Body::Lines(body) => {
+                Input::Lines(body, parser.insert(Parser::new(request.options(), std::mem::take(scratch))))
             }
+            Body::Points(points) => Input::Points(points, 0, scratch),
         };
-        let mut parser = Parser::new(request.options(), std::mem::take(&mut buffers.scratch));
-        while parser.step(body, sink, BYTES_PER_YIELD) == Step::More {
+        loop {
+            let step = input.step(&mut sink);
+            let bytes = input.allocated_bytes() + router.allocated_bytes() + sink_bytes(&sink);
+            if !self.buffers.charge(memory, bytes) {
+                input.release_memory();
+                router.release_memory();
+                sink = new_sink();
+                memory.set(input.allocated_bytes() as u64);
+            }
+            if step != Step::More {
+                break;
+            }
             self.backend.yield_now().await;
         }
-        buffers.scratch = parser.into_errors().1;
+        if let Some(parser) = parser {
+            *scratch = parser.into_errors().1;
+        }
     }
 
     fn policy(
@@ -363,6 +370,11 @@ impl<B: Backend> Writer<B> {
             if policy.group_at(timestamp).is_some() {
                 break;
             }
+            if router.groups_created == self.buffers.groups_max {
+                let text = format!("the points need more than {} new shard groups", router.groups_created);
+                return Err(WriteError::TooLarge(text + "; check their timestamps or send smaller batches"));
+            }
+            router.groups_created += 1;
             let created = self.backend.create_shard_group(&database.name, &policy.name, timestamp).await;
             // The command has names instead of ids, so it must be repeated if a rename was committed first.
             let current = self.backend.metadata();
@@ -379,12 +391,25 @@ impl<B: Backend> Writer<B> {
         Ok(())
     }
 
-    /// Sends the router's batches to their owners concurrently.
-    async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
+    /// Sends the router's batches to their owners concurrently. If memory is short, `shortage` is the
+    /// write's reservation: the router's buffers are then freed, and new requests wait for the batches.
+    async fn send(
+        &self,
+        request: &WriteRequest<'_>,
+        router: &mut Router,
+        shortage: Option<&Reservation>,
+    ) -> Result<(), WriteError> {
         // A long body may outlast its first admission. The router must be emptied either way.
         let admitted = self.admit(request.consistency).await;
         let (timestamp, issuer) = self.backend.next_write_version();
         let (batches, lines) = router.take_batches(timestamp, issuer);
+        let _overflow = shortage.map(|memory| {
+            router.release_memory();
+            let bytes: usize = batches.iter().map(|routed| size_of::<RoutedBatch>() + routed.bytes()).sum();
+            let mut overflow = self.buffers.bodies.empty();
+            overflow.set(memory.bytes() + bytes as u64);
+            overflow
+        });
         admitted?;
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.

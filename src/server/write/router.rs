@@ -64,6 +64,8 @@ pub struct Router {
     pub drops: DroppedPoints,
     /// Whether any replica may have stored part of this request.
     pub may_be_stored: bool,
+    /// The number of shard groups that this request has created.
+    pub groups_created: u64,
 }
 
 /// One shard group and the batches of its shards.
@@ -170,6 +172,7 @@ impl Router {
         self.earliest_timestamp = i64::MAX;
         self.drops = DroppedPoints::default();
         self.may_be_stored = false;
+        self.groups_created = 0;
     }
 
     /// Takes the timestamp that needs a new shard group before parsing can resume.
@@ -190,6 +193,26 @@ impl Router {
     /// Returns whether the batches should be sent before more input is parsed.
     pub(crate) fn is_full(&self) -> bool {
         self.pending_bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
+    }
+
+    /// Returns the memory that the router holds, plus that of the batches once they are finished.
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        let batch_bytes = |pending: &PendingBatch| {
+            pending.builder.allocated_bytes() + 4 * pending.lines.capacity() + 16 * pending.layouts.capacity()
+        };
+        self.batches.iter().map(batch_bytes).sum::<usize>()
+            + self.batches.capacity()
+                * (size_of::<PendingBatch>() + size_of::<RoutedBatch>() + size_of::<GroupRoute>())
+            + (self.last_locations.capacity() + self.earlier_positions.capacity())
+                * size_of::<SeriesLocation>()
+            + self.pending_bytes
+    }
+
+    /// Frees the buffers, after the batches have been taken.
+    pub(crate) fn release_memory(&mut self) {
+        debug_assert_eq!(self.batch_count, 0, "BUG: released batches that were not sent");
+        (self.batches, self.last_locations, self.earlier_positions) = Default::default();
+        (self.routes, self.routes_by_start) = Default::default();
     }
 
     /// Returns the number of points routed since the start of the request.

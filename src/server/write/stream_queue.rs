@@ -12,7 +12,7 @@ use std::rc::Rc;
 use tidemark_engine::task::notify::Signal;
 
 /// Limit on concurrent streaming writes per core. Each holds a parser until its client finishes sending.
-pub(crate) const STREAMS_MAX: usize = super::POOLED_BUFFERS_MAX;
+pub(crate) const STREAMS_MAX: usize = super::buffers::POOLED_BUFFERS_MAX;
 
 /// A body has priority over later ones for this many bytes. After that, they are interleaved.
 const PRIORITY_BYTES_MAX: usize = 4 << 20;

@@ -6,12 +6,12 @@
 //! the next newline (a multi-line string). The remaining input is then buffered until the body is complete.
 
 use tidemark_line_protocol::{Parser, Step};
+use tidemark_net::pool::Reservation;
 
+use super::buffers::{BYTES_PER_YIELD, Input, WriteBuffers};
 use super::router::Router;
-use super::stream_queue::StreamTicket;
-use super::{
-    BYTES_PER_YIELD, Backend, WriteBuffers, WriteError, WriteRequest, WriteSummary, Writer, build_result,
-};
+use super::stream_queue::{STREAMS_MAX, StreamTicket};
+use super::{Backend, WriteError, WriteRequest, WriteSummary, Writer, build_result};
 
 /// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
 pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
@@ -19,6 +19,9 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
     request: WriteRequest<'r>,
     parser: Parser,
     router: Router,
+    memory: Reservation,
+    /// Whether the parser has freed its caches. The batches must then be sent before it continues.
+    is_released: bool,
     /// Unparsed input: the start of a line, or everything received since streaming stopped.
     unparsed: Vec<u8>,
     /// Whether streaming has stopped, so that further input is only buffered.
@@ -42,11 +45,21 @@ impl<B: Backend> Writer<B> {
         let request = request.resolved(&self.backend.metadata()).ok()?;
         let policy = self.policy(&request).ok()?;
         let ticket = self.streams.enter()?;
-        let WriteBuffers { scratch, mut router } = self.take_buffers();
+        let WriteBuffers { scratch, mut router, memory } = self.buffers.take();
         router.begin(policy, self.backend.now_at(request.now));
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);
-        Some(StreamingWrite { writer: self, request, parser, router, unparsed, is_stopped, ticket })
+        Some(StreamingWrite {
+            writer: self,
+            request,
+            parser,
+            router,
+            memory,
+            is_released: false,
+            unparsed,
+            is_stopped,
+            ticket,
+        })
     }
 }
 
@@ -63,7 +76,7 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
             // Complete the line that the previous chunk started. Try only up to the next newline, because a
             // multi-line string would otherwise be parsed again for each of its lines.
             let Some(newline) = memchr::memchr(b'\n', bytes) else {
-                self.unparsed.extend_from_slice(bytes);
+                self.buffer(bytes);
                 return;
             };
             self.unparsed.extend_from_slice(&bytes[..=newline]);
@@ -80,14 +93,38 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
             let consumed = self.parse(&bytes[..=newline]).await;
             bytes = &bytes[consumed..];
         }
+        self.buffer(bytes);
+    }
+
+    fn buffer(&mut self, bytes: &[u8]) {
+        // Doubling a large buffer would exceed the body's charge.
+        let length = self.unparsed.len();
+        if length > 1 << 20 && length + bytes.len() > self.unparsed.capacity() {
+            self.unparsed.reserve_exact(bytes.len().max(length / 4));
+        }
         self.unparsed.extend_from_slice(bytes);
+    }
+
+    /// Counts this write's memory, and returns whether streaming may continue. Streams wait for their
+    /// clients, so they must leave room for other writes.
+    fn charge(&mut self) -> bool {
+        let (buffers, router_bytes) = (&self.writer.buffers, self.router.allocated_bytes());
+        if !buffers.charge(&mut self.memory, self.parser.allocated_bytes() + router_bytes) {
+            self.parser.release_memory();
+            self.memory.set((self.parser.allocated_bytes() + router_bytes) as u64);
+            self.is_released = true;
+        }
+        !self.is_released && self.memory.bytes() <= buffers.memory.limit() / (STREAMS_MAX as u64 + 1)
     }
 
     /// Parses lines and returns the number of bytes consumed.
     async fn parse(&mut self, lines: &[u8]) -> usize {
         self.parser.begin_chunk(false);
         loop {
-            match self.parser.step(lines, &mut self.router, BYTES_PER_YIELD) {
+            let step = self.parser.step(lines, &mut self.router, BYTES_PER_YIELD);
+            self.is_stopped = !self.charge();
+            match step {
+                _ if self.is_stopped => break,
                 Step::Done => break,
                 Step::More if !self.router.is_full() => self.writer.backend.yield_now().await,
                 // Create the shard group now. Otherwise, whenever a new shard group starts, the first
@@ -110,17 +147,28 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
 
     /// Stores all valid points of the completed body. They are durable on success.
     pub(crate) async fn finish(self) -> Result<WriteSummary, WriteError> {
-        let Self { writer, request, mut parser, mut router, unparsed: rest, ticket, .. } = self;
+        let Self {
+            writer,
+            request,
+            mut parser,
+            mut router,
+            mut memory,
+            is_released,
+            unparsed: rest,
+            ticket,
+            ..
+        } = self;
         // Fail if the retention policy was dropped since the write began. Dropped shard groups need no check
         // here, because the shard owners reject their batches.
         writer.policy(&request)?;
         ticket.set_idle();
         parser.begin_chunk(true);
-        let step = |router: &mut Router| parser.step(&rest, router, BYTES_PER_YIELD);
-        let parsed = writer.route_and_send(&request, &mut router, step).await;
+        let sent = if is_released { writer.send(&request, &mut router, None).await } else { Ok(()) };
+        let input = Input::Lines(&rest, &mut parser);
+        let parsed = sent.and(writer.route_and_send(&request, &mut router, &mut memory, input).await);
         let (errors, scratch) = parser.into_errors();
         let result = parsed.and_then(|()| build_result(router.points(), &router.drops, errors));
-        writer.return_buffers(WriteBuffers { scratch, router });
+        writer.return_buffers(WriteBuffers { scratch, router, memory });
         result
     }
 }
@@ -131,7 +179,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::write::stream_queue::STREAMS_MAX;
     use crate::write::tests::{FakeBackend, fake_backend, request, rows, sent_batches};
 
     const TIME: i64 = 1_000_000_000_000;

@@ -67,23 +67,48 @@ impl SubscriberQueues {
     }
 }
 
-/// Collects the points of one body as lines.
-#[derive(Default)]
-pub(crate) struct LineCollector {
+/// Collects points as lines. Publishes them when they reach a size limit, and when it is dropped.
+pub(crate) struct LineCollector<'a> {
     bytes: Vec<u8>,
+    bytes_max: u64,
     points: u64,
+    last_line: Option<u32>,
+    publish: &'a dyn Fn(Lines),
 }
 
-impl LineCollector {
-    pub(crate) fn into_lines(self) -> Lines {
-        Lines { bytes: self.bytes.into(), points: self.points, path: ForwardPath::default() }
+impl<'a> LineCollector<'a> {
+    pub(crate) fn new(bytes_max: u64, publish: &'a dyn Fn(Lines)) -> Self {
+        Self { bytes: Vec::new(), bytes_max, points: 0, last_line: None, publish }
+    }
+
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    fn flush(&mut self) {
+        let (bytes, points) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.points));
+        if points > 0 {
+            (self.publish)(Lines { bytes: bytes.into(), points, path: ForwardPath::default() });
+        }
     }
 }
 
-impl Sink for LineCollector {
+impl Drop for LineCollector<'_> {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+impl Sink for LineCollector<'_> {
     fn point(&mut self, point: &Point<'_>) -> SinkAction {
+        if self.bytes.len() as u64 >= self.bytes_max {
+            self.flush();
+        }
         if point.text.is_empty() {
             point.put_line(&mut self.bytes);
+        } else if self.last_line.replace(point.line) == Some(point.line) {
+            // Each row of a wide line has the text of the whole line.
+            return SinkAction::Continue;
         } else {
             self.bytes.extend_from_slice(without_timestamp(point.text));
             self.bytes.push(b' ');
@@ -127,9 +152,12 @@ mod tests {
             unsigned: false,
             validate_keys: false,
         };
-        let mut collector = LineCollector::default();
+        let published = Cell::new(None);
+        let publish = |lines| published.set(Some(lines));
+        let mut collector = LineCollector::new(u64::MAX, &publish);
         Parser::new(options, Scratch::default()).step(body.as_bytes(), &mut collector, usize::MAX);
-        let lines = collector.into_lines();
+        drop(collector);
+        let lines = published.take().expect("nothing was published");
         assert_eq!(lines.points, 4);
         assert_eq!(
             String::from_utf8_lossy(&lines.bytes),

@@ -46,6 +46,15 @@ impl BatchBuilder {
         self.header_and_series.len().max(HEADER_BYTES) + self.layouts.len() + self.rows_length
     }
 
+    /// Returns the memory that the builder holds, or will reserve for its next batch.
+    #[inline]
+    pub fn allocated_bytes(&self) -> usize {
+        self.header_and_series.capacity().max(self.capacity_hint)
+            + self.layouts.capacity()
+            + self.rows.capacity()
+            + self.previous_key.capacity()
+    }
+
     /// Adds a series that is not in the table yet and returns its position.
     #[inline]
     pub fn add_series(&mut self, hash: u64, key: &[u8]) -> u32 {
@@ -100,7 +109,7 @@ impl BatchBuilder {
     pub fn add_row(&mut self, series: u32, layout: u32, timestamp: i64, values: &[u8]) {
         let needed = self.rows_length + ROW_HEADER_MAX + values.len();
         if self.rows.len() < needed {
-            self.rows.resize(2 * needed, 0);
+            self.rows.resize(needed + needed.min(1 << 20), 0);
         }
         let out = &mut self.rows[self.rows_length..];
         let mut length = 0;

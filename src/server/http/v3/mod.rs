@@ -7,7 +7,8 @@ use std::rc::Rc;
 
 use serde_json::{Value, json};
 use tidemark_line_protocol::Precision;
-use tidemark_net::http1::RequestBody;
+use tidemark_net::http1::{RequestBody, content_length};
+use tidemark_net::pool::Reservation;
 
 use super::rejects::senders;
 use super::reply::HttpResult;
@@ -16,7 +17,7 @@ use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 use crate::write::WriteRequest;
-use crate::write::rejects::classify::{RejectedLine, find_invalid_lines, find_rejected_lines};
+use crate::write::rejects::classify::{RejectedLine, check_bytes, find_invalid_lines, find_rejected_lines};
 use crate::write::rejects::is_rejection;
 
 /// Clients match on these two messages. The second means that nothing was stored.
@@ -44,22 +45,33 @@ impl Http {
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, user).await?;
-        let body = self.read_lines(head, database, body).await?;
+        let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
+        let body = body.with_headroom(if accepts_partial { 0 } else { check_bytes(length) });
+        let (body, mut memory) = self.read_lines(head, database, body).await?.into_parts();
         let request = WriteRequest { unsigned: true, ..self.write_request(&target, authorized, head) };
-        if !accepts_partial && let Some(line) = self.find_unwritable_line(&request, &body).await? {
+        if !accepts_partial
+            && let Some(line) = self.find_unwritable_line(&request, &body, &mut memory).await?
+        {
             counters::add(&counters.points_written_fail, 1);
             let data = describe(&body, std::slice::from_ref(&line)).pop();
             self.writer.rejects.record_unparsable(&request, vec![line], || senders(head));
             return Ok(reply::json(400, &json!({"error": REJECTED_WRITE, "data": data})));
         }
+        memory.set(body.capacity() as u64);
         let written = self.writer.write_lines(&request, &body).await;
         counters.record_write_duration(runtime.monotonic_ns() - started_ns);
         self.record_rejects(head, &request, Some(&*body), &written);
         let has_rejects = is_rejection(&written);
         match self.record_write_result(written) {
             Err(error) if has_rejects => {
-                let mut data =
-                    describe(&body, &find_rejected_lines(&self.cores, &request, &body, false).await);
+                let mut data = Vec::new();
+                if reserve_for_checks(&body, &mut memory).await.is_ok() {
+                    let limits = self.writer.buffers.limits;
+                    data = describe(
+                        &body,
+                        &find_rejected_lines(&self.cores, &request, &body, false, limits).await,
+                    );
+                }
                 if data.is_empty() {
                     data.push(json!({"error_message": quote(&error.text)}));
                 }
@@ -74,12 +86,23 @@ impl Http {
         &self,
         request: &WriteRequest<'_>,
         body: &[u8],
+        memory: &mut Reservation,
     ) -> Result<Option<RejectedLine>, ApiError> {
-        match find_invalid_lines(&self.cores, request, body).await.into_iter().next() {
-            None => type_check::find_conflict(self, request, body).await,
+        reserve_for_checks(body, memory).await?;
+        match find_invalid_lines(&self.cores, request, body, self.writer.buffers.limits)
+            .await
+            .into_iter()
+            .next()
+        {
+            None => type_check::find_conflict(self, request, body, memory).await,
             line => Ok(line),
         }
     }
+}
+
+async fn reserve_for_checks(body: &[u8], memory: &mut Reservation) -> Result<(), ApiError> {
+    let total = (memory.bytes() + check_bytes(body.len() as u64)).min(memory.limit());
+    Ok(memory.grow_to(total, total).await?)
 }
 
 fn precision(head: &Head) -> Result<Precision, ApiError> {

@@ -11,16 +11,21 @@ use tidemark_engine::store::DropReason;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::{Parser, Point, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, shard_group};
+use tidemark_net::pool::Reservation;
 use tidemark_query::{DataSource, PolicyName};
 
 use crate::error::ApiError;
 use crate::http::Http;
 use crate::write::WriteRequest;
-use crate::write::rejects::classify::RejectedLine;
+use crate::write::rejects::classify::{CACHE_BYTES_MAX, RejectedLine, check_bytes};
 use crate::write::router::format_drop_reason;
 
-/// Limit on the fields of all distinct row layouts in a body. It bounds the tables to tens of megabytes.
+/// Limit on the distinct fields in a body.
 const FIELDS_MAX: usize = 100_000;
+
+/// The memory of a table entry for a field, and for a measurement, without the name.
+const FIELD_BYTES: usize = 96;
+const MEASUREMENT_BYTES: usize = 256;
 
 /// Estimated cost of checking one byte of a body, in nanoseconds.
 const BYTE_NS: u64 = 10;
@@ -32,6 +37,7 @@ pub(super) async fn find_conflict(
     http: &Http,
     request: &WriteRequest<'_>,
     body: &[u8],
+    memory: &mut Reservation,
 ) -> Result<Option<RejectedLine>, ApiError> {
     let meta = http.cores.view().current();
     let Ok((database, policy)) = request.destination(&meta) else {
@@ -44,10 +50,14 @@ pub(super) async fn find_conflict(
         types: HashMap::new(),
         stored: HashMap::new(),
         field_count: 0,
-        stored_count: 0,
+        types_bytes: 0,
+        stored_bytes: 0,
     };
     let mut layouts = LayoutCollector { policy, seen: HashSet::new(), unchecked: Vec::new() };
-    let (mut parser, yield_budget) = (Parser::new(request.options(), Scratch::default()), YieldBudget::new());
+    let (mut parser, yield_budget) =
+        (Parser::new(request.options(), Scratch::new(http.writer.buffers.limits)), YieldBudget::new());
+    // The caller has reserved memory for checks, which covers the tables at first.
+    let base_bytes = memory.bytes().saturating_sub(check_bytes(body.len() as u64));
     loop {
         let start = parser.consumed();
         // A budget of one byte parses exactly one line.
@@ -59,6 +69,13 @@ pub(super) async fn find_conflict(
                 return Ok(Some(RejectedLine::new(start, line.trim_ascii(), reason)));
             }
         }
+        if parser.allocated_bytes() + FIELD_BYTES * layouts.seen.len() > CACHE_BYTES_MAX {
+            parser.release_memory();
+            layouts.seen.clear();
+        }
+        let total =
+            base_bytes + (parser.allocated_bytes() + checker.types_bytes + checker.stored_bytes) as u64;
+        memory.grow_to(total, total).await?;
         if step == Step::Done {
             return Ok(None);
         }
@@ -108,38 +125,48 @@ struct TypeChecker<'a> {
     /// The stored types, with the same keys. Each schema is read once, however many layouts need it.
     stored: HashMap<(i64, Vec<u8>), HashMap<Vec<u8>, Vec<FieldType>>>,
     field_count: usize,
-    stored_count: usize,
+    types_bytes: usize,
+    stored_bytes: usize,
 }
 
 impl TypeChecker<'_> {
     async fn check(&mut self, layout: Layout<'_>) -> Result<Option<FieldTypeConflict>, ApiError> {
-        self.field_count += layout.fields.len();
-        if self.field_count > FIELDS_MAX {
-            let text = "too many different fields to check for accept_partial=false; send smaller batches";
-            return Err(ApiError::new(413, text));
-        }
         let key = (layout.group_start, layout.measurement.clone());
         if let Some(group) = layout.group
             && !self.stored.contains_key(&key)
             && !self.matches_cache(group, &layout)
         {
-            if self.stored_count > FIELDS_MAX {
-                (self.stored, self.stored_count) = Default::default();
+            if self.stored_bytes as u64 > self.http.pools.allowance / 8 {
+                (self.stored, self.stored_bytes) = Default::default();
             }
             let types = self.read_types(group, &layout).await?;
-            self.stored_count += types.len();
+            self.stored_bytes += MEASUREMENT_BYTES
+                + key.1.len()
+                + types.keys().map(|name| FIELD_BYTES + name.len()).sum::<usize>();
             self.stored.insert(key.clone(), types);
         }
         let Layout { measurement, fields, .. } = layout;
-        let (stored, earlier) = (self.stored.get(&key), self.types.entry(key).or_default());
+        let stored = self.stored.get(&key);
+        let earlier = self.types.entry(key).or_insert_with(|| {
+            self.types_bytes += MEASUREMENT_BYTES + measurement.len();
+            HashMap::new()
+        });
         for (input_type, field) in fields {
             let existing = match stored.and_then(|stored| stored.get(&field)) {
                 Some(types) if !types.contains(&input_type) => types[0],
-                _ => *earlier.entry(field.clone()).or_insert(input_type),
+                _ => *earlier.entry(field.clone()).or_insert_with(|| {
+                    self.field_count += 1;
+                    self.types_bytes += FIELD_BYTES + field.len();
+                    input_type
+                }),
             };
             if existing != input_type {
                 return Ok(Some(FieldTypeConflict { measurement, field, input_type, existing }));
             }
+        }
+        if self.field_count > FIELDS_MAX {
+            let text = "too many different fields to check for accept_partial=false; send smaller batches";
+            return Err(ApiError::new(413, text));
         }
         Ok(None)
     }

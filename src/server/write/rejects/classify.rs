@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypeConflict};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{FieldType, NodeId};
 use tidemark_engine::store::DropReason;
-use tidemark_line_protocol::{Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step};
+use tidemark_line_protocol::{
+    Limits, Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step, quoted,
+};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
 
 use crate::cores::{Cores, Now};
@@ -28,6 +30,14 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// `Points` stores only once, so the text can be much larger than the input.
 const FORMATTED_BYTES_MAX: usize = 1 << 20;
 
+/// The size at which the parser's cache, or the cache of field types, is cleared.
+pub(crate) const CACHE_BYTES_MAX: usize = 512 << 10;
+
+/// Returns the memory to reserve for checking a body: the caches, and the rejected lines with their errors.
+pub(crate) fn check_bytes(body_bytes: u64) -> u64 {
+    body_bytes.saturating_mul(512).min((2 * CACHE_BYTES_MAX + 3 * FORMATTED_BYTES_MAX) as u64)
+}
+
 /// Lines checked before yielding to other tasks.
 const LINES_PER_YIELD: usize = 256;
 
@@ -42,7 +52,7 @@ pub(crate) struct RejectedLine {
 
 impl RejectedLine {
     pub(crate) fn new(at: usize, line: &[u8], reason: String) -> Self {
-        let mut text = String::from_utf8_lossy(line).into_owned();
+        let mut text = quoted(line).into_owned();
         text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
         Self { position: at, text, reason }
     }
@@ -55,9 +65,10 @@ pub(crate) async fn find_rejected_lines(
     request: &WriteRequest<'_>,
     body: &[u8],
     is_truncated: bool,
+    limits: Limits,
 ) -> Vec<RejectedLine> {
-    let types = FieldTypeCache { cores, definitions: HashMap::new() };
-    check_lines(cores, request, body, is_truncated, Some(types)).await
+    let types = FieldTypeCache { cores, definitions: HashMap::new(), bytes: 0 };
+    check_lines(cores, request, body, is_truncated, limits, Some(types)).await
 }
 
 /// Returns the lines that a write would reject for a reason other than a field type. Unlike
@@ -66,8 +77,9 @@ pub(crate) async fn find_invalid_lines(
     cores: &Cores,
     request: &WriteRequest<'_>,
     body: &[u8],
+    limits: Limits,
 ) -> Vec<RejectedLine> {
-    check_lines(cores, request, body, false, None).await
+    check_lines(cores, request, body, false, limits, None).await
 }
 
 async fn check_lines(
@@ -75,27 +87,35 @@ async fn check_lines(
     request: &WriteRequest<'_>,
     body: &[u8],
     is_truncated: bool,
+    limits: Limits,
     mut types: Option<FieldTypeCache<'_>>,
 ) -> Vec<RejectedLine> {
     let (meta, now) = (cores.view().current(), cores.now_at(request.now));
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
-    let mut parser = Parser::new(request.options(), Scratch::default());
+    let limits = Limits { fields_max: limits.fields_max, ..Limits::default() };
+    let mut parser = Parser::new(request.options(), Scratch::new(limits));
     let mut rejected: Vec<(Range<usize>, Option<String>)> = Vec::new();
-    let mut lines_read = 0;
-    while rejected.len() < LINES_MAX {
+    let (mut lines_read, mut rejected_bytes, mut error_bytes) = (0, 0, 0);
+    while rejected.len() < LINES_MAX && rejected_bytes <= FORMATTED_BYTES_MAX {
         let (start, failed_before) = (parser.consumed(), parser.lines_failed());
         let mut validator = LineValidator::new(policy, now);
         // A budget of one byte parses exactly one line.
         let step = parser.step(body, &mut validator, 1);
+        if parser.allocated_bytes() > error_bytes + CACHE_BYTES_MAX {
+            parser.release_memory();
+            error_bytes = parser.allocated_bytes();
+        }
         let line_range = start..parser.consumed().min(body.len());
         if is_truncated && line_range.end == body.len() {
             break;
         }
         if parser.lines_failed() > failed_before {
+            rejected_bytes += line_range.len().min(LINE_BYTES_MAX);
             rejected.push((line_range, None));
         } else if let Some(reason) = validator.rejection_reason(types.as_mut()).await {
+            rejected_bytes += line_range.len().min(LINE_BYTES_MAX);
             rejected.push((line_range, Some(reason)));
         }
         if step == Step::Done {
@@ -120,7 +140,7 @@ pub(crate) async fn find_rejected_points(
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
-    let mut types = FieldTypeCache { cores, definitions: HashMap::new() };
+    let mut types = FieldTypeCache { cores, definitions: HashMap::new(), bytes: 0 };
     let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
         let mut line = LineValidator::new(policy, now);
@@ -149,7 +169,7 @@ fn attach_reasons(
 ) -> Vec<RejectedLine> {
     let lines = rejected.into_iter().map(|(range, reason)| {
         let at = range.start;
-        let text = String::from_utf8_lossy(&body[range]);
+        let text = quoted(&body[range]);
         let text = text.trim_start_matches(['\u{feff}', ' ', '\t', '\0']);
         let text = text.trim_matches(['\n', '\r', ' ', '\t', '\0']);
         let reason = reason.unwrap_or_else(|| {
@@ -173,9 +193,9 @@ struct LineValidator<'p> {
     policy: &'p RetentionPolicyInfo,
     window: WriteWindow,
     rejection: Option<String>,
-    /// The line's shard group and fields, which remain to be checked for type conflicts. `None` if the line
+    /// The line's shard group, measurement and fields, to be checked for type conflicts. `None` if the line
     /// was rejected for another reason or has no shard group.
-    fields: Option<(Arc<ShardGroupInfo>, Vec<FieldDefinition>)>,
+    fields: Option<(Arc<ShardGroupInfo>, Vec<u8>, Vec<(FieldType, Vec<u8>)>)>,
 }
 
 impl<'p> LineValidator<'p> {
@@ -188,9 +208,19 @@ impl<'p> LineValidator<'p> {
         if self.rejection.is_some() {
             return self.rejection;
         }
-        let (group, fields) = self.fields?;
-        let conflict = types?.find_conflict(&group, fields).await?;
-        Some(format_drop_reason(&DropReason::FieldTypeConflict(conflict)))
+        let ((group, measurement, fields), types) = (self.fields?, types?);
+        // Each definition has its own copy of the measurement.
+        for fields in fields.chunks(1 + LINE_BYTES_MAX / (1 + measurement.len())) {
+            let definitions = fields.iter().map(|(field_type, name)| FieldDefinition {
+                measurement: measurement.clone(),
+                field: name.clone(),
+                field_type: *field_type,
+            });
+            if let Some(conflict) = types.find_conflict(&group, definitions.collect()).await {
+                return Some(format_drop_reason(&DropReason::FieldTypeConflict(conflict)));
+            }
+        }
+        None
     }
 }
 
@@ -199,12 +229,8 @@ impl Sink for LineValidator<'_> {
         if !self.window.contains(point.timestamp) {
             self.rejection = Some(self.window.reason(point.timestamp).to_owned());
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
-            let fields = point.layout.fields.iter().map(|(field_type, name)| FieldDefinition {
-                measurement: point.layout.measurement.clone(),
-                field: name.clone(),
-                field_type: *field_type,
-            });
-            self.fields = Some((group.clone(), fields.collect()));
+            self.fields =
+                Some((group.clone(), point.layout.measurement.clone(), point.layout.fields.clone()));
         }
         SinkAction::Continue
     }
@@ -219,6 +245,7 @@ struct FieldTypeCache<'c> {
     cores: &'c Cores,
     /// Keyed by shard group id, measurement and field name.
     definitions: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
+    bytes: usize,
 }
 
 impl FieldTypeCache<'_> {
@@ -227,11 +254,16 @@ impl FieldTypeCache<'_> {
         group: &ShardGroupInfo,
         fields: Vec<FieldDefinition>,
     ) -> Option<FieldTypeConflict> {
+        if self.bytes > CACHE_BYTES_MAX {
+            (self.definitions, self.bytes) = Default::default();
+        }
         let key = |field: &FieldDefinition| (group.id.0, field.measurement.clone(), field.field.clone());
         let uncached_fields: Vec<_> =
             fields.iter().filter(|field| !self.definitions.contains_key(&key(field))).cloned().collect();
         if !uncached_fields.is_empty() {
             for field in self.fetch_types(group, uncached_fields).await {
+                self.bytes +=
+                    4 * size_of::<FieldDefinition>() + 2 * (field.measurement.len() + field.field.len());
                 self.definitions.insert(key(&field), field);
             }
         }

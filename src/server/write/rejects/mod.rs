@@ -11,7 +11,7 @@ use std::cell::{Cell, OnceCell};
 use std::future::Future;
 use std::rc::Rc;
 
-use tidemark_line_protocol::{Points, Precision};
+use tidemark_line_protocol::{Limits, Points, Precision};
 use tidemark_meta::{ContainerId, View};
 use tidemark_net::socket::Peer;
 use tidemark_query::Reject;
@@ -43,7 +43,7 @@ pub(crate) struct Senders {
 
 impl Senders {
     pub(crate) fn single(user: &str, peer: Peer) -> Self {
-        Self { user: user.to_owned(), parts: vec![(0, peer)] }
+        Self { user: tidemark_influxql::bounded_name(user).to_owned(), parts: vec![(0, peer)] }
     }
 
     /// Records that the input from position `at` onward comes from `peer`.
@@ -191,16 +191,16 @@ impl RejectCollector {
     }
 
     /// Checks queued writes until all clones of the collector are dropped.
-    pub(crate) fn run(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn run(&self, cores: Cores, limits: Limits) -> impl Future<Output = ()> + use<> {
         self.meta_view.get_or_init(|| cores.view().clone());
         let receiver = self.receiver.clone();
         async move {
             while let Ok(first) = receiver.recv_async().await {
-                let mut rejects = first.find_rejects(&cores).await;
+                let mut rejects = first.find_rejects(&cores, limits).await;
                 while rejects.len() < LINES_PER_MESSAGE
                     && let Ok(next) = receiver.try_recv()
                 {
-                    rejects.extend(next.find_rejects(&cores).await);
+                    rejects.extend(next.find_rejects(&cores, limits).await);
                 }
                 // Ignore errors, because the process exits if a core dies.
                 let _ = cores.execute(0, CoreRequest::StoreRejects(rejects)).await;
@@ -211,7 +211,7 @@ impl RejectCollector {
 
 impl QueuedWrite {
     /// Returns the rejected lines of this write.
-    async fn find_rejects(self, cores: &Cores) -> Vec<(ContainerId, Reject)> {
+    async fn find_rejects(self, cores: &Cores, limits: Limits) -> Vec<(ContainerId, Reject)> {
         let Some(id) = self.destination_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
@@ -225,7 +225,7 @@ impl QueuedWrite {
         };
         let rejected = match self.payload {
             Payload::Lines(lines, is_truncated) => {
-                find_rejected_lines(cores, &request, &lines, is_truncated).await
+                find_rejected_lines(cores, &request, &lines, is_truncated, limits).await
             }
             Payload::Points(points) => find_rejected_points(cores, &request, &points).await,
             Payload::Rejected(rejected) => rejected,
