@@ -7,6 +7,7 @@
 //! This crate must not know about storage, cluster metadata or how statements are executed.
 
 pub mod ast;
+mod budget;
 pub mod display;
 pub mod duration;
 mod error;
@@ -24,11 +25,12 @@ mod token;
 mod tests;
 
 pub use ast::*;
+pub use budget::MemoryBudget;
 pub use display::{quote_ident, quote_string};
 pub use error::{ParseError, truncate_for_error};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
-pub use parser::{check_size, parse_expr, parse_query, parse_statement};
+pub use parser::{check_size, parse_expr, parse_query, parse_query_within, parse_statement};
 pub use redact::{
     REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_query, redact_url,
 };

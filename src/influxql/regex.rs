@@ -12,7 +12,11 @@
 
 use std::collections::HashSet;
 
+use regex_automata::meta;
+use regex_automata::util::syntax;
+
 use super::ast::Regex;
+use super::budget::MemoryBudget;
 
 /// Compiled size limit for a short pattern. Go's repetition limit keeps realistic patterns far below it.
 const REGEX_BYTES_MAX: usize = 1 << 20;
@@ -21,12 +25,19 @@ const REGEX_BYTES_MAX: usize = 1 << 20;
 const COMPILED_BYTES_PER_PATTERN_BYTE: usize = 250;
 const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 
+/// The compiler's peak memory, as a multiple of the compiled size limit.
+const COMPILER_OVERHEAD: usize = 6;
+/// The memory of a small compiled pattern besides its automata, including its search cache.
+const REGEX_BASE_BYTES: usize = 8 << 10;
+/// The memory of one alternative in a list of literals, besides its text.
+const LITERAL_BYTES: usize = 96;
+
 /// A compiled regular expression.
 #[derive(Debug)]
 pub enum Pattern {
     /// A pattern that only matches a fixed set of complete strings.
     Literals(HashSet<Vec<u8>>),
-    Regex(regex::bytes::Regex),
+    Regex(meta::Regex),
 }
 
 impl Pattern {
@@ -50,6 +61,11 @@ impl Regex {
         compile(&self.pattern)
     }
 
+    /// Like [`compile`](Self::compile), but stays within `budget` and charges it for the result.
+    pub fn compile_within(&self, budget: &mut MemoryBudget) -> Result<Pattern, String> {
+        compile_within(&self.pattern, budget)
+    }
+
     /// Returns the alternatives if the pattern is an anchored list of literals, such as `^(a|b\.c)$`.
     /// Dashboards send the selected values of a variable in this form, sometimes thousands of them.
     pub fn literals(&self) -> Option<Vec<String>> {
@@ -59,16 +75,60 @@ impl Regex {
 
 /// Compiles an InfluxQL pattern. Error messages match Go's.
 pub(crate) fn compile(pattern: &str) -> Result<Pattern, String> {
+    compile_within(pattern, &mut { MemoryBudget::UNLIMITED })
+}
+
+pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result<Pattern, String> {
+    let alternatives = 1 + pattern.bytes().filter(|byte| *byte == b'|').count();
+    let literal_bytes = LITERAL_BYTES * alternatives + pattern.len();
+    if 2 * literal_bytes + 16 * pattern.len() > budget.free() {
+        return Err(budget.exceed());
+    }
     if let Some(literals) = parse_literals(pattern) {
+        budget.charge_regex(literal_bytes);
         return Ok(Pattern::Literals(literals.into_iter().map(String::into_bytes).collect()));
     }
+    let translated = translate(pattern);
+    let free = budget.free().checked_sub(syntax_bytes(&translated)).ok_or_else(|| budget.exceed())?;
+    let affordable = free / COMPILER_OVERHEAD;
     let bytes_max =
         (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
-    regex::bytes::RegexBuilder::new(&translate(pattern))
-        .size_limit(bytes_max)
-        .build()
-        .map(Pattern::Regex)
-        .map_err(|error| format!("error parsing regexp: {}", error_message(pattern, &error)))
+    // The engine gives its copies the same cache.
+    let cache_bytes = ((128 << 10) + 64 * translated.len()).min(2 << 20);
+    // As `regex::bytes::Regex` is configured. That type does not report its size.
+    let config = meta::Config::new()
+        .utf8_empty(false)
+        .nfa_size_limit(Some(bytes_max.min(affordable)))
+        .hybrid_cache_capacity(cache_bytes);
+    match meta::Builder::new().configure(config).syntax(syntax::Config::new().utf8(false)).build(&translated)
+    {
+        Ok(regex) => {
+            // Only a pattern with many choices has enough states to fill its cache.
+            let is_complex = translated.contains('{') || translated.matches(['.', '[', '(']).count() > 8;
+            budget.charge_regex(
+                REGEX_BASE_BYTES + regex.memory_usage() + usize::from(is_complex) * cache_bytes,
+            );
+            Ok(Pattern::Regex(regex))
+        }
+        Err(error) if error.size_limit().is_some() && affordable < bytes_max => Err(budget.exceed()),
+        Err(error) => Err(format!("error parsing regexp: {}", error_message(pattern, &error))),
+    }
+}
+
+/// Returns an upper bound on the memory of a translated pattern's syntax trees, which no size limit covers.
+fn syntax_bytes(pattern: &str) -> usize {
+    /// A Unicode class, or a class after case folding, can have thousands of ranges.
+    const CLASS_BYTES: usize = 48 << 10;
+    let may_fold_case = pattern.split("(?").skip(1).any(|flags| !flags.starts_with([':', '-']));
+    let has_classes = pattern.contains('[');
+    let mut previous = 0;
+    let bytes = pattern.bytes().map(|byte| match (std::mem::replace(&mut previous, byte), byte) {
+        (b'\\', b'p' | b'P') => CLASS_BYTES,
+        (b'-', b'\\' | 0x80..) | (b'[' | b':', b'^') if may_fold_case => CLASS_BYTES,
+        _ if has_classes || may_fold_case || byte.is_ascii_punctuation() => 512,
+        _ => 128,
+    });
+    bytes.sum()
 }
 
 fn parse_literals(pattern: &str) -> Option<Vec<String>> {
@@ -183,8 +243,8 @@ fn is_repetition(text: &str) -> bool {
 }
 
 /// Returns Go's message for common syntax errors, and the `regex` crate's message otherwise.
-fn error_message(pattern: &str, error: &regex::Error) -> String {
-    let regex::Error::Syntax(text) = error else {
+fn error_message(pattern: &str, error: &meta::BuildError) -> String {
+    let Some(text) = error.syntax_error().map(ToString::to_string) else {
         return format!("expression too large: `{pattern}`");
     };
     // The cause is the last line: `error: unclosed group`.

@@ -196,6 +196,8 @@ impl TagMatcher {
 pub(crate) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
     regex::bytes::RegexBuilder::new(pattern)
         .size_limit(REGEX_BYTES_MAX)
+        // The request that sent the pattern is charged for a cache of this size.
+        .dfa_size_limit(((128 << 10) + 64 * pattern.len()).min(2 << 20))
         .build()
         .map_err(|error| Error::Invalid(format!("invalid regular expression {pattern}: {error}")))
 }

@@ -29,10 +29,20 @@ impl Parser<'_> {
         }
         let mut nodes = left.0.to_string().len() / NODE_BYTES;
         left.0.walk(&mut |expr| nodes += if matches!(expr, Expr::Regex(_)) { REGEX_NODES } else { 1 });
+        let mut regexes = Vec::new();
+        left.0.walk(&mut |expr| {
+            if let Expr::Regex(regex) = expr {
+                regexes.push(regex.clone())
+            }
+        });
         self.expect(Token::OpenParen)?;
         let mut comparisons = Vec::new();
         while comparisons.is_empty() || self.consume_if(Token::Comma) {
             self.count_nodes(nodes)?;
+            self.budget.charge(nodes * TOKEN_BYTES);
+            for regex in &regexes {
+                regex.compile_within(&mut self.budget).map_err(ParseError::new)?;
+            }
             let item = self.descend(Self::parse_expr_with_height)?;
             if matches!(&item.0, Expr::Binary(binary) if binary.op.is_condition()) {
                 return Err(ParseError::new("the items of IN must be values, not conditions"));

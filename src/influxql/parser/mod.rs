@@ -14,9 +14,11 @@ mod select;
 mod show;
 
 use super::ast::*;
+use super::budget::MemoryBudget;
 use super::duration::{parse_duration, parse_months};
 use super::error::ParseError;
 use super::parameter::Parameters;
+use super::resolve::NAME_BYTES_MAX;
 use super::scanner::{Scanner, is_space};
 use super::token::{Lexeme, Position, Token};
 
@@ -24,8 +26,19 @@ type Result<T> = std::result::Result<T, ParseError>;
 
 /// Parses statements separated by semicolons. `parameters` are the values of `$name`.
 pub fn parse_query(text: &str, parameters: &Parameters) -> Result<Query> {
+    parse_query_within(text, parameters, &mut { MemoryBudget::UNLIMITED })
+}
+
+/// Like [`parse_query`], but charges `budget`, and fails as soon as it is exceeded.
+pub fn parse_query_within(text: &str, parameters: &Parameters, budget: &mut MemoryBudget) -> Result<Query> {
     let mut parser = Parser::new(text, parameters);
-    parser.parse_query().map_err(|mut error| {
+    parser.budget = *budget;
+    let parsed = parser.parse_query();
+    *budget = parser.budget;
+    if budget.is_exceeded() {
+        return Err(ParseError::new(budget.exceed()));
+    }
+    parsed.map_err(|mut error| {
         error.valid_bytes = parser.offset_of(&error);
         error.without_secrets(|position| parser.is_after_user_name || parser.secrets.contains(&position))
     })
@@ -68,6 +81,8 @@ struct Parser<'a> {
     depth: usize,
     /// The number of syntax nodes in the query so far, limited to `NODES_MAX`.
     nodes: usize,
+    /// Once this is exceeded, the input appears to end, and the result is discarded.
+    budget: MemoryBudget,
     /// Whether calendar lengths such as `1mo` are allowed.
     is_in_group_by: bool,
     /// Whether the statement so far contains `SET`, `PASSWORD` or `DESTINATIONS`.
@@ -87,6 +102,9 @@ const RECENT_MAX: usize = 4;
 /// so a query is limited to a few hundred.
 const REGEX_NODES: usize = 200;
 
+/// The most memory that a token adds to the syntax tree and its resolved copy, besides its text.
+const TOKEN_BYTES: usize = 160;
+
 impl<'a> Parser<'a> {
     fn new(text: &'a str, parameters: &'a Parameters) -> Self {
         let scanner = Scanner::new(text);
@@ -98,6 +116,7 @@ impl<'a> Parser<'a> {
             unread_count: 0,
             depth: 0,
             nodes: 0,
+            budget: MemoryBudget::UNLIMITED,
             is_in_group_by: false,
             is_in_secret_clause: false,
             secrets: Vec::new(),
@@ -126,6 +145,12 @@ impl<'a> Parser<'a> {
             // An invalid parameter is not substituted. The expression parser reports it.
             if token != Token::BoundParameter {
                 (lexeme.token, lexeme.text) = (token, text);
+            }
+        }
+        if !matches!(lexeme.token, Token::Space | Token::Comment) {
+            self.budget.charge(TOKEN_BYTES + 2 * lexeme.text.capacity());
+            if self.budget.is_exceeded() {
+                lexeme.token = Token::End;
             }
         }
         self.track_secrets(&lexeme, first_char);
@@ -355,7 +380,8 @@ impl<'a> Parser<'a> {
     /// Validates a pattern, so that later stages can assume that it compiles.
     fn compile_regex(&mut self, pattern: String, position: Position) -> Result<Regex> {
         self.count_nodes(REGEX_NODES)?;
-        super::regex::compile(&pattern).map_err(|message| ParseError::at(position, &message))?;
+        super::regex::compile_within(&pattern, &mut self.budget)
+            .map_err(|message| ParseError::at(position, &message))?;
         Ok(Regex { pattern })
     }
 
@@ -402,8 +428,14 @@ impl<'a> Parser<'a> {
 
     fn parse_statement(&mut self) -> Result<Statement> {
         self.count_node()?;
+        self.budget.begin_statement();
+        self.budget.charge(4 * size_of::<Statement>() + self.budget.name_bytes);
         let follows_password = std::mem::take(&mut self.is_after_user_name);
         let lexeme = self.next();
+        if matches!(lexeme.token, Token::Show | Token::Create) {
+            // The statement may name another default database.
+            self.budget.name_bytes = self.budget.name_bytes.max(2 * NAME_BYTES_MAX);
+        }
         match lexeme.token {
             Token::Select => Ok(Statement::Select(Box::new(self.parse_select(false)?))),
             Token::Delete => self.parse_delete(),

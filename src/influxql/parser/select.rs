@@ -12,6 +12,7 @@ const SORT_FIELDS_MAX: usize = 32;
 impl Parser<'_> {
     /// Parses the rest of a statement after the SELECT keyword.
     pub(super) fn parse_select(&mut self, requires_into: bool) -> Result<SelectStatement> {
+        self.budget.charge(2 * size_of::<SelectStatement>());
         let fields = self.comma_separated(Self::parse_field)?;
         let target = self.parse_target(requires_into)?;
         self.expect(Token::From)?;
@@ -94,6 +95,7 @@ impl Parser<'_> {
     }
 
     fn parse_source(&mut self, subqueries_allowed: bool) -> Result<Source> {
+        self.budget.charge(self.budget.name_bytes);
         self.count_node()?;
         if let Some(regex) = self.parse_regex()? {
             return Ok(Source::Measurement(qualified(Vec::new(), MeasurementName::Regex(regex))));

@@ -14,7 +14,7 @@ use tidemark_net::http1::{ResponseBody, response_length};
 
 use super::log_queue::{LogQueue, truncated};
 use super::parameters::decode;
-use super::query::trim_query;
+use super::parameters::trim_query;
 use super::{Head, Parameters};
 
 /// The logged length of a URL, and of a form.

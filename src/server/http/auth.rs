@@ -19,6 +19,9 @@ use crate::error::ApiError;
 /// requires a 256-bit key for HS256.
 const SECRET_BYTES_MIN: usize = 32;
 
+/// Maximum length of a bearer token's header, which is decoded before the signature is verified.
+const TOKEN_HEADER_BYTES_MAX: usize = 8 << 10;
+
 #[derive(Deserialize)]
 struct Claims {
     username: Option<serde_json::Value>,
@@ -121,6 +124,9 @@ impl Http {
         let secret = &self.config.http.shared_secret;
         if secret.len() < SECRET_BYTES_MIN {
             return Err("bearer auth disabled".to_owned());
+        }
+        if token.find('.').unwrap_or(token.len()) > TOKEN_HEADER_BYTES_MAX {
+            return Err("token header is too long".to_owned());
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| error.to_string())?;
         // Only HMAC algorithms use the shared secret as their key.

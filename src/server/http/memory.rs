@@ -6,8 +6,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_net::pool::{Pool, STALLED_INTERVALS_MAX, Timer};
+use tidemark_net::pool::{Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
 use tidemark_runtime::Runtime;
+
+use crate::error::ApiError;
 
 /// One core's pools for requests. Cheap to clone.
 #[derive(Clone)]
@@ -18,7 +20,7 @@ pub(crate) struct RequestPools {
     pub writes: Pool,
     /// The text, parameters, syntax trees and regexes of queries.
     pub queries: Pool,
-    /// Long URLs and forms, until their sender is authenticated.
+    /// Forms whose sender is not authenticated yet, and URLs with many parameters.
     pub anonymous: Pool,
 }
 
@@ -35,11 +37,29 @@ impl RequestPools {
             // The writer's buffers get the other quarter.
             writes: Pool::for_requests(6 * eighth, allowance, Rc::clone(&timer)),
             queries: Pool::for_requests(4 * eighth, 3 * eighth, Rc::clone(&timer)),
-            anonymous: Pool::for_requests(2 * eighth, 2 * eighth, timer),
+            anonymous: Pool::for_requests(eighth, eighth, timer),
         }
     }
 
     pub(crate) fn all(&self) -> [&Pool; 3] {
         [&self.writes, &self.queries, &self.anonymous]
     }
+}
+
+/// Returns the claim of a query that holds `total` bytes. Large queries leave room for small ones.
+pub(super) fn query_claim(memory: &Reservation, total: u64) -> u64 {
+    if total <= SMALL_CLAIM_BYTES { total } else { total + memory.pool().limit() / 8 }
+}
+
+/// Grows a query's reservation to `total` bytes, waiting if necessary.
+pub(super) async fn grow_query(memory: &mut Reservation, total: u64) -> Result<(), ApiError> {
+    if total > memory.limit() {
+        return Err(query_too_large(memory));
+    }
+    Ok(memory.grow_to(total, query_claim(memory, total)).await?)
+}
+
+pub(super) fn query_too_large(memory: &Reservation) -> ApiError {
+    let text = format!("query is too large: it needs more than {} bytes of memory", memory.limit());
+    ApiError::new(413, text + "; split it or raise [engine] memory")
 }

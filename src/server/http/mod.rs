@@ -16,6 +16,9 @@ mod credentials;
 mod debug;
 mod decommission;
 mod encode_sink;
+mod form;
+#[cfg(feature = "sim")]
+pub mod fuzz;
 mod head;
 pub(crate) mod log_queue;
 mod memory;
@@ -25,6 +28,7 @@ mod parameters;
 mod ping;
 mod prometheus;
 mod query;
+mod query_text;
 mod reject_watch;
 mod rejects;
 mod reply;

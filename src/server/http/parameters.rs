@@ -76,9 +76,19 @@ impl Parameters {
         self.0.push((name.to_owned(), value));
     }
 
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        self.0.iter().map(|pair| (size_of_val(pair) + pair.0.capacity() + pair.1.capacity()) as u64).sum()
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
+}
+
+/// Returns the text to parse. A query sent from a file may start with a byte order mark. Whitespace is
+/// trimmed so that error positions match InfluxDB's.
+pub(super) fn trim_query(value: &str) -> &str {
+    value.trim_start_matches('\u{feff}').trim()
 }
 
 /// Returns whether two hex digits follow every percent sign.
@@ -113,7 +123,7 @@ pub(crate) fn decode(text: &str) -> String {
         }
         at += 1;
     }
-    String::from_utf8_lossy(&out).into_owned()
+    String::from_utf8(out).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response};
-use tidemark_net::http1::{self, RequestBody, ResponseBody};
+use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::Priority;
 
@@ -180,9 +180,9 @@ impl Http {
 
         let (parts, body) = request.into_parts();
         let request_id = reply::request_id(&parts.headers, runtime);
-        let (parameters, malformed) = match self.parse_parameters(http1::query(&parts).as_bytes()).await {
-            Ok(parameters) => (parameters, None),
-            Err(error) => (Parameters::default(), Some(error)),
+        let ((parameters, _memory), malformed) = match self.parse_url(&parts).await {
+            Ok(parsed) => (parsed, None),
+            Err(error) => ((Parameters::default(), None), Some(error)),
         };
         let head = Head {
             parts,

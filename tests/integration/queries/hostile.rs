@@ -11,7 +11,7 @@ use crate::support::{Client, Node, wait_until};
 use statements::{ENDLESS, data, hostile};
 
 /// The node's memory limit and query timeout.
-const LIMITS: &str = "[engine]\nmemory = \"512m\"\n[coordinator]\nquery-timeout = \"3s\"\n";
+const LIMITS: &str = "[engine]\ncores = 2\nmemory = \"512m\"\n[coordinator]\nquery-timeout = \"3s\"\n";
 
 /// Twice the memory limit, to allow for code, stacks and send buffers.
 const RESIDENT_BYTES_MAX: u64 = 1 << 30;

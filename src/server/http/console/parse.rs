@@ -5,11 +5,12 @@
 
 use serde::Serialize;
 use tidemark_calendar::time_zone::Zone;
-use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};
+use tidemark_influxql::{SelectStatement, Source, Statement};
 use tidemark_net::http1::RequestBody;
 use tidemark_query::plan::condition::{self, Bounds, TimeContext};
 
-use super::super::query::{INLINE_PARSE_BYTES_MAX, parse_bound_parameters};
+use super::super::parameters::trim_query;
+use super::super::query_text::TOO_MANY_LARGE_QUERIES;
 use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::executor::{has_secret, is_mutation};
@@ -47,25 +48,23 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<StatementInfo, ApiError> {
-        let form = self.read_form(head, body).await?.unwrap_or_default();
-        let text = form.get("q").trim_start_matches('\u{feff}').trim().to_owned();
-        let parameters = parse_bound_parameters(form.get("params"))
-            .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
+        let mut memory = self.pools.queries.empty();
+        let form = self.read_form(head, body, &mut memory).await?.unwrap_or_default();
+        // The access log must not take a query in the URL for the one that is parsed here.
+        let _ = head.valid_query_bytes.set(0);
+        let (query, is_large) =
+            self.parse_statements(head, trim_query(form.get("q")), &form, &mut memory).await?;
         let runtime = self.cores.runtime();
         let now = runtime.wall_ns();
-        let description = if text.len() <= INLINE_PARSE_BYTES_MAX {
-            describe(&text, &parameters, now)
-        } else {
-            let description = runtime.offload(move || describe(&text, &parameters, now)).await;
-            description
-                .ok_or_else(|| ApiError::overload("too many large queries are being parsed; retry later"))?
-        };
-        description.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
+        if !is_large {
+            return Ok(describe(&query.statements, now));
+        }
+        let description = runtime.offload(move || describe(&query.statements, now)).await;
+        description.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))
     }
 }
 
-fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<StatementInfo, String> {
-    let statements = parse_query(text, parameters).map_err(|error| error.to_string())?.statements;
+fn describe(statements: &[Statement], now: i64) -> StatementInfo {
     let selects = || {
         statements.iter().filter_map(|statement| match statement {
             Statement::Select(select) => Some(&**select),
@@ -74,13 +73,13 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<StatementIn
     };
     let range = union(selects().map(|select| time_range(select, now)));
     let to_ms = |ns: i64| ns.div_euclid(1_000_000);
-    Ok(StatementInfo {
+    StatementInfo {
         effect: statements.iter().map(effect).max().unwrap_or(StatementEffect::Read),
         has_secret: statements.iter().any(has_secret),
         source: selects().find_map(first_source),
         from: range.min.map(to_ms),
         to: range.max.map(to_ms),
-    })
+    }
 }
 
 /// Classifies a statement. Changes are destructive by default, so that the console asks for confirmation for
@@ -148,7 +147,9 @@ mod tests {
     const NOW_MS: i64 = 100_000;
 
     fn describe_text(text: &str) -> StatementInfo {
-        describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("failed to parse the query")
+        let query =
+            tidemark_influxql::parse_query(text, &Default::default()).expect("failed to parse the query");
+        describe(&query.statements, NOW_MS * 1_000_000)
     }
 
     #[test]

@@ -1,11 +1,34 @@
 //! The subset of the Prometheus remote write and read protobuf messages that is used. Unknown fields are
 //! skipped.
 
-/// `prometheus.WriteRequest`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct WriteRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub timeseries: Vec<TimeSeries>,
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use crate::error::ApiError;
+
+pub(super) fn decode_error(error: prost::DecodeError) -> ApiError {
+    ApiError::bad_request(error.to_string())
+}
+
+pub(super) fn malformed(reason: &str) -> ApiError {
+    ApiError::bad_request(format!("failed to decode Protobuf message: {reason}"))
+}
+
+/// Takes the next field of a message without copying it. Returns its number and content if it is one of
+/// `wanted`, which must be strings or messages.
+pub(super) fn take_field<'a>(
+    message: &mut &'a [u8],
+    wanted: &[u32],
+) -> Result<Option<(u32, &'a [u8])>, ApiError> {
+    let (number, wire_type) = decode_key(message).map_err(decode_error)?;
+    if !wanted.contains(&number) {
+        skip_field(wire_type, number, message, DecodeContext::default()).map_err(decode_error)?;
+        return Ok(None);
+    }
+    if wire_type != WireType::LengthDelimited {
+        return Err(malformed("invalid wire type"));
+    }
+    let length = usize::try_from(decode_varint(message).map_err(decode_error)?).unwrap_or(usize::MAX);
+    Ok(Some((number, message.split_off(..length).ok_or_else(|| malformed("buffer underflow"))?)))
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -14,10 +37,6 @@ pub(crate) struct TimeSeries {
     pub labels: Vec<Label>,
     #[prost(message, repeated, tag = "2")]
     pub samples: Vec<Sample>,
-    /// Native histograms. They are not stored, so only their number is decoded, for the count of dropped
-    /// samples.
-    #[prost(message, repeated, tag = "4")]
-    pub histograms: Vec<()>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
@@ -35,13 +54,6 @@ pub(crate) struct Sample {
     /// In milliseconds.
     #[prost(int64, tag = "2")]
     pub timestamp: i64,
-}
-
-/// `prometheus.ReadRequest`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ReadRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub queries: Vec<Query>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -5,23 +5,24 @@
 //! including the name, becomes a tag, and the value is stored in the float field `value`.
 
 mod message;
+mod samples;
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use prost::Message;
-use tidemark_engine::model::Value;
-use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::*;
-use tidemark_influxql::check_size;
+use tidemark_influxql::regex::Pattern;
+use tidemark_influxql::{MemoryBudget, bounded_name, check_size};
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_net::http1::RequestBody;
-use tidemark_net::pool::Reservation;
+use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
+use tidemark_net::pool::{Pool, Reservation};
 use tidemark_query::error::QueryError;
 use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
+use super::memory::{grow_query, query_claim, query_too_large};
 use super::rejects::senders;
 use super::reply::HttpResult;
 use super::write::WriteTarget;
@@ -31,28 +32,22 @@ use crate::cores::counters;
 use crate::error::ApiError;
 use crate::statement::executor::RequestContext;
 use crate::write::{WriteError, WriteRequest, WriteSummary};
-use message::{Label, LabelMatcher, MatcherKind, Query, ReadRequest, ReadResponse, Sample, TimeSeries};
-
-/// The label that holds a metric's name.
-const METRIC_NAME_LABEL: &str = "__name__";
-
-/// Measurement of samples without a name.
-const UNNAMED_METRIC_MEASUREMENT: &str = "prom_metric_not_specified";
-
-const FIELD: &[u8] = b"value";
-
-/// Approximate size of the batches in which samples are written.
-const BATCH_BYTES: usize = 1 << 20;
-
-/// Estimated CPU time to convert one series and its samples, in nanoseconds. It determines how often a write
-/// yields to other tasks.
-const SERIES_NS: u64 = 1_000;
+use message::{
+    Label, LabelMatcher, MatcherKind, Query, ReadResponse, Sample, TimeSeries, decode_error, take_field,
+};
+use samples::{METRIC_NAME_LABEL, batch_bytes, for_each_batch};
 
 /// The message type of remote write 1.0, as named in `Content-Type`.
 const WRITE_REQUEST: &str = "prometheus.WriteRequest";
 
-/// Memory per sample or label of a response, including its encoded form.
-const SAMPLE_BYTES: u64 = 48;
+/// A compression ratio that messages rarely exceed.
+const EXPECTED_RATIO: u64 = 16;
+
+/// The memory of a decoded matcher and of its condition, besides their text.
+const MATCHER_BYTES: usize = 512;
+
+/// A larger response is sent in parts of this size, so that it stays charged until the client has read it.
+const RESPONSE_PART_BYTES: usize = 64 << 10;
 
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/x-protobuf");
 
@@ -70,44 +65,22 @@ impl Http {
             precision: Precision::Nanosecond,
         };
         let authorized = self.authorize_target(head, &target, user).await?;
-        let (bytes, _reservation) = self.snappy_body(head, body).await?;
-        let message = message::WriteRequest::decode(bytes).map_err(decode_error)?;
+        let (message, mut memory) = self.snappy_body(&self.pools.writes, head, body, batch_bytes).await?;
         let request = self.write_request(&target, authorized, head);
-        self.record_write_result(self.write_series(head, &request, &message.timeseries).await)?;
-        Ok(reply::no_content())
-    }
-
-    /// Writes the samples in batches, continuing after a failed batch.
-    async fn write_series(
-        &self,
-        head: &Head,
-        request: &WriteRequest<'_>,
-        timeseries: &[TimeSeries],
-    ) -> Result<WriteSummary, WriteError> {
-        let (mut totals, mut points, yield_budget) =
-            (WriteTotals::default(), Points::new(request.validate_keys), YieldBudget::new());
-        let mut dropped = 0;
-        for series in timeseries {
-            let series_id =
-                points.series(metric_name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
-            for sample in &series.samples {
-                if sample.value.is_finite() {
-                    let timestamp = sample.timestamp.saturating_mul(1_000_000);
-                    points.add(series_id, timestamp, [(FIELD, Value::Float(sample.value))]);
-                } else {
-                    dropped += 1;
-                }
-            }
-            dropped += series.histograms.len() as u64;
-            if points.bytes() >= BATCH_BYTES {
-                let batch = std::mem::replace(&mut points, Points::new(request.validate_keys));
-                totals.add(self.write_batch(head, request, batch).await);
-            }
-            yield_budget.consume(SERIES_NS).await;
+        let mut totals = WriteTotals::default();
+        let write = async |points: Points| {
+            // The text of rejected points can exceed the estimate.
+            memory.set(memory.bytes().max((message.len() + points.bytes()) as u64));
+            totals.add(self.write_batch(head, &request, points).await);
+        };
+        let skipped = for_each_batch(&message, request.validate_keys, write).await?;
+        counters::add(&counters.prometheus_samples_dropped, skipped.unsupported);
+        if skipped.with_long_key > 0 {
+            let reason = "max key length exceeded".to_owned();
+            totals.add(Err(WriteError::Partial { reason, dropped: skipped.with_long_key, written: 0 }));
         }
-        counters::add(&self.cores.counters().prometheus_samples_dropped, dropped);
-        totals.add(self.write_batch(head, request, points).await);
-        totals.into_result()
+        self.record_write_result(totals.into_result())?;
+        Ok(reply::no_content())
     }
 
     async fn write_batch(
@@ -125,65 +98,113 @@ impl Http {
     pub(crate) async fn prometheus_read(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         counters::add(&self.cores.counters().prometheus_reads, 1);
         let user = self.authenticate(head).await?;
-        let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
+        let (database, policy) =
+            (bounded_name(head.parameters.get("db")), bounded_name(head.parameters.get("rp")));
         let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
-        let translate = |query: &Query| -> Result<_, ApiError> {
-            let (statement, name_matchers) =
-                to_select_statement(query, database, policy).map_err(ApiError::bad_request)?;
-            Ok((context.resolve(statement), name_matchers))
-        };
         if self.config.http.auth_enabled {
             // The body cannot name a database, so every query needs the same privilege as an empty one.
-            let (statement, _) = translate(&Query::default())?;
-            privilege::authorize(&[statement], context.user.as_ref(), &self.cores.view().current())
-                .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
+            let (statement, _) =
+                to_select_statement(&Query::default(), database, policy, &mut { MemoryBudget::UNLIMITED })
+                    .map_err(ApiError::bad_request)?;
+            privilege::authorize(
+                &[context.resolve(statement)],
+                context.user.as_ref(),
+                &self.cores.view().current(),
+            )
+            .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
         let cancellation = body.cancellation();
-        let (bytes, reservation) = self.snappy_body(head, body).await?;
+        let (message, mut memory) = self.snappy_body(&self.pools.queries, head, body, |_| 0).await?;
         cancellation.allow();
-        let request = ReadRequest::decode(bytes).map_err(decode_error)?;
-        drop(reservation);
-        let [query] = request.queries.as_slice() else {
-            return Err(ApiError::bad_request(
-                "Prometheus read endpoint currently only supports one query at a time",
-            ));
+        // As for InfluxQL, the statement is charged when its size is known, and is dropped during a wait.
+        let (statement, name_matchers) = loop {
+            let mut budget = MemoryBudget::new(self.pools.allowance as usize, 0);
+            let translated = translate(&message, database, policy, &mut budget);
+            let translated = translated
+                .map_err(|error| if budget.is_exceeded() { query_too_large(&memory) } else { error })?;
+            let total = (message.len() + budget.held_bytes(self.cores.count())) as u64;
+            if memory.try_grow_to(total, query_claim(&memory, total)) {
+                break translated;
+            }
+            drop(translated);
+            grow_query(&mut memory, total).await?;
         };
-        let (statement, name_matchers) = translate(query)?;
-        let mut sink =
-            SeriesSink { name_matchers, reservation: self.pools.queries.empty(), series: Vec::new() };
-        self.executor
-            .execute(&statement, &context, &mut sink)
-            .await
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let SeriesSink { reservation: _reservation, series, .. } = sink;
-        let response = ReadResponse { results: vec![message::QueryResult { timeseries: series }] };
-        let compressed = snap::raw::Encoder::new()
-            .compress_vec(&response.encode_to_vec())
-            .map_err(|error| ApiError::internal(error.to_string()))?;
-        let mut reply = reply::with_body(200, PROTOBUF, compressed);
-        reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
-        Ok(reply)
+        let statement = context.resolve(statement);
+        let mut sink = SeriesSink { name_matchers, reservation: memory, series: Vec::new() };
+        self.executor.execute(&statement, &context, &mut sink).await.map_err(|error| match error {
+            QueryError::Overloaded => ApiError::overload(error.to_string()),
+            _ => ApiError::bad_request(error.to_string()),
+        })?;
+        sink.into_response()
     }
 
-    /// Decompresses the body, after reserving memory for its declared size.
-    async fn snappy_body(&self, head: &Head, body: RequestBody) -> Result<(Bytes, Reservation), ApiError> {
-        let compressed = self.read_body(head, body).await?;
+    /// Reads and decompresses a body. Also reserves `decoding_bytes` of the message's size.
+    async fn snappy_body(
+        &self,
+        pool: &Pool,
+        head: &Head,
+        body: RequestBody,
+        decoding_bytes: fn(usize) -> usize,
+    ) -> Result<(Vec<u8>, Reservation), ApiError> {
+        let needed = |length: u64| length + decoding_bytes(length as usize) as u64;
+        let expected = content_length(&head.parts.headers).unwrap_or(u64::MAX).saturating_mul(EXPECTED_RATIO);
+        let body = body.with_headroom(needed(expected.min(pool.limit() / 2)));
+        let (compressed, mut memory) = self.read_body_in(pool, head, body, u64::MAX).await?.into_parts();
         let decompress_error = |error: snap::Error| ApiError::bad_request(error.to_string());
-        let length = snap::raw::decompress_len(&compressed).map_err(decompress_error)?;
-        let limit = self.config.http.max_body_size.0;
-        // The decoded message needs about as much memory again as its bytes.
-        let needed = 2 * length as u64;
-        if (limit > 0 && length as u64 > limit) || compressed.len() as u64 + needed > self.pools.allowance {
+        let length = snap::raw::decompress_len(&compressed).map_err(decompress_error)? as u64;
+        // Half of the allowance is left for what the message decodes into.
+        if length > self.body_limit(head)? || memory.bytes() + 2 * length > memory.limit() {
             return Err(ApiError::body_too_large());
         }
-        let reservation = self.pools.writes.try_reserve(needed)?;
-        let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?;
-        Ok((bytes.into(), reservation))
+        let total = (memory.bytes() + needed(length)).min(memory.limit());
+        memory.grow_to(total, total).await?;
+        Ok((snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?, memory))
     }
 }
 
-fn decode_error(error: prost::DecodeError) -> ApiError {
-    ApiError::bad_request(error.to_string())
+/// Decodes a `prometheus.ReadRequest` within `budget`, and passes its query to [`to_select_statement`].
+fn translate(
+    mut message: &[u8],
+    database: &str,
+    policy: &str,
+    budget: &mut MemoryBudget,
+) -> Result<(Statement, Vec<NameMatcher>), ApiError> {
+    let mut queries = Vec::new();
+    while !message.is_empty() && queries.len() < 2 {
+        queries.extend(take_field(&mut message, &[1])?);
+    }
+    let [(_, query)] = queries[..] else {
+        return Err(ApiError::bad_request(
+            "Prometheus read endpoint currently only supports one query at a time",
+        ));
+    };
+    let (mut fields, mut matchers) = (query, 0);
+    while !fields.is_empty() {
+        matchers += usize::from(take_field(&mut fields, &[3])?.is_some());
+        check_size(2 * matchers, 0).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    }
+    budget.charge(4 * query.len() + MATCHER_BYTES * matchers);
+    if budget.is_exceeded() {
+        return Err(ApiError::body_too_large());
+    }
+    let query = Query::decode(query).map_err(decode_error)?;
+    to_select_statement(&query, database, policy, budget).map_err(ApiError::bad_request)
+}
+
+/// Decodes a remote write. Returns the memory that the request is charged for that.
+#[cfg(feature = "sim")]
+pub fn fuzz_write(message: &[u8]) -> u64 {
+    let mut charged = batch_bytes(message.len());
+    let write = async |points: Points| charged = charged.max(points.bytes());
+    let _ = futures_lite::future::block_on(for_each_batch(message, true, write));
+    charged as u64
+}
+
+/// Decodes a remote read. Returns the result and the memory that the request is charged for it.
+#[cfg(feature = "sim")]
+pub fn fuzz_read(message: &[u8], allowance: usize) -> Option<(impl Sized + use<>, usize)> {
+    let mut budget = MemoryBudget::new(allowance, 0);
+    Some((translate(message, "d", "", &mut budget).ok()?, budget.held_bytes(1)))
 }
 
 /// The combined outcome of a request's batches.
@@ -236,34 +257,17 @@ fn check_content_type(content_type: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Returns the metric name.
-fn metric_name(labels: &[Label]) -> &str {
-    labels
-        .iter()
-        .rev()
-        .find(|label| label.name == METRIC_NAME_LABEL)
-        .map_or(UNNAMED_METRIC_MEASUREMENT, |label| &label.value)
-}
-
-impl Label {
-    fn tag(&self) -> (&[u8], &[u8]) {
-        (self.name.as_bytes(), self.value.as_bytes())
-    }
-}
-
 /// A matcher on the metric name.
 enum NameMatcher {
     /// The flag is true for `=` and false for `!=`.
     Text(String, bool),
     /// The flag is true for `=~` and false for `!~`.
-    Pattern(regex::bytes::Regex, bool),
+    Pattern(Pattern, bool),
 }
 
 impl NameMatcher {
-    fn new(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Self, String> {
-        let pattern = || {
-            regex::bytes::Regex::new(&anchored(&matcher.value)?.pattern).map_err(|error| error.to_string())
-        };
+    fn new(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Self, String> {
+        let mut pattern = || anchored(&matcher.value).compile_within(budget);
         Ok(match kind {
             MatcherKind::Equal => Self::Text(matcher.value.clone(), true),
             MatcherKind::NotEqual => Self::Text(matcher.value.clone(), false),
@@ -286,6 +290,7 @@ fn to_select_statement(
     query: &Query,
     database: &str,
     policy: &str,
+    budget: &mut MemoryBudget,
 ) -> Result<(Statement, Vec<NameMatcher>), String> {
     let regex_kinds = [MatcherKind::Matches as i32, MatcherKind::NotMatches as i32];
     let regexes = query.matchers.iter().filter(|matcher| regex_kinds.contains(&matcher.kind)).count();
@@ -301,18 +306,18 @@ fn to_select_statement(
         let kind = MatcherKind::try_from(matcher.kind)
             .map_err(|_| format!("unknown match type {}", matcher.kind))?;
         if matcher.name != METRIC_NAME_LABEL {
-            conditions.push(condition(matcher, kind)?);
+            conditions.push(condition(matcher, kind, budget)?);
             continue;
         }
         // One name matcher determines the FROM clause. An exact name is preferred.
         match (kind, &name) {
             (MatcherKind::Equal, _) => name = MeasurementName::Name(matcher.value.clone()),
             (MatcherKind::Matches, MeasurementName::Regex(_)) => {
-                name = MeasurementName::Regex(anchored(&matcher.value)?);
+                name = MeasurementName::Regex(anchored(&matcher.value));
             }
             _ => {}
         }
-        name_matchers.push(NameMatcher::new(matcher, kind)?);
+        name_matchers.push(NameMatcher::new(matcher, kind, budget)?);
     }
     let time = |op, ms: i64| Expr::binary(op, Expr::var("time"), Expr::Time(ms.saturating_mul(1_000_000)));
     conditions.push(time(BinaryOp::GreaterEqual, query.start_timestamp_ms));
@@ -331,31 +336,54 @@ fn to_select_statement(
     Ok((statement, name_matchers))
 }
 
-fn condition(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Expr, String> {
+fn condition(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudget) -> Result<Expr, String> {
     let tag = Expr::VarRef(VarRef { name: matcher.name.clone(), data_type: Some(DataType::Tag) });
     let text = || Expr::String(matcher.value.clone());
+    let mut regex = || {
+        let regex = anchored(&matcher.value);
+        regex.compile_within(budget).map(|_| Expr::Regex(regex))
+    };
     Ok(match kind {
         MatcherKind::Equal => Expr::binary(BinaryOp::Equal, tag, text()),
         MatcherKind::NotEqual => Expr::binary(BinaryOp::NotEqual, tag, text()),
-        MatcherKind::Matches => Expr::binary(BinaryOp::Matches, tag, Expr::Regex(anchored(&matcher.value)?)),
-        MatcherKind::NotMatches => {
-            Expr::binary(BinaryOp::NotMatches, tag, Expr::Regex(anchored(&matcher.value)?))
-        }
+        MatcherKind::Matches => Expr::binary(BinaryOp::Matches, tag, regex()?),
+        MatcherKind::NotMatches => Expr::binary(BinaryOp::NotMatches, tag, regex()?),
     })
 }
 
 /// Anchors a pattern, because Prometheus matches entire values.
-fn anchored(pattern: &str) -> Result<Regex, String> {
-    let regex = Regex { pattern: format!("^(?:{pattern})$") };
-    regex.compile()?;
-    Ok(regex)
+fn anchored(pattern: &str) -> Regex {
+    Regex { pattern: format!("^(?:{pattern})$") }
 }
 
-/// Collects query results as Prometheus series. Their memory is reserved from the request buffer pool.
+/// Collects query results as Prometheus series. Their memory is reserved as part of the request.
 struct SeriesSink {
     name_matchers: Vec<NameMatcher>,
     reservation: Reservation,
     series: Vec<TimeSeries>,
+}
+
+impl SeriesSink {
+    fn into_response(self) -> HttpResult {
+        let Self { mut reservation, series: timeseries, .. } = self;
+        let encoded = ReadResponse { results: vec![message::QueryResult { timeseries }] }.encode_to_vec();
+        let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
+        let mut compressed = compressed.map_err(|error| ApiError::internal(error.to_string()))?;
+        compressed.shrink_to_fit();
+        let compressed = Bytes::from(compressed);
+        let mut reply = reply::with_body(200, PROTOBUF, compressed.clone());
+        reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
+        if compressed.len() > RESPONSE_PART_BYTES {
+            reservation.set(compressed.len() as u64);
+            reply.headers_mut().insert(CONTENT_LENGTH, compressed.len().into());
+            let parts = (0..compressed.len()).step_by(RESPONSE_PART_BYTES).map(move |at| {
+                let _held = &reservation;
+                Ok(Bytes::copy_from_slice(&compressed[at..compressed.len().min(at + RESPONSE_PART_BYTES)]))
+            });
+            *reply.body_mut() = ResponseBody::chunks(futures_lite::stream::iter(parts));
+        }
+        Ok(reply)
+    }
 }
 
 impl ResultSink for SeriesSink {
@@ -367,27 +395,33 @@ impl ResultSink for SeriesSink {
             }
             let labels = labels(&chunk);
             let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
-            let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
+            let bytes = (size_of::<Sample>() * times.len()
+                + size_of::<Label>() * (labels.len() + 2)
+                + label_bytes) as u64;
             let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
-            self.reservation.grow(bytes).map_err(|_| {
-                QueryError::statement(format!(
+            if requested > limit {
+                return Err(QueryError::statement(format!(
                     "not enough memory for the remote read response: need {requested} bytes, request \
-                 buffer pool limit {limit} bytes"
-                ))
-            })?;
+                     buffer pool limit {limit} bytes"
+                )));
+            }
+            if !self.reservation.try_grow_to(requested, query_claim(&self.reservation, requested)) {
+                return Err(QueryError::Overloaded);
+            }
             let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
                 (Cell::Time(time), Cell::Float(value)) => {
                     Some(Sample { value, timestamp: time.div_euclid(1_000_000) })
                 }
                 _ => None,
             });
-            match self.series.last_mut() {
-                Some(last) if last.labels == labels => last.samples.extend(samples),
-                _ => self.series.push(TimeSeries {
-                    samples: samples.collect(),
-                    labels,
-                    ..TimeSeries::default()
-                }),
+            if self.series.last().is_none_or(|last| last.labels != labels) {
+                self.series.push(TimeSeries { labels, samples: Vec::new() });
+            }
+            if let Some(last) = self.series.last_mut() {
+                if last.samples.capacity() - last.samples.len() < times.len() {
+                    last.samples.reserve_exact(times.len().max(last.samples.len() / 8));
+                }
+                last.samples.extend(samples);
             }
             Ok(())
         })
@@ -407,6 +441,7 @@ fn labels(series: &Series) -> Vec<Label> {
         tags.map(|(name, value)| Label { name: text(name), value: text(value) }).collect();
     labels.push(Label { name: METRIC_NAME_LABEL.to_owned(), value: text(&series.name) });
     labels.sort();
+    labels.shrink_to_fit();
     labels
 }
 
@@ -436,7 +471,8 @@ mod tests {
         };
         let query = |matchers| Query { start_timestamp_ms: 1000, end_timestamp_ms: 2000, matchers };
         let text = |matchers| {
-            to_select_statement(&query(matchers), "db", "").map(|(statement, _)| statement.to_string())
+            to_select_statement(&query(matchers), "db", "", &mut { MemoryBudget::UNLIMITED })
+                .map(|(statement, _)| statement.to_string())
         };
         assert_eq!(
             text(vec![

@@ -62,3 +62,15 @@ fn parse_time(name: &str, text: &str) -> Result<i64, ApiError> {
     let nanoseconds = time.timestamp_nanos_opt().unwrap_or(time.timestamp().signum() * i64::MAX);
     Ok(nanoseconds.max(TimeRange::ALL.start))
 }
+
+/// Decodes a body as far as its statement. Returns the memory that the request is charged.
+#[cfg(feature = "sim")]
+pub fn fuzz_delete(body: &[u8]) -> u64 {
+    if let Ok(DeleteBody { predicate: Some(text), .. }) = serde_json::from_slice(body)
+        && let Ok(predicate) = Predicate::parse(&text)
+        && let Ok(statement) = tidemark_influxql::parse_statement(&predicate.to_statement("p", 0..1))
+    {
+        std::hint::black_box(tidemark_influxql::ResolvedStatement::new(statement, "d", ""));
+    }
+    super::request::EXPANSION * body.len() as u64
+}

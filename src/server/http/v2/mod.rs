@@ -10,4 +10,6 @@ mod predicate;
 mod request;
 
 pub(super) use buckets::BUCKET_PATH;
+#[cfg(feature = "sim")]
+pub use delete::fuzz_delete;
 pub(super) use organizations::ORGANIZATION_PATH;

@@ -1,5 +1,6 @@
 //! The steps that the handlers share: reading JSON, finding a bucket, and running generated statements.
 
+use std::cell::OnceCell;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,18 +8,23 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{MetaError, Privilege, RetentionPolicyInfo, UserInfo};
-use tidemark_net::http1::RequestBody;
+use tidemark_net::http1::{RequestBody, content_length};
+use tidemark_net::pool::Reservation;
 use tidemark_query::error::QueryError;
 use tidemark_query::result::DiscardSink;
 
 use crate::auth::privilege;
 use crate::error::ApiError;
-use crate::http::query::INLINE_PARSE_BYTES_MAX;
+use crate::http::memory::{grow_query, query_claim};
+use crate::http::query_text::INLINE_PARSE_BYTES_MAX;
 use crate::http::{Head, Http};
 use crate::statement::executor::RequestContext;
 
 /// Bodies and the statements made from them are parsed on the core.
 const BODY_BYTES_MAX: u64 = INLINE_PARSE_BYTES_MAX as u64;
+
+/// The most memory that one byte of a body takes as JSON, as a statement, and as its syntax tree.
+pub(super) const EXPANSION: u64 = 128;
 
 /// The name of a bucket, which is also its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +64,7 @@ pub(super) struct Request<'a> {
     pub head: &'a Head,
     /// `None` only if authentication is disabled.
     user: Option<UserInfo>,
+    memory: OnceCell<Reservation>,
 }
 
 impl<'a> Request<'a> {
@@ -67,7 +74,7 @@ impl<'a> Request<'a> {
         if http.config.http.auth_enabled && user.is_none() {
             return Err(ApiError::forbidden("create admin user first or disable authentication"));
         }
-        Ok(Self { http, head, user })
+        Ok(Self { http, head, user, memory: OnceCell::new() })
     }
 
     pub(super) fn has_privilege(&self, privilege: Privilege, database: &str) -> bool {
@@ -90,7 +97,13 @@ impl<'a> Request<'a> {
     }
 
     pub(super) async fn read_json<T: DeserializeOwned>(&self, body: RequestBody) -> Result<T, ApiError> {
-        let body = self.http.read_body_in(&self.http.pools.queries, self.head, body, BODY_BYTES_MAX).await?;
+        let pool = &self.http.pools.queries;
+        let length = content_length(&self.head.parts.headers).unwrap_or(0).min(BODY_BYTES_MAX);
+        let body = body.with_headroom(query_claim(&pool.empty(), EXPANSION * length));
+        let (body, mut memory) =
+            self.http.read_body_in(pool, self.head, body, BODY_BYTES_MAX).await?.into_parts();
+        grow_query(&mut memory, EXPANSION * body.len() as u64).await?;
+        let _ = self.memory.set(memory);
         serde_json::from_slice(&body)
             .map_err(|error| ApiError::bad_request(format!("cannot parse request body: {error}")))
     }

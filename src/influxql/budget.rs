@@ -1,0 +1,56 @@
+//! Limits and measures the memory of a query's syntax tree and regexes.
+
+/// The memory that a query may use, and an upper bound on what it uses so far.
+#[derive(Debug, Clone, Copy)]
+pub struct MemoryBudget {
+    bytes_max: usize,
+    /// The length of the default database and retention policy, which resolving copies into each source.
+    pub(crate) name_bytes: usize,
+    /// The syntax tree and its resolved copy.
+    tree_bytes: usize,
+    /// The compiled regexes of the current statement, and of the largest one. Statements run one at a time.
+    regex_bytes: usize,
+    regex_bytes_peak: usize,
+}
+
+impl MemoryBudget {
+    pub const UNLIMITED: Self = Self::new(usize::MAX, 0);
+
+    pub const fn new(bytes_max: usize, name_bytes: usize) -> Self {
+        Self { bytes_max, name_bytes, tree_bytes: 0, regex_bytes: 0, regex_bytes_peak: 0 }
+    }
+
+    /// Returns the memory that the query holds while `cores` cores run it, each with its own regexes.
+    pub fn held_bytes(&self, cores: usize) -> usize {
+        self.tree_bytes.saturating_add(self.regex_bytes_peak.saturating_mul(cores))
+    }
+
+    #[inline]
+    pub fn is_exceeded(&self) -> bool {
+        self.tree_bytes > self.bytes_max
+    }
+
+    #[inline]
+    pub fn charge(&mut self, bytes: usize) {
+        self.tree_bytes = self.tree_bytes.saturating_add(bytes);
+    }
+
+    pub(crate) fn free(&self) -> usize {
+        self.bytes_max.saturating_sub(self.tree_bytes).saturating_sub(self.regex_bytes)
+    }
+
+    pub(crate) fn charge_regex(&mut self, bytes: usize) {
+        self.regex_bytes = self.regex_bytes.saturating_add(bytes);
+        self.regex_bytes_peak = self.regex_bytes_peak.max(self.regex_bytes);
+    }
+
+    pub(crate) fn begin_statement(&mut self) {
+        self.regex_bytes = 0;
+    }
+
+    /// Marks the budget as exceeded, and returns the error message.
+    pub(crate) fn exceed(&mut self) -> String {
+        self.tree_bytes = usize::MAX;
+        format!("query is too large: it needs more than {} bytes of memory", self.bytes_max)
+    }
+}
