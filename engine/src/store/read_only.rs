@@ -48,10 +48,11 @@ impl<D: Disk> Store<D> {
         if inner.is_closing.get() {
             return Err(Error::Closed);
         }
-        for pool in [&inner.pools.write, &inner.pools.index] {
-            if pool.is_full() {
-                return Err(pool.full_error());
-            }
+        if inner.pools.write.is_full() {
+            return Err(inner.pools.write.full_error());
+        }
+        if self.is_index_full() {
+            return Err(inner.pools.index.full_error());
         }
         match inner.wal.get() {
             Some(_) if inner.space.is_full.get() => self.check_disk_space().await,

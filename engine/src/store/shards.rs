@@ -50,6 +50,17 @@ impl<D: Disk> Store<D> {
         &self.0.pools
     }
 
+    /// Returns whether writes must wait for a snapshot. Field types do not count, because it frees none.
+    pub(super) fn is_index_full(&self) -> bool {
+        self.0.cache_size.get().index_bytes >= self.0.pools.index.max()
+    }
+
+    /// Returns whether the index pool calls for a snapshot. Active series may always use half of the pool.
+    pub(super) fn is_index_nearly_full(&self) -> bool {
+        let pool = &self.0.pools.index;
+        pool.used() >= pool.max() / 4 * 3 && self.0.cache_size.get().index_bytes >= pool.max() / 2
+    }
+
     /// Updates the pool accounting to match the shard's current cache size.
     pub(super) fn charge(&self, shard: &Shard<D>) {
         self.set_charged_size(shard, shard.cache_size());

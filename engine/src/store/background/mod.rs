@@ -187,7 +187,7 @@ impl<D: Disk> Store<D> {
     fn is_under_pressure(&self) -> bool {
         let inner = &*self.0;
         inner.commit.capacity_waiters.get() > 0
-            || inner.pools.index.used() >= inner.pools.index.max() / 4 * 3
+            || self.is_index_nearly_full()
             || self.shard_filling_wal().is_some()
     }
 

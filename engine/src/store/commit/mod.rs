@@ -118,7 +118,7 @@ impl<D: Disk> Store<D> {
         if bytes > max {
             return Err(Error::Limit { name: "write pool".into(), requested: bytes, max });
         }
-        if self.0.pools.index.is_full() {
+        if self.is_index_full() {
             return Err(self.0.pools.index.reject());
         }
         self.0.pools.write.reserve(bytes)
@@ -130,7 +130,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let (pools, needed) = (&inner.pools, pool_bytes(writes));
         let has_capacity =
-            || !pools.index.is_full() && (pools.write.free() >= needed || needed > pools.write.max());
+            || !self.is_index_full() && (pools.write.free() >= needed || needed > pools.write.max());
         if has_capacity() {
             return;
         }
