@@ -172,6 +172,7 @@ impl NodeServices for ServiceRegistry {
     fn forget_shards(&self, shards: &[ShardRef]) {
         let Some(services) = self.services.get() else { return };
         services.executor.fan_out().clear_schema_cache();
+        services.writer.buffers.clear();
         shards.iter().for_each(|it| services.writer.backend().forget_shard(it.shard));
     }
 

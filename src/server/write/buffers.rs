@@ -65,6 +65,11 @@ impl BufferPool {
         }
     }
 
+    /// Frees the idle buffers, and with them the cached keys of series that are no longer written.
+    pub(crate) fn clear(&self) {
+        self.idle.take();
+    }
+
     /// Records that a write holds `bytes`. Returns whether it may keep them, after evicting idle buffers.
     pub(super) fn charge(&self, memory: &mut Reservation, bytes: usize) -> bool {
         memory.set(bytes as u64);

@@ -13,11 +13,13 @@ mod verification;
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use tidemark_engine::model::binary::decode_prefix;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
+use tidemark_meta::ClusterMeta;
 use tidemark_runtime::Priority;
 
 use self::compare::{History, Outcome};
@@ -34,11 +36,13 @@ pub(super) struct AntiEntropy {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
     schedule: Rc<RefCell<Schedule>>,
+    /// The metadata of the previous step.
+    meta: RefCell<Arc<ClusterMeta>>,
 }
 
 impl AntiEntropy {
     pub(super) fn new(cores: Cores, nodes: Rc<dyn Nodes>) -> Self {
-        Self { cores, nodes, schedule: Rc::default() }
+        Self { meta: cores.view().current().into(), cores, nodes, schedule: Rc::default() }
     }
 
     /// Takes note of the replicas that may have changed, and starts a check if one is due.
@@ -46,6 +50,11 @@ impl AntiEntropy {
         let (runtime, mut schedule) = (self.cores.runtime(), self.schedule.borrow_mut());
         let (now_ns, wall_ns) = (runtime.monotonic_ns(), runtime.wall_ns());
         replicas.into_iter().for_each(|replica| schedule.observe(replica, now_ns, wall_ns));
+        let meta = self.cores.view().current();
+        let previous = self.meta.replace(Arc::clone(&meta));
+        for dropped in meta.shards_changed_since(&previous).iter().filter(|change| change.new.is_none()) {
+            schedule.forget(dropped.id);
+        }
         let Some(mut check) = schedule.start_check(now_ns) else { return };
         let this = self.clone();
         runtime.spawn(Priority::Background, async move {

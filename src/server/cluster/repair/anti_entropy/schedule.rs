@@ -127,6 +127,12 @@ impl Schedule {
         self.enqueue(shard, is_urgent, if is_done { now_ns + ROUTINE_INTERVAL_NS } else { now_ns });
     }
 
+    pub(super) fn forget(&mut self, shard: ShardId) {
+        if let Some((is_urgent, due_ns)) = self.entries.remove(&shard).and_then(|entry| entry.queued) {
+            self.queues[usize::from(is_urgent)].remove(&(due_ns, shard));
+        }
+    }
+
     fn enqueue(&mut self, shard: ShardId, is_urgent: bool, due_ns: u64) {
         let Some(entry) = self.entries.get_mut(&shard) else { return };
         let due_ns = due_ns.max(entry.not_before_ns);
