@@ -59,7 +59,8 @@ impl Services {
         );
         let backend = WriteBackend::new(cores.clone(), config.engine.shards_per_node);
         let writer = Rc::new(Writer::with_memory(backend, pools.writes.clone()));
-        cores.runtime().spawn(Priority::Background, writer.rejects.run(cores.clone(), writer.buffers.limits));
+        let rejects = writer.rejects.run(cores.clone(), writer.backend().clone(), writer.buffers.limits);
+        cores.runtime().spawn(Priority::Background, rejects);
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
         let runtime = cores.runtime().clone();
         let connections = Connections::new(budget, move || runtime.monotonic_ms());

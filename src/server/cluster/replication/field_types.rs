@@ -157,7 +157,7 @@ pub(crate) fn has_missed_type_reset(meta: &ClusterMeta, node: NodeId, group: Sha
 
 /// Returns a peer's types for `fields`, or `None` if it did not respond, failed or has unconfirmed types. If
 /// `should_register` is set, the peer first registers the fields that are new to it.
-pub(super) fn call_peer(
+pub(crate) fn call_peer(
     cores: &Cores,
     nodes: &dyn Nodes,
     node: NodeId,

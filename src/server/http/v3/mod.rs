@@ -69,7 +69,15 @@ impl Http {
                     let limits = self.writer.buffers.limits;
                     data = describe(
                         &body,
-                        &find_rejected_lines(&self.cores, &request, &body, false, limits).await,
+                        &find_rejected_lines(
+                            &self.cores,
+                            self.writer.backend().nodes(),
+                            &request,
+                            &body,
+                            false,
+                            limits,
+                        )
+                        .await,
                     );
                 }
                 if data.is_empty() {

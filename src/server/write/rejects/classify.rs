@@ -15,6 +15,8 @@ use tidemark_line_protocol::{
 };
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
 
+use crate::cluster::Nodes;
+use crate::cluster::replication::field_types::call_peer;
 use crate::cores::{Cores, Now};
 use crate::write::WriteRequest;
 use crate::write::router::format_drop_reason;
@@ -62,12 +64,13 @@ impl RejectedLine {
 /// ignored.
 pub(crate) async fn find_rejected_lines(
     cores: &Cores,
+    nodes: Option<&dyn Nodes>,
     request: &WriteRequest<'_>,
     body: &[u8],
     is_truncated: bool,
     limits: Limits,
 ) -> Vec<RejectedLine> {
-    let types = FieldTypeCache { cores, definitions: HashMap::new(), bytes: 0 };
+    let types = FieldTypeCache { cores, nodes, definitions: HashMap::new(), bytes: 0 };
     check_lines(cores, request, body, is_truncated, limits, Some(types)).await
 }
 
@@ -133,6 +136,7 @@ async fn check_lines(
 /// Returns the rejected points, formatted as lines.
 pub(crate) async fn find_rejected_points(
     cores: &Cores,
+    nodes: Option<&dyn Nodes>,
     request: &WriteRequest<'_>,
     points: &Points,
 ) -> Vec<RejectedLine> {
@@ -140,7 +144,7 @@ pub(crate) async fn find_rejected_points(
     let Ok((_, policy)) = request.destination(&meta) else {
         return Vec::new();
     };
-    let mut types = FieldTypeCache { cores, definitions: HashMap::new(), bytes: 0 };
+    let mut types = FieldTypeCache { cores, nodes, definitions: HashMap::new(), bytes: 0 };
     let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
         let mut line = LineValidator::new(policy, now);
@@ -243,6 +247,8 @@ impl Sink for LineValidator<'_> {
 /// A cache of registered field types.
 struct FieldTypeCache<'c> {
     cores: &'c Cores,
+    /// `None` after a request has failed, so that only one line waits for a timeout.
+    nodes: Option<&'c dyn Nodes>,
     /// Keyed by shard group id, measurement and field name.
     definitions: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
     bytes: usize,
@@ -280,9 +286,10 @@ impl FieldTypeCache<'_> {
     }
 
     /// Looks up field types. On the node that assigns this group's field types, calls `register_fields`. The
-    /// write already registered these fields, so the call only reads them. Other nodes use this core's cache.
+    /// write already registered these fields, so the call only reads them. Other nodes use this core's cache,
+    /// and ask that node if the types were evicted.
     async fn fetch_types(
-        &self,
+        &mut self,
         group: &ShardGroupInfo,
         requested: Vec<FieldDefinition>,
     ) -> Vec<FieldDefinition> {
@@ -290,12 +297,14 @@ impl FieldTypeCache<'_> {
             return self.cores.register_fields(group.id, requested).await.unwrap_or_default();
         }
         let Some(types) = self.cores.field_types() else { return Vec::new() };
-        let types = types.borrow();
-        let cached = requested.into_iter().filter_map(|field| {
-            let field_type = types.field_type(group.id, &field.measurement, &field.field)?;
-            Some(FieldDefinition { field_type, ..field })
-        });
-        cached.collect()
+        let cached = Vec::from_iter(requested.iter().filter_map(|field| {
+            let field_type = types.borrow().field_type(group.id, &field.measurement, &field.field)?;
+            Some(FieldDefinition { field_type, ..field.clone() })
+        }));
+        let Some(nodes) = self.nodes.filter(|_| cached.len() < requested.len()) else { return cached };
+        let fetched = call_peer(self.cores, nodes, group.type_authority, group.id, &requested, false).await;
+        self.nodes = self.nodes.filter(|_| fetched.is_some());
+        fetched.into_iter().flatten().chain(cached).collect()
     }
 }
 

@@ -16,7 +16,8 @@ use tidemark_meta::{ContainerId, View};
 use tidemark_net::socket::Peer;
 use tidemark_query::Reject;
 
-use super::{Consistency, WriteError, WriteRequest, WriteSummary};
+use super::{Consistency, WriteBackend, WriteError, WriteRequest, WriteSummary};
+use crate::cluster::Nodes;
 use crate::cores::{CoreRequest, Cores};
 use classify::{RejectedLine, find_rejected_lines, find_rejected_points};
 
@@ -191,16 +192,21 @@ impl RejectCollector {
     }
 
     /// Checks queued writes until all clones of the collector are dropped.
-    pub(crate) fn run(&self, cores: Cores, limits: Limits) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn run(
+        &self,
+        cores: Cores,
+        backend: WriteBackend,
+        limits: Limits,
+    ) -> impl Future<Output = ()> + use<> {
         self.meta_view.get_or_init(|| cores.view().clone());
         let receiver = self.receiver.clone();
         async move {
             while let Ok(first) = receiver.recv_async().await {
-                let mut rejects = first.find_rejects(&cores, limits).await;
+                let mut rejects = first.find_rejects(&cores, backend.nodes(), limits).await;
                 while rejects.len() < LINES_PER_MESSAGE
                     && let Ok(next) = receiver.try_recv()
                 {
-                    rejects.extend(next.find_rejects(&cores, limits).await);
+                    rejects.extend(next.find_rejects(&cores, backend.nodes(), limits).await);
                 }
                 // Ignore errors, because the process exits if a core dies.
                 let _ = cores.execute(0, CoreRequest::StoreRejects(rejects)).await;
@@ -211,7 +217,12 @@ impl RejectCollector {
 
 impl QueuedWrite {
     /// Returns the rejected lines of this write.
-    async fn find_rejects(self, cores: &Cores, limits: Limits) -> Vec<(ContainerId, Reject)> {
+    async fn find_rejects(
+        self,
+        cores: &Cores,
+        nodes: Option<&dyn Nodes>,
+        limits: Limits,
+    ) -> Vec<(ContainerId, Reject)> {
         let Some(id) = self.destination_id else { return Vec::new() };
         let request = WriteRequest {
             database: &self.database,
@@ -225,9 +236,9 @@ impl QueuedWrite {
         };
         let rejected = match self.payload {
             Payload::Lines(lines, is_truncated) => {
-                find_rejected_lines(cores, &request, &lines, is_truncated, limits).await
+                find_rejected_lines(cores, nodes, &request, &lines, is_truncated, limits).await
             }
-            Payload::Points(points) => find_rejected_points(cores, &request, &points).await,
+            Payload::Points(points) => find_rejected_points(cores, nodes, &request, &points).await,
             Payload::Rejected(rejected) => rejected,
         };
         let rejects = rejected.into_iter().map(|line| Reject {

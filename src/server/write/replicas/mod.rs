@@ -178,6 +178,11 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         Self { local, peers: Rc::default(), retry_filter: Rc::default() }
     }
 
+    /// Returns the other nodes, or `None` before [`join`](Self::join).
+    pub(crate) fn nodes(&self) -> Option<&dyn Nodes> {
+        Some(&*self.peers.get()?.nodes)
+    }
+
     /// Forgets a shard that was deleted from the metadata.
     pub(crate) fn forget_shard(&self, shard: ShardId) {
         if let Some(peers) = self.peers.get() {
