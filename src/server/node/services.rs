@@ -127,6 +127,7 @@ impl Services {
             timeout: section.http_timeout.std(),
             concurrency: per_core_share(section.write_concurrency),
             queue_capacity: per_core_share(section.write_buffer_size),
+            queued_bytes_max: self.pools.allowance / 2,
             connector: Rc::new(SocketConnector),
             tls,
         };

@@ -36,29 +36,38 @@ pub struct SubscriberQueue {
 
 /// The subscriber queues of a core.
 #[derive(Default)]
-pub struct SubscriberQueues(RefCell<Vec<SubscriberQueue>>);
+pub struct SubscriberQueues {
+    queues: RefCell<Vec<SubscriberQueue>>,
+    share_bytes: Cell<Option<u64>>,
+}
 
 impl SubscriberQueues {
     pub(crate) fn replace(&self, taps: Vec<SubscriberQueue>) {
-        self.0.replace(taps);
+        self.queues.replace(taps);
+    }
+
+    /// Sets each queue's share of the memory budget. A queue that has reached it takes no further body.
+    pub(crate) fn set_share(&self, bytes: u64) {
+        self.share_bytes.set(Some(bytes));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.borrow().is_empty()
+        self.queues.borrow().is_empty()
     }
 
     pub(crate) fn has_tap_for(&self, policy: RetentionPolicyId) -> bool {
-        self.0.borrow().iter().any(|tap| tap.policy == policy)
+        self.queues.borrow().iter().any(|tap| tap.policy == policy)
     }
 
     /// Queues lines for every matching subscriber.
     pub(crate) fn publish(&self, policy: RetentionPolicyId, lines: &Lines) {
-        for tap in self.0.borrow().iter() {
+        for tap in self.queues.borrow().iter() {
             if tap.policy != policy {
                 continue;
             }
             let bytes = tap.queued_bytes.get() + lines.bytes.len() as u64;
-            if bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
+            let has_room = self.share_bytes.get().is_none_or(|share| tap.queued_bytes.get() < share);
+            if has_room && bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
                 tap.queued_bytes.set(bytes);
             } else {
                 tap.points_dropped.set(tap.points_dropped.get() + lines.points);
@@ -186,5 +195,10 @@ mod tests {
         taps.publish(tap.policy, &lines(10));
         taps.publish(tap.policy, &lines(10));
         assert_eq!((tap.points_dropped.get(), tap.queued_bytes.get(), receiver.len()), (6, 10, 1));
+        // A body counts until it has been sent.
+        assert!(receiver.try_recv().is_ok());
+        taps.set_share(10);
+        taps.publish(tap.policy, &lines(10));
+        assert_eq!(tap.points_dropped.get(), 9);
     }
 }

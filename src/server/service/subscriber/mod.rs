@@ -39,6 +39,8 @@ pub(crate) struct Settings {
     pub concurrency: usize,
     /// Capacity of each queue on this core, in request bodies.
     pub queue_capacity: usize,
+    /// The bytes that the queues of this core divide among themselves.
+    pub queued_bytes_max: u64,
     pub connector: Rc<dyn Connector>,
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
@@ -120,6 +122,7 @@ impl Subscriber {
             };
             queues.extend(queue);
         }
+        self.writer.taps.set_share(self.settings.queued_bytes_max / queues.len().max(1) as u64);
         self.writer.taps.replace(queues.iter().map(|queue| queue.tap.clone()).collect());
     }
 
