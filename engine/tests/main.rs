@@ -6,6 +6,7 @@ mod corruption;
 mod crash;
 mod drop_field;
 mod faults;
+mod field_types;
 mod formats;
 mod full_disk;
 mod idle;

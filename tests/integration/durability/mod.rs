@@ -6,3 +6,4 @@ mod full;
 pub mod kill;
 mod power;
 mod restart;
+mod shard_groups;
