@@ -53,6 +53,7 @@ use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::batch::{copy_values, value_length};
 use crate::model::varint::{take_varint, varints_length, write_varints};
 use crate::model::{Batch, TimeRange, Version};
+use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use encoding::{RowHeader, extend_tail_span, write_span};
 use lists::RowLists;
@@ -107,6 +108,8 @@ pub struct Cache {
     batch_versions: Vec<Version>,
     /// Series and row layouts that got their first row since the last call to `take_first_seen`.
     first_seen: FirstSeen,
+    /// Set once only readers keep the generation alive.
+    pub(crate) pinned_charge: Option<MemoryCharge>,
 }
 
 /// Series and row layouts that got their first row in a generation.
@@ -251,6 +254,7 @@ impl Cache {
             tracks_versions: false,
             batch_versions: Vec::new(),
             first_seen: FirstSeen::default(),
+            pinned_charge: None,
         }
     }
 
@@ -297,7 +301,9 @@ impl Cache {
 
     /// Returns the memory in use in bytes, excluding the active index.
     pub fn bytes(&self) -> u64 {
-        self.page_bytes + self.lists.bytes() + (self.batch_versions.capacity() * size_of::<Version>()) as u64
+        let tables = self.batch_versions.capacity() * size_of::<Version>()
+            + self.layout_rows.capacity() * size_of::<u64>();
+        self.page_bytes + self.lists.bytes() + tables as u64
     }
 
     pub fn rows(&self) -> u64 {

@@ -7,7 +7,7 @@ use crate::compact::manifest::FileEntry;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::TimeRange;
-use crate::tsm::{BlockCache, TsmReader};
+use crate::tsm::{BlockCache, TAIL_BYTES, TsmFile, TsmReader};
 
 /// A TSM file of a shard, shared by the shard and the scans that are reading it. After a compaction replaces
 /// the file, it stays on disk until the last of those scans ends.
@@ -21,7 +21,8 @@ struct LazyReader<D: Disk> {
     path: String,
     disk: D,
     cache: Rc<BlockCache>,
-    reader: RefCell<Option<TsmReader<D>>>,
+    unique_id: u64,
+    file: RefCell<Option<Rc<TsmFile<D>>>>,
 }
 
 impl<D: Disk> Drop for LazyReader<D> {
@@ -43,7 +44,8 @@ impl<D: Disk> ShardFile<D> {
             path: format!("{dir}/{}", file_name(entry.id)),
             disk: disk.clone(),
             cache: cache.clone(),
-            reader: RefCell::new(None),
+            unique_id: cache.allocate_file_id(),
+            file: RefCell::new(None),
         };
         Self { entry, lazy_reader: Rc::new(lazy_reader) }
     }
@@ -58,28 +60,49 @@ impl<D: Disk> ShardFile<D> {
         TimeRange::new(self.entry.time_min, self.entry.time_max.saturating_add(1))
     }
 
-    /// Returns the file's reader, opening the file if necessary. Concurrent callers may each open it, but
-    /// only the first reader is retained.
+    /// Returns a number that no other file of the store has had since startup.
+    pub(crate) fn unique_id(&self) -> u64 {
+        self.lazy_reader.unique_id
+    }
+
+    /// Returns the number of series if the file has been opened.
+    pub(crate) fn series_count(&self) -> Option<u64> {
+        self.lazy_reader.file.borrow().as_ref().map(|file| file.meta().series.into())
+    }
+
+    /// Returns a reader, opening the file or reading its top level again if necessary.
     pub async fn reader(&self) -> Result<TsmReader<D>> {
-        let lazy_reader = &*self.lazy_reader;
-        if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
-            return Ok(reader.clone());
+        match self.cached_reader() {
+            Some(reader) => Ok(reader),
+            None => Box::pin(self.load_reader()).await,
+        }
+    }
+
+    fn cached_reader(&self) -> Option<TsmReader<D>> {
+        self.lazy_reader.file.borrow().as_ref()?.cached_reader()
+    }
+
+    async fn load_reader(&self) -> Result<TsmReader<D>> {
+        let LazyReader { cache, unique_id, file, .. } = &*self.lazy_reader;
+        let _permit = cache.loads.enter(*unique_id, TAIL_BYTES).await;
+        if let Some(reader) = self.cached_reader() {
+            return Ok(reader);
+        }
+        let opened = file.borrow().clone();
+        if let Some(opened) = opened {
+            return opened.load_reader().await.map_err(|error| self.missing_as_corrupt(error));
         }
         let reader = self.open().await?;
-        Ok(lazy_reader.reader.borrow_mut().get_or_insert(reader).clone())
+        file.replace(Some(reader.file().clone()));
+        Ok(reader)
     }
 
-    /// Returns whether the file is open and its schema is in memory.
-    pub(crate) fn is_schema_loaded(&self) -> bool {
-        self.lazy_reader.reader.borrow().as_ref().is_some_and(TsmReader::is_schema_loaded)
-    }
-
-    /// Returns the shared reader if the file is open. Otherwise opens a reader without retaining it.
+    /// Returns the shared reader if it is in memory. Otherwise opens a reader that leaves nothing cached.
     pub(crate) async fn temporary_reader(&self) -> Result<TsmReader<D>> {
-        if let Some(reader) = self.lazy_reader.reader.borrow().as_ref() {
-            return Ok(reader.clone());
+        match self.cached_reader() {
+            Some(reader) => Ok(reader),
+            None => self.open().await,
         }
-        self.open().await
     }
 
     /// Opens a new reader.
@@ -113,9 +136,8 @@ impl<D: Disk> ShardFile<D> {
 
     /// Closes the file unless it is being read. It is reopened on demand.
     pub(crate) async fn close(&self) {
-        let reader = self.lazy_reader.reader.borrow_mut().take();
-        if let Some(reader) = reader {
-            reader.close().await;
+        if let Some(file) = self.lazy_reader.file.take() {
+            file.close().await;
         }
     }
 }

@@ -24,13 +24,14 @@ pub(super) struct CompactionInput<D: Disk> {
     pub floor: Version,
     pub reader: TsmReader<D>,
     pub schema: Rc<Schema>,
+    schema_bytes: u64,
     cursor: SeriesCursor<D>,
     /// Series that have been read ahead but not yet merged, in key order.
     pub buffered: VecDeque<Series>,
     spare_series: Vec<Series>,
     /// Scratch buffer for the index entry that `cursor` reads next.
     entry: SeriesEntry,
-    /// Size of the most recent read-ahead, including the series that have already been consumed.
+    /// Size of the schema and the most recent read-ahead, including series that have been consumed.
     pub buffered_bytes: u64,
     is_at_end: bool,
 }
@@ -51,10 +52,12 @@ pub(super) struct Series {
 impl<D: Disk> CompactionInput<D> {
     pub(crate) async fn open(file: &ShardFile<D>) -> Result<Self> {
         let reader = file.reader().await?;
+        let schema = reader.schema().await?;
         Ok(Self {
             id: file.entry.id,
             floor: file.entry.floor,
-            schema: reader.schema().await?,
+            schema_bytes: schema.memory_bytes() as u64,
+            schema,
             cursor: reader.uncached_cursor(),
             reader,
             buffered: VecDeque::new(),
@@ -98,6 +101,7 @@ impl<D: Disk> CompactionInput<D> {
             series.blocks.extend(entry.blocks.drain(..).map(|block| (block, None)));
             self.buffered.push_back(series);
         }
+        self.buffered_bytes += self.schema_bytes + self.cursor.page_bytes() as u64;
         self.read_data(read_ahead_bytes, counts).await?;
         Ok(true)
     }
@@ -168,7 +172,7 @@ impl<D: Disk> CompactionInput<D> {
 
     /// Returns whether any row of the block has a version.
     pub(crate) fn has_versions(&self, block: &BlockEntry) -> bool {
-        let mut columns = block.layout().groups.iter().flatten();
+        let mut columns = block.layout().columns();
         self.reader.meta().has_versions
             && columns.any(|column| {
                 self.schema.field(column.field).is_some_and(|entry| is_version_column(&entry.name))

@@ -72,6 +72,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
             }
         }
     }
+    charge.set(writer.memory_bytes() as u64);
     let (version_min, version_max) = sealed.borrow().version_range();
     writer.finish(version_min, version_max).await
 }

@@ -18,6 +18,10 @@
 //!             [varint field count; per field: varint length, name]
 //! ```
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
 use crate::model::binary::BinaryCodec;
@@ -93,7 +97,7 @@ pub struct Tombstone {
     pub predicate: Predicate,
     /// IDs of the masked files, in ascending order.
     pub files: Vec<u64>,
-    matcher: TagMatcher,
+    matcher: Rc<TagMatcher>,
     /// The measurement name, escaped as it appears in series keys.
     escaped_measurement: Option<Vec<u8>>,
 }
@@ -155,12 +159,56 @@ fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*head))
 }
 
+/// Approximate memory usage of a compiled regular expression with its search cache.
+const REGEX_BYTES: usize = 32 << 10;
+
+/// Compiles a filter, unless another tombstone of this core has it. One delete can reach thousands of shards.
+fn shared_matcher(filter: Option<&TagFilter>) -> Result<Rc<TagMatcher>> {
+    thread_local! {
+        static MATCHERS: RefCell<BTreeMap<Vec<u8>, Weak<TagMatcher>>> = RefCell::default();
+    }
+    let mut encoded = Vec::new();
+    filter.into_iter().for_each(|filter| put_filter(&mut encoded, filter));
+    MATCHERS.with_borrow_mut(|matchers| {
+        if let Some(matcher) = matchers.get(&encoded).and_then(Weak::upgrade) {
+            return Ok(matcher);
+        }
+        let matcher = Rc::new(TagMatcher::optional(filter)?);
+        if matchers.len().is_power_of_two() {
+            matchers.retain(|_, matcher| matcher.strong_count() > 0);
+        }
+        matchers.insert(encoded, Rc::downgrade(&matcher));
+        Ok(matcher)
+    })
+}
+
+/// Returns the memory usage of a filter, with `regex_bytes` for each regular expression.
+fn filter_bytes(filter: &TagFilter, regex_bytes: usize) -> usize {
+    use TagFilter::{And, Constant, Equal, Matches, NotEqual, NotMatches, Or};
+    let heap_bytes = match filter {
+        Equal { name, value } | NotEqual { name, value } => name.len() + value.len(),
+        Matches { name, pattern } | NotMatches { name, pattern } => name.len() + pattern.len() + regex_bytes,
+        And(parts) | Or(parts) => parts.iter().map(|part| filter_bytes(part, regex_bytes)).sum(),
+        Constant(_) => 0,
+    };
+    size_of::<TagFilter>() + heap_bytes
+}
+
 impl Tombstone {
     /// Compiles a predicate. Fails with `Error::Invalid` if its tag filter is invalid.
     pub(crate) fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
-        let matcher = TagMatcher::optional(predicate.series.as_ref())?;
+        let matcher = shared_matcher(predicate.series.as_ref())?;
         let escaped = predicate.measurement.as_deref().map(series_key::escape_measurement);
         Ok(Self { predicate, files, matcher, escaped_measurement: escaped })
+    }
+
+    /// Returns the memory usage, including the manifest's copy and a share of the matcher.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let filter = self.predicate.series.as_ref().map_or(0, |filter| {
+            2 * filter_bytes(filter, 0) + filter_bytes(filter, REGEX_BYTES) / Rc::strong_count(&self.matcher)
+        });
+        let name = self.escaped_measurement.as_ref().map_or(0, Vec::len);
+        2 * (size_of::<Self>() + size_of_val(self.files.as_slice())) + 3 * name + filter
     }
 
     pub(crate) fn masks_file(&self, file: u64) -> bool {
@@ -184,7 +232,7 @@ impl Tombstone {
 
 /// Returns the masks that apply to a series in a file.
 pub fn masks<'a>(
-    tombstones: &'a [std::rc::Rc<Tombstone>],
+    tombstones: &'a [Rc<Tombstone>],
     file: u64,
     key: &'a [u8],
 ) -> impl Iterator<Item = Mask> + use<'a> {
@@ -206,8 +254,6 @@ pub(crate) fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
 
 #[cfg(test)]
 mod tests {
-    use std::rc::Rc;
-
     use super::*;
     use crate::model::SeriesKey;
 

@@ -19,6 +19,7 @@ use super::slots::Slots;
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
 use crate::model::batch::shared_prefix;
 use crate::model::{Batch, Field, FieldSet, FieldType, RowLayoutRef, SeriesTable};
+use crate::pool::MemoryCharge;
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
 
@@ -42,6 +43,9 @@ struct PendingLookup {
     end: usize,
     candidate: Option<SeriesIndex>,
 }
+
+/// Memory usage of a row layout without its names and fields: itself, and its entries in two lists.
+const LAYOUT_BYTES: usize = size_of::<RowLayout>() + 48;
 
 /// Size of a key page. A longer key gets a page of its own.
 const KEY_PAGE_BYTES: usize = 32 << 10;
@@ -76,12 +80,14 @@ pub struct ActiveIndex {
     /// Maps the result of `layout_key` to the layout's index in `layouts`.
     layout_positions: HashMap<Vec<u8>, RowLayoutPosition>,
     layouts_by_measurement: HashMap<Vec<u8>, Vec<RowLayoutPosition>>,
-    /// Estimated memory used by the row layouts and their maps.
+    /// Memory used by the row layouts and by the keys and values of their maps.
     layout_bytes: u64,
     /// Bitmaps, indexed by position, of the series and row layouts that have received rows since the last
     /// delete.
     series_seen: Vec<u64>,
     layouts_seen: Vec<u64>,
+    /// Set once only readers keep the index alive.
+    pub(crate) pinned_charge: Option<MemoryCharge>,
 }
 
 /// Sets a bit. Returns true if it was previously clear.
@@ -170,6 +176,7 @@ impl ActiveIndex {
             + self.slots.bytes()
             + self.key_bytes
             + self.layout_bytes
+            + (self.layout_positions.allocation_size() + self.layouts_by_measurement.allocation_size()) as u64
             + ((self.series_seen.capacity() + self.layouts_seen.capacity()) * 8) as u64
     }
 
@@ -398,12 +405,13 @@ impl ActiveIndex {
             return position;
         }
         let position = self.layouts.len() as RowLayoutPosition;
-        self.layouts.push(Rc::new(RowLayout {
-            measurement: measurement.to_vec(),
-            fields: fields().map(|(field_type, name)| Field { name: name.to_vec(), field_type }).collect(),
-        }));
+        let mut layout =
+            RowLayout { measurement: measurement.to_vec(), fields: Vec::with_capacity(field_count) };
+        layout.fields.extend(fields().map(|(field_type, name)| Field { name: name.to_vec(), field_type }));
+        self.layouts.push(Rc::new(layout));
         self.layouts_by_measurement.entry_ref(measurement).or_default().push(position);
-        self.layout_bytes += 2 * key.len() as u64 + 48 * field_count as u64 + 128;
+        let name_bytes = key.capacity() + key.len() + measurement.len();
+        self.layout_bytes += (LAYOUT_BYTES + name_bytes + field_count * (size_of::<Field>() + 8)) as u64;
         self.layout_positions.insert(key, position);
         position
     }
@@ -557,7 +565,7 @@ fn layout_key<'a>(
     field_count: usize,
     fields: impl Iterator<Item = (FieldType, &'a [u8])>,
 ) -> Vec<u8> {
-    let mut key = Vec::with_capacity(16 + 16 * field_count);
+    let mut key = Vec::with_capacity(8 + measurement.len() + 16 * field_count);
     key.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
     key.extend_from_slice(measurement);
     for (field_type, name) in fields {

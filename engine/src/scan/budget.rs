@@ -27,6 +27,11 @@ impl Budget {
         Self { used: Cell::new(0), peak: Cell::new(0), limit, target, max: limit, charge: charge.into() }
     }
 
+    /// Raises the target so that half of it is free, however much the scan's files have taken.
+    pub(crate) fn leave_room_after_opening(&mut self) {
+        self.target = self.target.max(self.used.get() + self.target / 2).min(self.limit);
+    }
+
     /// Keeps a scan that can read in several passes within the target.
     pub(crate) fn restrict_to_target(&mut self) {
         self.max = self.target;

@@ -24,6 +24,9 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Rows, TimeRange, split_for_merge};
 
+/// With more sources than this, a cursor has inputs only for those that it has reached and not yet passed.
+const EAGER_INPUTS_MAX: usize = 16;
+
 /// The next part of a series, returned by [`Cursor::next`].
 pub(crate) enum CursorItem {
     /// A block that no other source or tombstone overlaps. Read it with [`Cursor::read`].
@@ -44,6 +47,8 @@ pub(crate) struct UnreadBlock {
 /// Iterates over one series of a scan. Holds at most one decoded block per input.
 pub(crate) struct Cursor {
     inputs: Vec<CursorInput>,
+    /// The sources that have no input yet, with the one that starts first at the end.
+    waiting: Vec<(TimeRange, SeriesLocation)>,
     /// The time range left to read. [`Cursor::advance_past`] narrows it.
     time: TimeRange,
     descending: bool,
@@ -73,6 +78,19 @@ struct CursorInput {
 }
 
 impl CursorInput {
+    #[inline]
+    fn new((span, location): (TimeRange, SeriesLocation)) -> Self {
+        Self {
+            location,
+            span,
+            blocks: None,
+            unlisted: None,
+            was_listed: false,
+            head: None,
+            tombstones: Vec::new(),
+        }
+    }
+
     /// Returns the first and last timestamp of the next block, mapped by [`directed_time`], or `None` if the
     /// input is exhausted.
     fn extent(&self, time: TimeRange, descending: bool) -> Option<(i64, i64)> {
@@ -88,6 +106,11 @@ impl CursorInput {
     }
 }
 
+/// Returns the first time of a range in scan order, mapped by [`directed_time`].
+fn directed_start(span: TimeRange, descending: bool) -> i64 {
+    if descending { !(span.end - 1) } else { span.start }
+}
+
 impl Cursor {
     /// Creates a cursor over the series' locations, skipping sources that do not overlap `time`. `rows_hint`
     /// is the number of rows after which the caller may stop.
@@ -99,21 +122,20 @@ impl Cursor {
         rows_hint: usize,
     ) -> Self {
         let locations = locations.into_iter();
-        let mut inputs = Vec::with_capacity(locations.size_hint().0);
+        let count = locations.size_hint().0;
         let overlapping = locations
             .map(|location| (sources.span(location.occurrence), location))
-            .filter(|(span, _)| span.overlaps(&time))
-            .map(|(span, location)| CursorInput {
-                location,
-                span,
-                blocks: None,
-                unlisted: None,
-                was_listed: false,
-                head: None,
-                tombstones: Vec::new(),
-            });
-        inputs.extend(overlapping);
-        Self { inputs, time, descending, rows_hint, pending_merges: Vec::new() }
+            .filter(|(span, _)| span.overlaps(&time));
+        let (mut inputs, mut waiting) = (Vec::new(), Vec::new());
+        if count <= EAGER_INPUTS_MAX {
+            inputs = Vec::with_capacity(count);
+            inputs.extend(overlapping.map(CursorInput::new));
+        } else {
+            waiting.reserve_exact(count);
+            waiting.extend(overlapping);
+            waiting.sort_unstable_by_key(|(span, _)| !directed_start(*span, descending));
+        }
+        Self { inputs, waiting, time, descending, rows_hint, pending_merges: Vec::new() }
     }
 
     /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
@@ -214,7 +236,8 @@ impl Cursor {
     }
 
     /// Puts a partly consumed block from [`next`](Self::next) back into the cursor. Iteration continues with
-    /// the rows after the timestamp `resume` in the cursor's direction.
+    /// the rows after the timestamp `resume` in the cursor's direction. The cursor must not have been used
+    /// to find other rows in between.
     pub(crate) fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
         self.advance_past(resume);
         let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
@@ -226,7 +249,7 @@ impl Cursor {
     /// Returns the index of the input whose next row may come first, and the start and end of that input's
     /// [`CursorInput::extent`]. Also discards blocks that are no longer in the time range.
     fn next_input(&mut self) -> Option<(usize, i64, i64)> {
-        let (time, descending) = (self.time, self.descending);
+        let time = self.time;
         for input in &mut self.inputs {
             // Drop leading blocks that are out of range because `put_back` narrowed the range.
             while input.head.is_none()
@@ -244,6 +267,31 @@ impl Cursor {
                 (input.span, input.blocks) = (unlisted, None);
             }
         }
+        if !self.waiting.is_empty() {
+            self.start_waiting_inputs();
+        }
+        self.earliest_input()
+    }
+
+    /// Drops exhausted inputs, and adds those that may have rows before the next block ends.
+    #[inline(never)]
+    fn start_waiting_inputs(&mut self) {
+        let (time, descending) = (self.time, self.descending);
+        self.inputs.retain(|input| input.extent(time, descending).is_some());
+        while let Some((span, _)) = self.waiting.last()
+            && self
+                .earliest_input()
+                .is_none_or(|(_, start, end)| directed_start(*span, descending) <= end.max(start))
+            && let Some(next) = self.waiting.pop()
+        {
+            let at = self.inputs.partition_point(|input| input.location.occurrence < next.1.occurrence);
+            self.inputs.insert(at, CursorInput::new(next));
+        }
+    }
+
+    #[inline]
+    fn earliest_input(&self) -> Option<(usize, i64, i64)> {
+        let (time, descending) = (self.time, self.descending);
         self.inputs
             .iter()
             .enumerate()

@@ -25,6 +25,7 @@ pub(crate) mod budget;
 pub mod candidates;
 pub(crate) mod cursor;
 pub mod derive;
+mod file_batches;
 pub mod filter;
 pub mod gather;
 pub mod merge_queue;
@@ -53,6 +54,7 @@ use crate::account::Charge;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::shard::ShardReadView;
+use crate::task::YieldBudget;
 use aggregate::PartialAggregator;
 use budget::Budget;
 use candidates::CandidateTable;
@@ -61,7 +63,7 @@ use ordered::OrderedReader;
 use projection::Projection;
 use request::{ScanChunk, ScanGroup, ScanOutput, ScanRequest, Selection};
 use rows::{ReadContext, TOP_ROWS_MAX, TopRows};
-use source::{MatchedSeries, ShardSources, Sources};
+use source::{MatchedSeries, ShardFiles, ShardSources, Sources};
 use tag_columns::TagColumns;
 use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 
@@ -72,6 +74,9 @@ pub use schema_query::query_schema;
 /// Approximate setup cost in nanoseconds per column or aggregate function. A request can have thousands of
 /// them.
 const COLUMN_NS: u64 = 200;
+
+/// How often a scan checks whether it may keep its caches. Short scans never do.
+const PIN_CHECK_CHUNKS: u64 = 32;
 
 /// A running scan on one core. See the module documentation.
 pub struct Scan<D: Disk> {
@@ -90,6 +95,7 @@ pub struct Scan<D: Disk> {
     /// The number of series streamed so far, checked against `series_max`. Counted only without `GROUP BY`
     /// tags; otherwise [`TagSets`] enforces the limit.
     series_count: Cell<u64>,
+    chunk_count: u64,
 }
 
 impl<D: Disk> Scan<D> {
@@ -102,27 +108,38 @@ impl<D: Disk> Scan<D> {
         request: ScanRequest,
         charge: Option<Charge>,
     ) -> Result<Self> {
-        let shards = ShardSources::open_all(views, request.time).await?;
-        Self::from_sources(shards, request, charge).await
+        Self::open(&views, request, charge).await
     }
 
-    /// Starts a scan over sources that are already open. See [`Scan::start`].
+    /// Starts a scan over sources that are already open, and that the caller accounts for. See
+    /// [`Scan::start`].
     pub async fn from_sources(
         shards: Vec<ShardSources<D>>,
+        request: ScanRequest,
+        charge: Option<Charge>,
+    ) -> Result<Self> {
+        Self::open(&shards, request, charge).await
+    }
+
+    async fn open(
+        shards: &[impl ShardFiles<D>],
         mut request: ScanRequest,
         charge: Option<Charge>,
     ) -> Result<Self> {
         request.validate()?;
-        let sources = Sources::open(shards, &request.measurement, request.time).await?;
-        sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
+        YieldBudget::new().consume(COLUMN_NS * request.columns.len() as u64).await;
         let tag_columns = TagColumns::take_from(&mut request);
         let projection = Projection::new(&request)?;
         let mut budget = Budget::new(request.budget_bytes, charge);
+        let fields = projection.fields.clone();
+        let sources =
+            Sources::open_for_scan(shards, &request.measurement, request.time, fields, &budget).await?;
+        budget.leave_room_after_opening();
         if matches!(request.output, ScanOutput::Rows { lookahead: false, .. }) {
             budget.restrict_to_target();
         }
         Ok(Self {
-            sources: sources.with_fields(projection.fields.clone()),
+            sources,
             tag_columns,
             projection,
             budget,
@@ -132,12 +149,17 @@ impl<D: Disk> Scan<D> {
             reader: None,
             ready_chunks: VecDeque::new(),
             series_count: Cell::new(0),
+            chunk_count: 0,
         })
     }
 
     /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
         let Some(mut chunk) = self.next_without_tags().await? else { return Ok(None) };
+        self.chunk_count += 1;
+        if self.chunk_count.is_multiple_of(PIN_CHECK_CHUNKS) {
+            self.sources.check_pinned_caches()?;
+        }
         self.sources.yield_budget.consume(self.tag_columns.insert_into(&mut chunk)).await;
         Ok(Some(chunk))
     }

@@ -3,24 +3,26 @@
 //!
 //! Without deletes or a series filter, a file's schema and postings are sufficient. Otherwise the series are
 //! visited in key order, and fully deleted ones are skipped. The time range selects whole files and caches,
-//! not individual rows.
+//! not individual rows. A result is the union of those for each batch of sources; see `file_batches.rs`.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
 
 use super::budget::Budget;
+use super::file_batches::{CatalogUse, FileBatch, FileBatches};
 use super::request::{
     Expr, MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
-use super::source::{AccessPattern, MatchedSeries, ShardSources, Sources};
+use super::source::{AccessPattern, MatchedSeries, ShardFiles, Sources};
 use super::top_series::TopSeries;
 use crate::account::Charge;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
-use crate::model::{FieldType, TagFilter, TimeRange, series_key};
+use crate::model::{FieldType, TagFilter, series_key};
 use crate::shard::ShardReadView;
-use crate::task::{YieldBudget, drop_gradually, sorted};
+use crate::task::{YieldBudget, drop_gradually, sorted, union};
 
 /// Memory overhead of one result item, in addition to its strings.
 const ITEM_BYTES: u64 = 64;
@@ -29,104 +31,103 @@ const ITEM_BYTES: u64 = 64;
 const NAME_NS: u64 = 200;
 const OPEN_NS: u64 = 2_000;
 
+/// A query for at most this many measurements looks them up, instead of holding whole catalogs.
+const LOOKUPS_MAX: usize = 2;
+
+type Names = BTreeSet<Vec<u8>>;
+
 /// Executes a schema query over these shards. `charge` counts the memory against the query.
 pub async fn query_schema<D: Disk>(
     views: Vec<ShardReadView<D>>,
     request: &SchemaQuery,
     charge: Option<Charge>,
 ) -> Result<SchemaQueryReply> {
-    query_schema_from_sources(ShardSources::open_all(views, request.time).await?, request, charge).await
+    query_schema_from_sources(&views, request, charge).await
 }
 
-/// Executes a schema query over sources that are already open. See [`query_schema`].
+/// Executes a schema query over any kind of shard. See [`query_schema`].
 pub(crate) async fn query_schema_from_sources<D: Disk>(
-    shards: Vec<ShardSources<D>>,
+    shards: &[impl ShardFiles<D>],
     request: &SchemaQuery,
     charge: Option<Charge>,
 ) -> Result<SchemaQueryReply> {
     let (budget, yield_budget) = (Budget::new(request.budget_bytes, charge), YieldBudget::new());
-    let mut measurements: BTreeSet<Vec<u8>> = match &request.measurements {
-        Some(names) => names.iter().cloned().collect(),
-        None => measurement_names(&shards, request.time, &yield_budget).await?,
+    let named = request.measurements.as_ref().map(|names| names.iter().cloned().collect());
+    let matcher = TagMatcher::optional(request.series.as_ref())?;
+    // Conditions on the measurement name are applied to the names. Without others, no series need be visited.
+    let filter = request.series.as_ref().filter(|_| matcher.matches_value(MEASUREMENT, b"").is_none());
+    let executor = SchemaQueryExecutor {
+        shards,
+        request,
+        named,
+        matcher,
+        filter,
+        budget,
+        yield_budget,
+        disk: PhantomData::<D>,
     };
-    // Apply conditions on the measurement name now. This avoids opening other measurements and, if there are
-    // no other conditions, visiting every series.
-    let unfiltered;
-    let mut request = request;
-    if let Some(filter) = &request.series {
-        let matcher = TagMatcher::new(filter)?;
-        measurements.retain(|name| matcher.may_match_in(name));
-        if matcher.matches_value(MEASUREMENT, b"").is_some() {
-            unfiltered = SchemaQuery { series: None, ..request.clone() };
-            request = &unfiltered;
-        }
-    }
-    let executor = SchemaQueryExecutor { shards, request, budget, yield_budget };
     Ok(match &request.kind {
         SchemaQueryKind::Measurements => {
-            SchemaQueryReply::Measurements(executor.measurements(&measurements).await?)
+            SchemaQueryReply::Measurements(Vec::from_iter(executor.measurements().await?))
         }
-        SchemaQueryKind::Schema => SchemaQueryReply::Schema(executor.schemas(&measurements).await?),
-        SchemaQueryKind::Series => SchemaQueryReply::Series(executor.series(&measurements).await?),
+        SchemaQueryKind::Schema => SchemaQueryReply::Schema(executor.schemas().await?),
+        SchemaQueryKind::Series => SchemaQueryReply::Series(executor.series().await?),
         SchemaQueryKind::TopSeries { order, rows } => {
-            SchemaQueryReply::Series(executor.top_series(&measurements, order, rows.as_ref()).await?)
+            SchemaQueryReply::Series(executor.top_series(order, rows.as_ref()).await?)
         }
-        SchemaQueryKind::TagValues { keys } => {
-            SchemaQueryReply::TagValues(executor.tag_values(&measurements, keys).await?)
-        }
-        SchemaQueryKind::Cost => SchemaQueryReply::Cost(executor.cost(&measurements).await?),
+        SchemaQueryKind::TagValues { keys } => SchemaQueryReply::TagValues(executor.tag_values(keys).await?),
+        SchemaQueryKind::Cost => SchemaQueryReply::Cost(executor.cost().await?),
     })
 }
 
-/// Returns the names of all measurements in the files and caches that overlap `time`.
-async fn measurement_names<D: Disk>(
-    shards: &[ShardSources<D>],
-    time: TimeRange,
-    yield_budget: &YieldBudget,
-) -> Result<BTreeSet<Vec<u8>>> {
-    let mut names = BTreeSet::new();
-    for shard in shards {
-        for file in &shard.files {
-            if file.span().overlaps(&time) {
-                let schema = file.reader.schema().await?;
-                for name in schema.measurement_names() {
-                    names.insert(name.to_vec());
-                    yield_budget.consume(NAME_NS).await;
-                }
-            }
-        }
-        if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
-            for name in shard.cache.measurements() {
-                names.insert(name);
-                yield_budget.consume(NAME_NS).await;
-            }
-        }
-    }
-    Ok(names)
-}
-
-struct SchemaQueryExecutor<'a, D: Disk> {
-    shards: Vec<ShardSources<D>>,
+struct SchemaQueryExecutor<'a, D, S> {
+    shards: &'a [S],
     request: &'a SchemaQuery,
+    /// The measurements that the request lists.
+    named: Option<Names>,
+    matcher: TagMatcher,
+    /// The series filter, unless it tests only measurement names.
+    filter: Option<&'a TagFilter>,
     budget: Budget,
     /// Decides when to yield the core during work that spans measurements. Each measurement's [`Sources`] has
     /// a separate yield budget.
     yield_budget: YieldBudget,
+    disk: PhantomData<D>,
 }
 
-impl<D: Disk> SchemaQueryExecutor<'_, D> {
+impl<D: Disk, S: ShardFiles<D>> SchemaQueryExecutor<'_, D, S> {
     fn limit(&self) -> usize {
         if self.request.limit == 0 { usize::MAX } else { self.request.limit.try_into().unwrap_or(usize::MAX) }
     }
 
-    fn filter(&self) -> Option<&TagFilter> {
-        self.request.series.as_ref()
+    fn batches(&self) -> FileBatches<'_, S> {
+        let is_few = self.named.as_ref().is_some_and(|names| names.len() <= LOOKUPS_MAX);
+        self.batches_for(if is_few { CatalogUse::Lookups } else { CatalogUse::Whole })
     }
 
-    async fn open(&self, measurement: &[u8]) -> Result<Sources<D>> {
+    fn batches_for(&self, catalog_use: CatalogUse) -> FileBatches<'_, S> {
+        FileBatches::new(self.shards, self.request.time, catalog_use, &self.budget)
+    }
+
+    /// Returns the measurements to look for in a batch.
+    async fn names_in<'b>(&'b self, batch: &'b FileBatch<'_, D>) -> BTreeSet<Cow<'b, [u8]>> {
+        let listed = batch.catalogs.iter().flat_map(|catalog| catalog.names()).map(Cow::<[u8]>::from);
+        let cached = batch.shards.iter().flat_map(|shard| shard.cache.measurements()).map(Cow::<[u8]>::from);
+        let all = self.named.is_none().then(|| listed.chain(cached));
+        let (mut names, cost) = (BTreeSet::new(), self.matcher.cost());
+        for name in self.named.iter().flatten().map(Cow::<[u8]>::from).chain(all.into_iter().flatten()) {
+            if self.matcher.may_match_in(&name) {
+                names.insert(name);
+            }
+            cost.charge(&self.yield_budget, NAME_NS).await;
+        }
+        names
+    }
+
+    async fn open(&self, batch: &FileBatch<'_, D>, measurement: &[u8]) -> Result<Sources<D>> {
         // The time spent on the previous measurement is unknown here, so always check whether to yield.
         self.yield_budget.consume_at_least(OPEN_NS).await;
-        Sources::open(self.shards.clone(), measurement, self.request.time).await
+        Sources::open(&batch.shards, measurement, self.request.time).await
     }
 
     /// Calls `visit` for every series of the measurement that is not deleted, in key order, until it returns
@@ -136,7 +137,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         sources: &Sources<D>,
         mut visit: impl FnMut(MatchedSeries) -> Result<bool>,
     ) -> Result<()> {
-        let mut stream = sources.series(self.filter(), AccessPattern::Oldest).await?;
+        let mut stream = sources.series(self.filter, AccessPattern::Oldest).await?;
         while let Some(series) = stream.next(sources).await? {
             if sources.has_live_rows(&series).await? && !visit(series)? {
                 break;
@@ -156,178 +157,192 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         Ok(exists)
     }
 
-    async fn measurements(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
-        let mut measurements = Vec::new();
-        for name in names {
-            if measurements.len() >= self.limit() {
-                break;
-            }
-            if self.exists(&self.open(name).await?).await? {
+    async fn measurements(&self) -> Result<Names> {
+        let (mut found, mut batches) = (Names::new(), self.batches());
+        while self.named.as_ref().is_none_or(|named| found.len() < named.len())
+            && let Some(batch) = batches.next().await?
+        {
+            for name in self.names_in(&batch).await {
+                self.yield_budget.consume(NAME_NS).await;
+                if found.len() == self.limit() && found.last().is_some_and(|last| **last <= *name) {
+                    break;
+                }
+                if found.contains(&*name) || !self.exists(&self.open(&batch, &name).await?).await? {
+                    continue;
+                }
                 self.budget.reserve(ITEM_BYTES + name.len() as u64)?;
-                measurements.push(name.clone());
+                found.insert(name.into_owned());
+                if found.len() > self.limit()
+                    && let Some(last) = found.pop_last()
+                {
+                    self.budget.release(ITEM_BYTES + last.len() as u64);
+                }
             }
         }
-        Ok(measurements)
+        Ok(found)
     }
 
-    async fn schemas(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<MeasurementSchema>> {
-        let mut schemas = Vec::new();
-        for name in names {
-            if schemas.len() >= self.limit() {
-                break;
-            }
-            let sources = self.open(name).await?;
-            if !self.exists(&sources).await? {
-                continue;
-            }
-            let mut fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
-            // Fields listed by files that have tombstones. All values of such a field may be deleted, so it
-            // is reported only if a remaining value is found.
-            let mut fields_with_tombstones: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
-            let mut tag_keys: BTreeSet<Vec<u8>> = BTreeSet::new();
-            for shard in &self.shards {
-                for file in &shard.files {
-                    if file.span().overlaps(&self.request.time) {
-                        let schema = file.reader.schema().await?;
-                        let target_set =
-                            if file.tombstones.is_some() { &mut fields_with_tombstones } else { &mut fields };
-                        let dropped = file.dropped_fields(name);
-                        for (_, field, field_type) in schema.fields_of(name) {
-                            if !dropped.iter().any(|fields| fields.contains(field)) {
-                                target_set.insert((field.to_vec(), field_type));
-                            }
-                            self.yield_budget.consume(NAME_NS).await;
-                        }
-                        if !self.needs_series_scan(&sources) {
-                            tag_keys.extend(schema.tag_keys_of(name).into_iter().map(<[u8]>::to_vec));
-                        }
-                    }
+    async fn schemas(&self) -> Result<Vec<MeasurementSchema>> {
+        let empty = |measurement| MeasurementSchema { measurement, fields: Vec::new(), tag_keys: Vec::new() };
+        let mut schemas = Vec::from_iter(self.measurements().await?.into_iter().map(empty));
+        let mut batches = self.batches_for(match schemas.len() {
+            0 => return Ok(schemas),
+            1..=LOOKUPS_MAX => CatalogUse::Lookups,
+            _ if self.filter.is_some() => CatalogUse::Whole,
+            _ => CatalogUse::Only,
+        });
+        while let Some(batch) = batches.next().await? {
+            let is_all_in_catalogs =
+                !batch.catalogs.is_empty() && batch.shards.iter().all(|shard| shard.cache.is_empty());
+            for schema in &mut schemas {
+                let MeasurementSchema { measurement, fields, tag_keys } = &*schema;
+                self.yield_budget.consume(NAME_NS * (batch.catalogs.len() * (1 + fields.len())) as u64).await;
+                if is_all_in_catalogs
+                    && batch.catalogs.iter().all(|catalog| catalog.lists_only(measurement, fields, tag_keys))
+                {
+                    continue;
                 }
-                if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&self.request.time) {
-                    fields.extend(shard.cache.fields_of(name));
-                }
+                let before = schema_bytes(schema);
+                self.extend_schema(schema, &batch).await?;
+                self.budget.reserve(schema_bytes(schema) - before)?;
             }
-            if !fields_with_tombstones.is_subset(&fields) {
-                let mut stream = sources.series(None, AccessPattern::All).await?;
-                while let Some(series) = stream.next(&sources).await? {
-                    sources.add_remaining_fields(&series, &mut fields).await?;
-                    if fields_with_tombstones.is_subset(&fields) {
-                        break;
-                    }
-                }
-            }
-            let add_keys = |key: &[u8], tag_keys: &mut BTreeSet<Vec<u8>>| {
-                for (tag, _) in series_key::tags(key) {
-                    if !tag_keys.contains(tag.as_ref()) {
-                        tag_keys.insert(tag.into_owned());
-                    }
-                }
-            };
-            if self.needs_series_scan(&sources) {
-                self.for_each_series(&sources, |series| {
-                    add_keys(&series.key, &mut tag_keys);
-                    Ok(true)
-                })
-                .await?;
-            } else {
-                sources.for_each_cached_key(|key| add_keys(key, &mut tag_keys)).await;
-            }
-            let name_bytes: usize = fields.iter().map(|field| field.0.len()).sum::<usize>()
-                + tag_keys.iter().map(Vec::len).sum::<usize>();
-            self.budget.reserve(name_bytes as u64 + ITEM_BYTES * (fields.len() + tag_keys.len()) as u64)?;
-            schemas.push(MeasurementSchema {
-                measurement: name.clone(),
-                fields: fields.into_iter().collect(),
-                tag_keys: tag_keys.into_iter().collect(),
-            });
         }
         Ok(schemas)
     }
 
-    /// Returns whether a filter or tombstones make it necessary to visit every series.
-    fn needs_series_scan(&self, sources: &Sources<D>) -> bool {
-        self.filter().is_some() || sources.has_tombstones()
-    }
-
-    async fn series(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        for name in names {
-            let sources = self.open(name).await?;
-            let before = keys.len();
+    /// Adds the fields and tag keys that the measurement has in a batch.
+    async fn extend_schema(&self, schema: &mut MeasurementSchema, batch: &FileBatch<'_, D>) -> Result<()> {
+        let name = &schema.measurement;
+        let sources = self.open(batch, name).await?;
+        let mut fields = BTreeSet::from_iter(schema.fields.drain(..));
+        let mut tag_keys = BTreeSet::from_iter(schema.tag_keys.drain(..));
+        // Fields listed by files that have tombstones. All values of such a field may be deleted, so it
+        // is reported only if a remaining value is found.
+        let mut fields_with_tombstones: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
+        let needs_series_scan = self.needs_series_scan(&sources);
+        for (file, listed) in sources.files() {
+            let target_set =
+                if file.tombstones.is_some() { &mut fields_with_tombstones } else { &mut fields };
+            let dropped = file.dropped_fields(name);
+            for field in listed.fields() {
+                if !dropped.iter().any(|fields| fields.contains(&field.name)) {
+                    target_set.insert((field.name.clone(), field.field_type));
+                }
+                self.yield_budget.consume(NAME_NS).await;
+            }
+            if !needs_series_scan {
+                tag_keys.extend(listed.tag_keys().map(<[u8]>::to_vec));
+            }
+        }
+        fields.extend(batch.shards.iter().flat_map(|shard| shard.cache.fields_of(name)));
+        if !fields_with_tombstones.is_subset(&fields) {
+            let mut stream = sources.series(None, AccessPattern::All).await?;
+            while let Some(series) = stream.next(&sources).await? {
+                sources.add_remaining_fields(&series, &mut fields).await?;
+                if fields_with_tombstones.is_subset(&fields) {
+                    break;
+                }
+            }
+        }
+        let add_keys = |key: &[u8], tag_keys: &mut BTreeSet<Vec<u8>>| {
+            for (tag, _) in series_key::tags(key) {
+                if !tag_keys.contains(tag.as_ref()) {
+                    tag_keys.insert(tag.into_owned());
+                }
+            }
+        };
+        if needs_series_scan {
             self.for_each_series(&sources, |series| {
-                self.budget.reserve(ITEM_BYTES + series.key.len() as u64)?;
-                keys.push(series.key);
-                Ok(keys.len() - before < self.limit())
+                add_keys(&series.key, &mut tag_keys);
+                Ok(true)
             })
             .await?;
+        } else {
+            sources.for_each_cached_key(|key| add_keys(key, &mut tag_keys)).await;
         }
-        // Sort again, because the keys of two measurements may interleave: `m` < `m!,a=1` < `m,a=1`.
-        let mut keys = sorted(keys, &self.yield_budget).await;
-        if keys.len() > self.limit() {
-            drop_gradually(keys.split_off(self.limit()), &self.yield_budget).await;
+        schema.fields.reserve_exact(fields.len());
+        schema.fields.extend(fields);
+        schema.tag_keys.reserve_exact(tag_keys.len());
+        schema.tag_keys.extend(tag_keys);
+        Ok(())
+    }
+
+    /// Returns whether a filter or tombstones make it necessary to visit every series.
+    fn needs_series_scan(&self, sources: &Sources<D>) -> bool {
+        self.filter.is_some() || sources.has_tombstones()
+    }
+
+    async fn series(&self) -> Result<Vec<Vec<u8>>> {
+        let key_bytes = |key: &Vec<u8>| ITEM_BYTES + key.len() as u64;
+        let (mut keys, mut batches) = (Vec::new(), self.batches());
+        while let Some(batch) = batches.next().await? {
+            let mut added = Vec::new();
+            for name in self.names_in(&batch).await {
+                let mut count = 0;
+                self.for_each_series(&self.open(&batch, &name).await?, |series| {
+                    if keys.binary_search(&series.key).is_err() {
+                        self.budget.reserve(key_bytes(&series.key))?;
+                        added.push(series.key);
+                    }
+                    count += 1;
+                    Ok(count < self.limit())
+                })
+                .await?;
+            }
+            // Sort again, because the keys of two measurements may interleave: `m` < `m!,a=1` < `m,a=1`.
+            keys = union(keys, sorted(added, &self.yield_budget).await, &self.yield_budget).await;
+            if keys.len() > self.limit() {
+                let excess = keys.drain(self.limit()..).inspect(|key| self.budget.release(key_bytes(key)));
+                drop_gradually(excess, &self.yield_budget).await;
+            }
         }
         Ok(keys)
     }
 
-    async fn top_series(
-        &self,
-        names: &BTreeSet<Vec<u8>>,
-        order: &SeriesOrder,
-        rows: Option<&Expr>,
-    ) -> Result<Vec<Vec<u8>>> {
-        let mut top = TopSeries::new(order, rows, self.limit(), &self.budget)?;
-        for name in names {
-            // `SeriesOrder::Tags` sorts by measurement first, so later measurements cannot enter the result.
-            if *order == SeriesOrder::Tags && top.is_full() {
-                break;
+    async fn top_series(&self, order: &SeriesOrder, rows: Option<&Expr>) -> Result<Vec<Vec<u8>>> {
+        let (mut top, mut batches) =
+            (TopSeries::new(order, rows, self.limit(), &self.budget)?, self.batches());
+        while let Some(batch) = batches.next().await? {
+            for name in self.names_in(&batch).await {
+                if top.is_complete_before(&name) {
+                    break;
+                }
+                let sources = self.open(&batch, &name).await?;
+                self.for_each_series(&sources, |series| top.offer(series.key).map(|()| true)).await?;
             }
-            let sources = self.open(name).await?;
-            self.for_each_series(&sources, |series| top.offer(series.key).map(|()| true)).await?;
         }
         Ok(top.into_keys())
     }
 
-    async fn tag_values(
-        &self,
-        names: &BTreeSet<Vec<u8>>,
-        keys: &[Vec<u8>],
-    ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-        let mut tag_values = Vec::new();
+    async fn tag_values(&self, keys: &[Vec<u8>]) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
         let mut keys = keys.to_vec();
         keys.sort_unstable();
         keys.dedup();
-        for name in names {
-            let sources = self.open(name).await?;
-            let mut values =
-                TopTagValues { pairs: BTreeSet::new(), count_max: self.limit(), budget: &self.budget };
-            let add = |key: &[u8], values: &mut TopTagValues<'_>| -> Result<()> {
-                for (tag, value) in series_key::tags(key) {
-                    if keys.iter().any(|requested_key| requested_key.as_slice() == tag.as_ref()) {
-                        values.offer(tag, value)?;
-                    }
+        let (mut by_name, mut batches) = (BTreeMap::<Vec<u8>, Vec<TagPair>>::new(), self.batches());
+        while let Some(batch) = batches.next().await? {
+            for name in self.names_in(&batch).await {
+                let mut values = TopTagValues {
+                    earlier: by_name.remove(&*name).unwrap_or_default(),
+                    added: BTreeSet::new(),
+                    count_max: self.limit(),
+                    item_bytes: ITEM_BYTES + name.len() as u64,
+                    budget: &self.budget,
+                };
+                self.add_tag_values(&self.open(&batch, &name).await?, &keys, &mut values).await?;
+                let mut added = Vec::with_capacity(values.added.len());
+                for pair in values.added {
+                    added.push(pair);
+                    self.yield_budget.consume(NAME_NS).await;
                 }
-                Ok(())
-            };
-            if self.needs_series_scan(&sources) {
-                self.for_each_series(&sources, |series| add(&series.key, &mut values).map(|()| true)).await?;
-            } else {
-                let mut result = Ok(());
-                sources
-                    .for_each_cached_key(|key| {
-                        if result.is_ok() {
-                            result = add(key, &mut values);
-                        }
-                    })
-                    .await;
-                result?;
-                for key in &keys {
-                    for value in sources.tag_values_of_files(key, self.limit()).await? {
-                        values.offer(key.as_slice().into(), value.into())?;
-                    }
+                let pairs = union(values.earlier, added, &self.yield_budget).await;
+                if !pairs.is_empty() {
+                    by_name.insert(name.into_owned(), pairs);
                 }
             }
-            tag_values.reserve(values.pairs.len());
-            for (key, value) in values.pairs {
+        }
+        let mut tag_values = Vec::with_capacity(by_name.values().map(Vec::len).sum());
+        for (name, pairs) in by_name {
+            for (key, value) in pairs {
                 tag_values.push((name.clone(), key, value));
                 self.yield_budget.consume(NAME_NS).await;
             }
@@ -335,40 +350,92 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         Ok(tag_values)
     }
 
-    async fn cost(&self, names: &BTreeSet<Vec<u8>>) -> Result<ScanCost> {
+    async fn add_tag_values(
+        &self,
+        sources: &Sources<D>,
+        keys: &[Vec<u8>],
+        values: &mut TopTagValues<'_>,
+    ) -> Result<()> {
+        let mut add = |key: &[u8]| {
+            let mut tags = series_key::tags(key).filter(|(tag, _)| keys.iter().any(|key| **key == **tag));
+            tags.try_for_each(|(tag, value)| values.offer((tag.into_owned(), value.into_owned())))
+        };
+        if self.needs_series_scan(sources) {
+            return self.for_each_series(sources, |series| add(&series.key).map(|()| true)).await;
+        }
+        let mut result = Ok(());
+        sources
+            .for_each_cached_key(|key| {
+                if result.is_ok() {
+                    result = add(key);
+                }
+            })
+            .await;
+        result?;
+        for key in keys {
+            let offer = |value: &[u8]| values.offer((key.clone(), value.to_vec()));
+            sources.for_each_tag_value(key, self.limit(), offer).await?;
+        }
+        Ok(())
+    }
+
+    /// Opens all sources at once, like a scan, so that each series counts once.
+    async fn cost(&self) -> Result<ScanCost> {
         let mut cost = ScanCost { shards: self.shards.len() as u64, ..ScanCost::default() };
-        for name in names {
-            let sources = self.open(name).await?;
+        let names = match &self.named {
+            Some(names) => names,
+            None => &self.measurements().await?,
+        };
+        let time = self.request.time;
+        for name in names.iter().filter(|name| self.matcher.may_match_in(name)) {
+            self.yield_budget.consume_at_least(OPEN_NS).await;
+            let sources = Sources::open_for_scan(self.shards, name, time, Vec::new(), &self.budget).await?;
             cost.files = cost.files.max(sources.file_count());
-            let mut stream = sources.series(self.filter(), AccessPattern::All).await?;
+            let mut stream = sources.series(self.filter, AccessPattern::All).await?;
             while let Some(series) = stream.next(&sources).await? {
-                sources.add_cost(&series, self.request.time, &mut cost).await?;
+                sources.add_cost(&series, time, &mut cost).await?;
             }
+            self.budget.release(sources.reserved_bytes);
         }
         Ok(cost)
     }
 }
 
-/// Collects the `count_max` smallest (tag key, value) pairs of a measurement.
+fn schema_bytes(schema: &MeasurementSchema) -> u64 {
+    let names = schema.fields.iter().map(|(name, _)| name).chain(&schema.tag_keys);
+    names.map(|name| ITEM_BYTES + name.len() as u64).sum()
+}
+
+/// A tag key and a value.
+type TagPair = (Vec<u8>, Vec<u8>);
+
+/// Collects the `count_max` smallest pairs of a measurement.
 struct TopTagValues<'a> {
-    pairs: BTreeSet<(Vec<u8>, Vec<u8>)>,
+    /// From earlier batches, in order.
+    earlier: Vec<TagPair>,
+    added: BTreeSet<TagPair>,
     count_max: usize,
+    /// The memory usage of a result item without its pair.
+    item_bytes: u64,
     budget: &'a Budget,
 }
 
 impl TopTagValues<'_> {
-    fn offer(&mut self, key: Cow<'_, [u8]>, value: Cow<'_, [u8]>) -> Result<()> {
-        let bytes = |(key, value): &(Vec<u8>, Vec<u8>)| ITEM_BYTES + (key.len() + value.len()) as u64;
-        let pair = (key.into_owned(), value.into_owned());
+    fn offer(&mut self, pair: TagPair) -> Result<()> {
+        let bytes = |(key, value): &TagPair| self.item_bytes + (key.len() + value.len()) as u64;
         let pair_bytes = bytes(&pair);
-        if !self.pairs.insert(pair) {
+        if self.earlier.binary_search(&pair).is_ok() || !self.added.insert(pair) {
             return Ok(());
         }
-        if self.pairs.len() > self.count_max
-            && let Some(last) = self.pairs.pop_last()
-        {
-            self.budget.release(bytes(&last));
+        self.budget.reserve(pair_bytes)?;
+        if self.earlier.len() + self.added.len() > self.count_max {
+            let last = if self.earlier.last() > self.added.last() {
+                self.earlier.pop()
+            } else {
+                self.added.pop_last()
+            };
+            self.budget.release(last.as_ref().map_or(0, bytes));
         }
-        self.budget.reserve(pair_bytes)
+        Ok(())
     }
 }

@@ -14,7 +14,7 @@ use crate::index::tag_filter::{MatchCost, TagMatcher, match_measurement_name};
 use crate::model::TagFilter;
 use crate::postings::{Positions, intersect, subtract, union};
 use crate::task::YieldBudget;
-use crate::tsm::TsmReader;
+use crate::tsm::{FileMeasurement, TsmReader};
 
 /// If more than `1 / DENSE_DIVISOR` of the series match, the postings result is discarded and the caller
 /// tests every key, because one sequential scan of the keys is cheaper than that many lookups.
@@ -24,7 +24,7 @@ const DENSE_DIVISOR: usize = 8;
 /// many series match; the caller must then scan and test every key.
 pub(crate) async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
-    measurement: &[u8],
+    measurement: &FileMeasurement,
     filter: Option<&TagFilter>,
     yield_budget: &YieldBudget,
 ) -> Result<Option<Positions>> {
@@ -44,7 +44,7 @@ const UNSORTED_MAX: usize = 16 << 10;
 
 struct PostingsEvaluator<'a, D: Disk> {
     reader: &'a TsmReader<D>,
-    measurement: &'a [u8],
+    measurement: &'a FileMeasurement,
     /// All series of the measurement. Loaded lazily, because a lookup by tag value does not need them.
     all_positions: OnceCell<Positions>,
     yield_budget: &'a YieldBudget,
@@ -54,7 +54,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
     async fn all_positions(&self) -> Result<&[u32]> {
         if self.all_positions.get().is_none() {
             // Evaluation is sequential, so the cell cannot be set during this await.
-            let all = self.reader.measurement_positions(self.measurement).await?;
+            let all = self.reader.positions_of(self.measurement).await?;
             let _ = self.all_positions.set(all);
         }
         Ok(self.all_positions.get().map_or(&[], Vec::as_slice))
@@ -66,7 +66,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         filter: &'f TagFilter,
     ) -> Pin<Box<dyn Future<Output = Result<Positions>> + 'f>> {
         Box::pin(async move {
-            if let Some(is_match) = match_measurement_name(filter, self.measurement)? {
+            if let Some(is_match) = match_measurement_name(filter, &self.measurement.name)? {
                 return Ok(if is_match { self.all_positions().await?.to_vec() } else { Vec::new() });
             }
             Ok(match filter {
@@ -130,7 +130,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         if value.is_empty() {
             return self.without_tag(name).await;
         }
-        self.reader.tag_positions(self.measurement, name, value).await
+        self.reader.tag_positions_of(self.measurement, name, value).await
     }
 
     /// Returns the series that do not have the tag.
@@ -161,7 +161,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         predicate: impl Fn(&[u8]) -> bool,
     ) -> Result<Positions> {
         let mut positions = Vec::new();
-        let mut values = self.reader.tag_values(self.measurement, name).await?;
+        let mut values = self.reader.tag_values_of(self.measurement, name).await?;
         while let Some(value) = values.next().await? {
             let before = positions.len();
             if predicate(value) {

@@ -51,13 +51,18 @@ impl<'a> TopSeries<'a> {
         })
     }
 
-    /// Returns whether `count_max` series have been collected.
-    pub(crate) fn is_full(&self) -> bool {
+    /// Returns whether no series of this measurement or a later one can enter the result.
+    pub(crate) fn is_complete_before(&self, measurement: &[u8]) -> bool {
+        *self.order == SeriesOrder::Tags
+            && self.is_full()
+            && self.selected.last_key_value().is_none_or(|(last, _)| last[0].as_slice() < measurement)
+    }
+
+    fn is_full(&self) -> bool {
         self.selected.len() >= self.count_max
     }
 
-    /// Adds a series if it is among the first `count_max` so far, evicting the last one if necessary. Series
-    /// must be offered in key order.
+    /// Adds a series if it is among the first `count_max` so far, evicting the last one if necessary.
     pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
         if let Some(rows) = &self.row_filter
             && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
@@ -66,9 +71,15 @@ impl<'a> TopSeries<'a> {
         }
         let sort_key = self.sort_key(&key);
         let is_past_limit =
-            self.is_full() && self.selected.last_key_value().is_none_or(|(last, _)| *last <= sort_key);
-        if is_past_limit || self.selected.contains_key(&sort_key) {
+            self.is_full() && self.selected.last_key_value().is_none_or(|(last, _)| *last < sort_key);
+        if is_past_limit {
             return Ok(());
+        }
+        if let Some(other) = self.selected.get(&sort_key) {
+            if *other <= key {
+                return Ok(());
+            }
+            self.budget.release(entry_bytes(&sort_key, other));
         }
         self.budget.reserve(entry_bytes(&sort_key, &key))?;
         self.selected.insert(sort_key, key);

@@ -13,6 +13,7 @@ use crate::compact::snapshot::read_chunk;
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::limits::rows_max;
 use crate::model::{FieldSet, FieldType, Rows, TimeRange, Version, series_key};
+use crate::pool::Pool;
 use crate::task::{YieldBudget, sorted};
 
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
@@ -293,6 +294,11 @@ impl CacheView {
 
     pub(crate) fn sealed(&self) -> Option<&Rc<RefCell<Cache>>> {
         self.sealed.as_ref()
+    }
+
+    /// Returns the pool that is charged for a generation that the shard has released, if the view has one.
+    pub(crate) fn pinned_pool(&self) -> Option<Pool> {
+        self.caches().find_map(|cache| Some(cache.borrow().pinned_charge.as_ref()?.pool().clone()))
     }
 
     /// Returns the combined size of both generations.

@@ -17,6 +17,8 @@
 
 mod cache_view;
 mod directory;
+mod measurement_tally;
+mod memory;
 mod range_writes;
 mod reorder_buffer;
 mod replica;
@@ -26,6 +28,7 @@ use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::rc::Rc;
 
 use self::directory::remove_leftovers;
+use self::memory::ShardMemory;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts, TimeFilter};
@@ -45,6 +48,8 @@ use crate::tsm::BlockCache;
 pub(crate) use self::cache_view::CacheSize;
 pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
+pub(crate) use self::measurement_tally::MeasurementTally;
+pub use self::memory::{FILE_BYTES_MAX, SHARD_BYTES_MAX};
 pub use self::range_writes::DIGEST_RANGES;
 pub(crate) use self::range_writes::RangeWrites;
 pub(crate) use self::replica::ChangeLog;
@@ -100,6 +105,8 @@ pub(crate) struct Shard<D: Disk> {
     /// The cache size currently charged to the memory pools.
     pub(crate) charged_size: Cell<CacheSize>,
     pub(crate) writes: Cell<ShardWrites>,
+    /// Shared by the shards of a database once its statistics have been collected.
+    pub(crate) measurement_tally: Cell<Option<Rc<MeasurementTally>>>,
 }
 
 /// An immutable snapshot of a shard's files and tombstones. Cheap to clone.
@@ -108,6 +115,7 @@ pub(crate) struct FileSet<D: Disk> {
     /// Oldest first, as in the manifest.
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
     pub tombstones: Rc<Vec<Rc<Tombstone>>>,
+    memory: Rc<ShardMemory>,
 }
 
 impl<D: Disk> Clone for FileSet<D> {
@@ -116,6 +124,7 @@ impl<D: Disk> Clone for FileSet<D> {
             manifest: self.manifest.clone(),
             files: self.files.clone(),
             tombstones: self.tombstones.clone(),
+            memory: self.memory.clone(),
         }
     }
 }
@@ -183,7 +192,10 @@ impl<D: Disk> FileSet<D> {
             })
             .collect();
         let tombstones = Rc::new(manifest.compile_tombstones()?);
-        Ok(Self { manifest: Rc::new(manifest), files: Rc::new(files), tombstones })
+        manifest.files.shrink_to_fit();
+        manifest.tombstones.shrink_to_fit();
+        let memory = Rc::new(ShardMemory::new(&manifest, &tombstones, cache));
+        Ok(Self { manifest: Rc::new(manifest), files: Rc::new(files), tombstones, memory })
     }
 
     /// Returns the compaction planner's input. Row versions below `watermark` are no longer needed. A file
@@ -234,6 +246,7 @@ impl<D: Disk> Shard<D> {
             replica: OnceCell::new(),
             charged_size: Cell::default(),
             writes: Cell::default(),
+            measurement_tally: Cell::default(),
         }
     }
 
@@ -311,7 +324,7 @@ impl<D: Disk> Shard<D> {
             |file: &&Rc<ShardFile<D>>| previous.files.iter().all(|old| old.entry.id != file.entry.id);
         for file in next.files.iter().filter(is_new) {
             if let Ok(reader) = file.reader().await {
-                let _ = reader.schema().await;
+                let _ = reader.catalog().await;
             }
         }
     }
@@ -603,12 +616,27 @@ impl<D: Disk> Shard<D> {
     pub(crate) fn install_committed(&self, file_set: FileSet<D>, is_snapshotted: bool) {
         self.flush_reorder_buffer();
         self.update_replica(|replica| replica.load(&file_set.manifest, is_snapshotted));
+        let memory = file_set.memory.clone();
         self.set_files(file_set, false);
         if is_snapshotted {
-            self.sealed_sequences.borrow_mut().clear();
+            self.sealed_sequences.take();
             let mut cache = self.cache.borrow_mut();
-            cache.sealed = None;
+            cache.sealed.take().iter().for_each(|sealed| memory.release_generation(sealed));
+            let index = cache.index.clone();
             shrink_index(&mut cache);
+            if !Rc::ptr_eq(&index, &cache.index) {
+                memory.release_index(&index);
+            }
+        }
+    }
+}
+
+impl<D: Disk> Drop for Shard<D> {
+    fn drop(&mut self) {
+        if let Some(FileSet { memory, .. }) = self.files.get_mut() {
+            let cache = self.cache.get_mut();
+            cache.caches().for_each(|generation| memory.release_generation(generation));
+            memory.release_index(&cache.index);
         }
     }
 }

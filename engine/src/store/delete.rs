@@ -237,17 +237,17 @@ impl<D: Disk> Store<D> {
             return Ok(true);
         }
         let (reader, filter) = (file.temporary_reader().await?, predicate.series.as_ref());
-        let schema = reader.schema().await?;
-        let measurements = schema.measurements.iter().map(|measurement| measurement.name.as_slice());
-        for measurement in measurements {
+        let catalog = reader.catalog().await?;
+        for measurement in catalog.names() {
             self.0.yield_budget.consume_at_least(200).await;
             if !delete.may_mask(measurement) {
                 continue;
             }
+            let measurement = reader.measurement(measurement).await?;
             if let Some(fields) = &predicate.fields {
-                return Ok(schema.fields_of(measurement).iter().any(|(_, name, _)| fields.contains(name)));
+                return Ok(measurement.fields().any(|field| fields.contains(&field.name)));
             }
-            let matches = matching_positions(&reader, measurement, filter, &self.0.yield_budget).await?;
+            let matches = matching_positions(&reader, &measurement, filter, &self.0.yield_budget).await?;
             if matches.is_none_or(|matches| !matches.is_empty()) {
                 return Ok(true);
             }

@@ -1,9 +1,12 @@
 //! Per-shard statistics.
 
+use std::rc::Rc;
+
 use super::Store;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardId, ShardRef, series_key};
+use crate::shard::MeasurementTally;
 use crate::stats::{ShardStats, ShardsStats};
 use crate::task::YieldBudget;
 
@@ -15,9 +18,6 @@ const SIZE_COST_NS: u64 = 100;
 
 /// About how much smaller rows are in a TSM file than in the cache.
 const COMPRESSION_RATIO: u64 = 8;
-
-/// The most files that one request for statistics opens. Each takes about 0.2 ms of CPU time.
-const OPENED_FILES_MAX: usize = 256;
 
 impl<D: Disk> Store<D> {
     /// Estimates the bytes that each shard will have on disk once its cache is flushed. Reads no files.
@@ -35,7 +35,7 @@ impl<D: Disk> Store<D> {
         sizes
     }
 
-    /// Returns statistics for `shards`, skipping dropped ones.
+    /// Returns statistics for `shards`, which should be those of one database, skipping dropped ones.
     ///
     /// Series and measurements are counted only in open files. Each call opens a limited number of files, in
     /// the order of `shards`, so after a restart it can take several calls until these counts are complete.
@@ -43,7 +43,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         self.wait_for_wal_replay().await?;
         let yield_budget = YieldBudget::new();
-        let (mut stats, mut opened_files) = (ShardsStats::default(), 0);
+        let (mut stats, mut loaded, mut files) = (ShardsStats::default(), Vec::new(), Vec::new());
         for shard in shards {
             if inner.dropped_shards.borrow().contains(&shard.shard) {
                 continue;
@@ -60,21 +60,6 @@ impl<D: Disk> Store<D> {
                 }
                 series = cache.index().borrow().len() as u64;
             }
-            for file in file_set.files.iter() {
-                if !file.is_schema_loaded() {
-                    if opened_files == OPENED_FILES_MAX {
-                        continue;
-                    }
-                    opened_files += 1;
-                }
-                let reader = file.reader().await?;
-                series = series.max(u64::from(reader.meta().series));
-                let schema = reader.schema().await?;
-                for name in schema.measurement_names() {
-                    stats.measurements.insert(series_key::hash(name));
-                    yield_budget.consume(NAME_COST_NS).await;
-                }
-            }
             stats.shards.push(ShardStats {
                 shard: shard.id,
                 dir: shard.dir.clone(),
@@ -84,6 +69,21 @@ impl<D: Disk> Store<D> {
                 tsm_bytes_now: file_set.files.iter().map(|file| file.entry.bytes).sum(),
                 series_now: series,
             });
+            files.extend(file_set.files.iter().cloned());
+            loaded.push((shard, file_set));
+            yield_budget.consume(SIZE_COST_NS).await;
+        }
+        let tally = loaded.iter().find_map(|(shard, _)| shard.measurement_tally.take());
+        let tally =
+            tally.unwrap_or_else(|| Rc::new(MeasurementTally::new(inner.block_cache.charge_resident(0))));
+        loaded.iter().for_each(|(shard, _)| shard.measurement_tally.set(Some(tally.clone())));
+        for hash in tally.update(&files).await? {
+            stats.measurements.insert(hash);
+            yield_budget.consume(NAME_COST_NS).await;
+        }
+        for (stats, (_, file_set)) in stats.shards.iter_mut().zip(&loaded) {
+            let counts = file_set.files.iter().filter_map(|file| file.series_count());
+            stats.series_now = counts.fold(stats.series_now, u64::max);
             yield_budget.consume(SIZE_COST_NS).await;
         }
         Ok(stats)

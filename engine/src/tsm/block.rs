@@ -92,11 +92,6 @@ pub struct GroupChunks {
 }
 
 impl BlockLayout {
-    #[cfg(test)]
-    pub(crate) fn columns(&self) -> impl Iterator<Item = &ColumnLayout> {
-        self.groups.iter().flatten()
-    }
-
     pub fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.groups.len() as u64);
         for group in &self.groups {
@@ -106,26 +101,6 @@ impl BlockLayout {
                 out.push((column.field_type as u8) << 1 | u8::from(column.is_nullable));
             }
         }
-    }
-
-    pub fn take(bytes: &mut &[u8]) -> Result<Self, DecodeError> {
-        let mut groups = Vec::new();
-        for _ in 0..take_length(bytes)? {
-            let mut columns = Vec::new();
-            for _ in 0..take_length(bytes)? {
-                let field = take_count(bytes, u32::MAX as usize)?;
-                let byte = crate::codec::varint::take_byte(bytes)?;
-                let field_type = FieldType::from_byte(byte >> 1)
-                    .ok_or(DecodeError("invalid field type in block layout"))?;
-                columns.push(ColumnLayout {
-                    field: FieldId(field as u32),
-                    field_type,
-                    is_nullable: byte & 1 == 1,
-                });
-            }
-            groups.push(columns);
-        }
-        Ok(Self { groups })
     }
 }
 
@@ -140,8 +115,8 @@ pub(crate) struct BlockExtent {
 
 /// Validates a chunk table and decodes its selected columns into `groups`, reusing the buffer of the first
 /// group. Returns the total length of the block's data.
-pub(crate) fn take_chunks(
-    layout: &BlockLayout,
+pub(crate) fn take_chunks<'a>(
+    layout: impl Iterator<Item = &'a [ColumnLayout]>,
     extent: BlockExtent,
     bytes: &mut &[u8],
     is_selected: impl Fn(FieldId) -> bool,
@@ -156,7 +131,7 @@ pub(crate) fn take_chunks(
         Ok(chunk)
     };
     let mut spare = groups.drain(..).next().map(|group| group.columns);
-    for (position, group) in layout.groups.iter().enumerate() {
+    for (position, group) in layout.enumerate() {
         let (mut rows, mut min_time, mut max_time) = (extent.rows, extent.min_time, extent.max_time);
         if position > 0 {
             rows = take_count(bytes, extent.rows)?;

@@ -1,17 +1,27 @@
-//! A per-core, size-limited cache of TSM pages, blocks and chunks (the encoded columns of a block). Entries
-//! are reference-counted, so an evicted entry stays alive while a reader uses it.
+//! A per-core cache that accounts for all memory derived from TSM files.
 //!
-//! Eviction uses the CLOCK (second chance) algorithm.
+//! | Contents | Share of the limit | Eviction |
+//! |---|---|---|
+//! | Catalogs | Up to 1/4 | See `evictable.rs` |
+//! | Top levels, tag page directories, slices, excerpts | Up to 1/2 | See `evictable.rs` |
+//! | *Resident* state of shards and files | As needed | None |
+//! | *Pinned* state, which only its readers keep alive | As needed | None |
+//! | Pages, blocks, chunks and measurements | The rest, at least 1/8 | CLOCK (second chance) |
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use hashbrown::HashMap;
 
+use super::catalog::{Catalog, FileMeasurement};
+use super::evictable::{self, Charged, LoadGate, SlotPool, charge_to};
 use super::index::IndexPage;
 use super::open_file::OpenFiles;
+use super::shared_catalog::SharedCatalog;
 use super::tag_page::TagPage;
+use crate::model::series_key;
+use crate::pool::{MemoryCharge, Pool};
 use crate::prefetch::prefetch;
 use crate::task::Signal;
 
@@ -24,6 +34,8 @@ pub enum CacheEntry {
     /// One chunk of a block that is too large to cache whole.
     Bytes(Rc<[u8]>),
     Block(Rc<BlockBytes>),
+    /// Its key is the catalog's ID and the hash of the name.
+    Measurement(Rc<FileMeasurement>),
 }
 
 /// The encoded data of a block.
@@ -60,19 +72,31 @@ impl BlockBytes {
 /// A cache file ID and a byte offset in that file.
 type Key = (u64, u64);
 
-/// Memory overhead per entry.
-const ENTRY_OVERHEAD_BYTES: usize = 96;
+/// Memory overhead per entry: its header, and its part of the tables, which are a third empty on average.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
+
+/// The limit of pinned state as a multiple of the cache's. It leaves room for one full write cache.
+const PINNED_FACTOR: u64 = 3;
 
 /// Newly written data is cached only while the cache is smaller than this. Recent data is queried most often,
 /// but a write-only workload should not fill the cache.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
+/// The most that one call shrinks the entries by, so that a large charge does not stall the core.
+const SHRINK_BYTES_MAX: usize = 1 << 20;
+
 /// Limit on corrupt files waiting to be reported. Any others are detected again on their next read.
 const CORRUPT_FILES_MAX: usize = 1_000;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct BlockCache {
     inner: RefCell<Inner>,
+    catalogs: SlotPool,
+    pub(super) catalogs_by_crc: RefCell<HashMap<u32, Weak<SharedCatalog>>>,
+    metadata: SlotPool,
+    resident: Pool,
+    pinned: Pool,
+    pub(crate) loads: LoadGate,
     next_file_id: Cell<u64>,
     /// Maps paths to cache file IDs for files that were written through the cache and have not been opened
     /// yet.
@@ -110,9 +134,102 @@ struct Slot {
 
 impl BlockCache {
     pub fn new(bytes_max: usize) -> Rc<Self> {
-        let cache = Self::default();
-        cache.inner.borrow_mut().bytes_max = bytes_max;
-        Rc::new(cache)
+        Rc::new(Self {
+            inner: RefCell::new(Inner { bytes_max, ..Inner::default() }),
+            catalogs: SlotPool::new("catalog cache", bytes_max / 4),
+            catalogs_by_crc: RefCell::default(),
+            metadata: SlotPool::new("file metadata cache", bytes_max / 2),
+            resident: Pool::new("shard state", u64::MAX),
+            pinned: Pool::new(
+                "memory for long-running queries",
+                PINNED_FACTOR.saturating_mul(bytes_max as u64),
+            ),
+            loads: LoadGate::default(),
+            next_file_id: Cell::new(0),
+            written_files: RefCell::default(),
+            hits: Cell::new(0),
+            misses: Cell::new(0),
+            open_files: Rc::default(),
+            corrupt_files: RefCell::default(),
+            corruption_found: Signal::new(),
+        })
+    }
+
+    /// Charges state that lasts as long as a shard or file.
+    pub(crate) fn charge_resident(&self, bytes: usize) -> MemoryCharge {
+        let charge = charge_to(&self.resident, bytes);
+        self.make_room(0);
+        charge
+    }
+
+    /// Charges state that lasts as long as its readers. They are usually done soon, so nothing is evicted
+    /// before the next insert.
+    pub(crate) fn charge_pinned(&self, bytes: usize) -> MemoryCharge {
+        charge_to(&self.pinned, bytes)
+    }
+
+    /// Evicts metadata down to its share. Returns false if too much of it is pinned.
+    pub(super) fn trim_metadata(&self) -> bool {
+        // The shares leave an eighth for resident state.
+        let excess = self.resident.used().saturating_sub(self.inner.borrow().bytes_max as u64 / 8);
+        self.catalogs.trim(excess / 3) & self.metadata.trim(excess - excess / 3)
+    }
+
+    pub(super) fn put_metadata<T: 'static>(
+        &self,
+        slot: &Rc<evictable::Slot<T>>,
+        value: T,
+        heap_bytes: usize,
+    ) -> Rc<Charged<T>> {
+        let value = self.metadata.fill(slot, value, heap_bytes);
+        self.make_room(0);
+        value
+    }
+
+    pub(super) fn put_catalog(
+        &self,
+        slot: &Rc<evictable::Slot<Catalog>>,
+        catalog: Catalog,
+    ) -> Rc<Charged<Catalog>> {
+        let bytes = catalog.memory_bytes();
+        let catalog = self.catalogs.fill(slot, catalog, bytes);
+        self.make_room(0);
+        catalog
+    }
+
+    pub(super) fn measurement(&self, catalog: u64, name: &[u8]) -> Option<Rc<FileMeasurement>> {
+        let inner = &mut *self.inner.borrow_mut();
+        let slot = inner.slots[*inner.entries.get(&(catalog, series_key::hash(name)))?].as_mut()?;
+        slot.is_used = true;
+        match &slot.value {
+            CacheEntry::Measurement(measurement) if *measurement.name == *name => Some(measurement.clone()),
+            _ => None,
+        }
+    }
+
+    pub(super) fn put_measurement(&self, catalog: u64, measurement: FileMeasurement) -> Rc<FileMeasurement> {
+        let measurement = Rc::new(measurement);
+        self.put(catalog, series_key::hash(&measurement.name), CacheEntry::Measurement(measurement.clone()));
+        measurement
+    }
+
+    /// Returns the bytes that pages and blocks may always use.
+    pub(super) fn entry_bytes_min(&self) -> usize {
+        self.inner.borrow().bytes_max / 8
+    }
+
+    /// Returns the bytes of everything but the entries.
+    fn other_bytes(&self) -> usize {
+        self.catalogs.bytes() + self.metadata.bytes() + (self.resident.used() + self.pinned.used()) as usize
+    }
+
+    /// Evicts metadata and entries until `bytes` more fit.
+    pub(crate) fn make_room(&self, bytes: usize) {
+        self.trim_metadata();
+        let (bytes_min, mut inner) = (self.entry_bytes_min(), self.inner.borrow_mut());
+        let limit = inner.bytes_max.saturating_sub(self.other_bytes()).max(bytes_min);
+        let target = limit.max(inner.bytes.saturating_sub(SHRINK_BYTES_MAX)).saturating_sub(bytes);
+        inner.evict_down_to(target, &self.pinned);
     }
 
     /// Returns the core's file descriptor cache.
@@ -168,8 +285,8 @@ impl BlockCache {
 
     /// Inserts newly written data, unless the cache has reached the size limit for writes.
     pub(crate) fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<CacheEntry>) {
-        let bytes_max = self.inner.borrow().bytes_max;
-        if self.bytes() < WRITTEN_BYTES_MAX.min(bytes_max / 4)
+        let Inner { bytes, bytes_max, .. } = *self.inner.borrow();
+        if bytes < WRITTEN_BYTES_MAX.min(bytes_max / 4)
             && let Some(value) = value()
         {
             self.put(file, offset, value);
@@ -219,13 +336,13 @@ impl BlockCache {
                 CacheEntry::TagPage(page) => page.memory_bytes(),
                 CacheEntry::Bytes(bytes) => bytes.len(),
                 CacheEntry::Block(block) => block.bytes.len(),
+                CacheEntry::Measurement(measurement) => measurement.memory_bytes,
             };
-        let mut inner = self.inner.borrow_mut();
-        let key = (file, offset);
-        if bytes > inner.bytes_max / 8 || inner.entries.contains_key(&key) {
+        if bytes > self.inner.borrow().bytes_max / 8 || self.contains(file, offset) {
             return;
         }
-        inner.evict_to_fit(bytes);
+        self.make_room(bytes);
+        let (mut inner, key) = (self.inner.borrow_mut(), (file, offset));
         let slot = Some(Slot { key, value, bytes, is_used: false });
         let at = match inner.free_slots.pop() {
             Some(at) => {
@@ -251,9 +368,9 @@ impl BlockCache {
         }
     }
 
-    /// Returns the current size in bytes, which never exceeds the limit.
+    /// Returns the current size in bytes. Only state that cannot be evicted takes it above the limit.
     pub(crate) fn bytes(&self) -> usize {
-        self.inner.borrow().bytes
+        self.inner.borrow().bytes + self.other_bytes()
     }
 
     /// Returns the hit and miss counts since startup.
@@ -263,15 +380,22 @@ impl BlockCache {
 }
 
 impl Inner {
-    fn evict_to_fit(&mut self, bytes: usize) {
+    fn evict_down_to(&mut self, target: usize, pinned: &Pool) {
         // Two passes are enough, because the first clears every `is_used` flag.
         let mut steps = self.slots.len() * 2;
-        while self.bytes + bytes > self.bytes_max && steps > 0 {
+        while self.bytes > target && steps > 0 {
             steps -= 1;
             self.clock_hand = if self.clock_hand + 1 >= self.slots.len() { 0 } else { self.clock_hand + 1 };
             match &mut self.slots[self.clock_hand] {
                 Some(slot) if slot.is_used => slot.is_used = false,
-                Some(_) => self.remove(self.clock_hand),
+                Some(slot) => {
+                    if let CacheEntry::Page(page) = &slot.value
+                        && Rc::strong_count(page) > 1
+                    {
+                        page.charge.get_or_init(|| charge_to(pinned, page.memory_bytes()));
+                    }
+                    self.remove(self.clock_hand);
+                }
                 None => {}
             }
         }

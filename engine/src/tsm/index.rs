@@ -30,6 +30,7 @@
 //! ```
 //! Pages are LZ4-compressed on disk if that saves space, because keys share more than their prefixes.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
@@ -37,6 +38,7 @@ use std::rc::Rc;
 use super::FieldId;
 use super::block::{BlockExtent, BlockLayout, GroupChunks, take_chunks};
 use super::key_compression::{put_key, take_key};
+use super::page_layouts::{LayoutRef, PageLayouts};
 use crate::codec::DecodeError;
 use crate::codec::varint::{
     put_scaled, put_varint, take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64,
@@ -44,6 +46,7 @@ use crate::codec::varint::{
 };
 use crate::limits::BLOCK_ROWS_MAX;
 use crate::model::TimeRange;
+use crate::pool::MemoryCharge;
 
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
@@ -234,8 +237,7 @@ impl TopEntry {
     }
 }
 
-/// The sparse top level of the index, with one entry per page in key order. It stays in memory while the file
-/// is open.
+/// The sparse top level of the index, with one entry per page in key order.
 #[derive(Debug, Default)]
 pub struct TopLevel {
     pub pages: Vec<TopEntry>,
@@ -356,7 +358,7 @@ pub(crate) fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>
     if raw.len() == raw_length as usize { Ok(raw) } else { Err(MALFORMED) }
 }
 
-/// A verified, decompressed index page with its parsed header.
+/// A verified, decompressed index page with its parsed header, or a *slice*: a copy of some of its series.
 #[derive(Debug)]
 pub struct IndexPage {
     pub bytes: Vec<u8>,
@@ -367,7 +369,15 @@ pub struct IndexPage {
     pub first_position: u32,
     pub series: u32,
     entries: Range<usize>,
-    pub layouts: Vec<BlockLayout>,
+    layouts: PageLayouts,
+    /// The key before the first one of a slice. Empty at the start of the page.
+    previous_key: Vec<u8>,
+    /// The offset of `bytes` within the whole page.
+    slice_offset: u32,
+    /// False for a slice that ends before its page does.
+    pub has_last_series: bool,
+    /// Set if the page was evicted from the block cache while in use.
+    pub(super) charge: OnceCell<MemoryCharge>,
 }
 
 impl IndexPage {
@@ -383,10 +393,7 @@ impl IndexPage {
         if layouts_at < PAGE_HEADER_BYTES || data_base > offset {
             return Err(DecodeError("index page: invalid header"));
         }
-        let mut layouts = Vec::new();
-        for _ in 0..take_length(&mut tail)? {
-            layouts.push(BlockLayout::take(&mut tail)?);
-        }
+        let layouts = PageLayouts::take(&mut tail)?;
         Ok(Self {
             base_time,
             data_base,
@@ -396,13 +403,63 @@ impl IndexPage {
             layouts,
             bytes,
             offset,
+            previous_key: Vec::new(),
+            slice_offset: 0,
+            has_last_series: true,
+            charge: OnceCell::new(),
         })
     }
 
+    /// Copies the series of a whole page, from the first that is before neither `key` nor `position`. Copies
+    /// more than `bytes_max` only if that series is larger.
+    pub(super) fn slice(&self, key: &[u8], position: u32, bytes_max: usize) -> Result<Self, DecodeError> {
+        let (mut current_key, mut previous_key) = (Vec::new(), Vec::new());
+        let (mut start, mut end) = (self.entries.start, self.entries.start);
+        let (mut first_position, mut series) = (self.first_position, 0);
+        let (mut first_layout, mut layouts_end) = (usize::MAX, 0);
+        while let Some((entries, next)) = self.decode_series(end, &mut current_key)? {
+            if series == 0 && (first_position < position || current_key.as_slice() < key) {
+                (start, first_position) = (next, first_position.saturating_add(1));
+                previous_key.clone_from(&current_key);
+            } else if series == 0 || next - start <= bytes_max {
+                self.for_each_block(entries, |block| {
+                    first_layout = first_layout.min(block.layout as usize);
+                    layouts_end = layouts_end.max(block.layout as usize + 1);
+                })?;
+                series += 1;
+            } else {
+                break;
+            }
+            end = next;
+        }
+        Ok(Self {
+            bytes: self.bytes.get(start..end).ok_or(DecodeError("invalid block entry"))?.to_vec(),
+            first_position,
+            series,
+            entries: 0..end - start,
+            layouts: self.layouts.slice(first_layout..layouts_end),
+            previous_key,
+            slice_offset: start as u32,
+            has_last_series: end >= self.entries.end,
+            charge: OnceCell::new(),
+            ..*self
+        })
+    }
+
+    /// Returns whether a search for the first series that is before neither `key` nor `position` misses
+    /// nothing and makes progress if it starts with this slice.
+    pub(super) fn can_start_at(&self, key: &[u8], position: u32) -> bool {
+        (self.previous_key.is_empty() || self.previous_key() < key || self.first_position <= position)
+            && (self.has_last_series || position.saturating_sub(self.first_position) < self.series)
+    }
+
+    /// Returns the key that [`decode_series`](Self::decode_series) needs for the first series.
+    pub(super) fn previous_key(&self) -> &[u8] {
+        &self.previous_key
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
-        let layouts: usize =
-            self.layouts.iter().flat_map(|layout| &layout.groups).map(|group| group.len() * 8 + 24).sum();
-        self.bytes.len() + layouts + size_of::<Self>()
+        self.bytes.capacity() + self.previous_key.capacity() + self.layouts.memory_bytes() + size_of::<Self>()
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
@@ -492,7 +549,7 @@ impl IndexPage {
         mut visit: impl FnMut(BlockInfo),
     ) -> Result<(), DecodeError> {
         const MALFORMED: DecodeError = DecodeError("invalid block entry");
-        let end = entries.end;
+        let (end, layouts_end) = (entries.end, self.layouts.end());
         let mut bytes = self.bytes.get(entries).ok_or(MALFORMED)?;
         let head = take_varint(&mut bytes)?;
         let mut data_at = self.data_base;
@@ -510,7 +567,7 @@ impl IndexPage {
             };
             let min_time = min_time.ok_or(MALFORMED)?;
             let max_time = min_time.checked_add_unsigned(take_scaled(&mut bytes)?).ok_or(MALFORMED)?;
-            let layout = take_count(&mut bytes, self.layouts.len().saturating_sub(1))?;
+            let layout = take_count(&mut bytes, layouts_end.saturating_sub(1))?;
             let is_inline = flags & INLINE != 0;
             let table_length = take_count(&mut bytes, self.bytes.len())?;
             let data_length = if is_inline { 0 } else { take_varint(&mut bytes)? };
@@ -533,7 +590,7 @@ impl IndexPage {
             data_at += data_length;
             reference_time = max_time;
         }
-        if bytes.is_empty() && !self.layouts.is_empty() { Ok(()) } else { Err(MALFORMED) }
+        if bytes.is_empty() && layouts_end > 0 { Ok(()) } else { Err(MALFORMED) }
     }
 }
 
@@ -591,8 +648,9 @@ impl BlockInfo {
 }
 
 impl BlockEntry {
-    pub(crate) fn layout(&self) -> &BlockLayout {
-        &self.page.layouts[self.layout as usize]
+    #[inline]
+    pub(crate) fn layout(&self) -> LayoutRef<'_> {
+        self.page.layouts.get(self.layout as usize)
     }
 
     pub(crate) fn extent(&self) -> BlockExtent {
@@ -617,14 +675,14 @@ impl BlockEntry {
 
     /// Decodes the chunk table. Also returns the data if the block is inline.
     pub(crate) fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
-        let mut groups = Vec::with_capacity(self.layout().groups.len());
+        let mut groups = Vec::with_capacity(self.layout().groups().len());
         let data = self.selected_chunks(|_| true, &mut groups)?;
         Ok((groups, data))
     }
 
     /// Returns a value that identifies the block within its file.
     pub(super) fn id(&self) -> (u64, u32) {
-        (self.page.offset, self.table_at)
+        (self.page.offset, self.page.slice_offset + self.table_at)
     }
 
     /// Like [`chunks`](Self::chunks), but replaces `groups` and omits the columns that are not selected.
@@ -634,7 +692,7 @@ impl BlockEntry {
         groups: &mut Vec<GroupChunks>,
     ) -> Result<&[u8], DecodeError> {
         let mut bytes = self.table_bytes();
-        let length = take_chunks(self.layout(), self.extent(), &mut bytes, is_selected, groups)?;
+        let length = take_chunks(self.layout().groups(), self.extent(), &mut bytes, is_selected, groups)?;
         let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };
         if length as u64 != expected || (!self.is_inline && !bytes.is_empty()) {
             return Err(DecodeError("the chunk sizes do not add up to the block length"));

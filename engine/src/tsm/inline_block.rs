@@ -21,7 +21,7 @@ pub(crate) struct PlainBlock<'a> {
 impl BlockEntry {
     /// Returns the block as a [`PlainBlock`] if it qualifies.
     pub(crate) fn plain(&self) -> Option<PlainBlock<'_>> {
-        let [columns] = self.layout().groups.as_slice() else { return None };
+        let columns = self.layout().only_group()?;
         let is_plain = self.is_inline
             && (self.rows as usize) < STATISTICS_ROWS_MIN
             && columns.iter().all(|column| !column.is_nullable);

@@ -74,13 +74,17 @@ impl FingerprintCache {
         self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, fingerprint)| *fingerprint)
     }
 
-    pub(crate) fn insert(&self, measurement: &[u8], fingerprint: SeriesFingerprint) {
+    /// Returns the bytes that this allocated.
+    pub(crate) fn insert(&self, measurement: &[u8], fingerprint: SeriesFingerprint) -> usize {
         let mut fingerprints = self.0.borrow_mut();
         if fingerprints.len() < CACHED_FINGERPRINTS_MAX
             && !fingerprints.iter().any(|(name, _)| name == measurement)
         {
+            fingerprints.reserve_exact(1);
             fingerprints.push((measurement.to_vec(), fingerprint));
+            return size_of::<(Vec<u8>, SeriesFingerprint)>() + measurement.len();
         }
+        0
     }
 }
 

@@ -51,16 +51,20 @@
 
 pub mod block;
 pub(crate) mod block_cache;
+mod catalog;
+mod evictable;
 pub mod footer;
 pub(crate) mod index;
 pub(crate) mod inline_block;
 mod key_compression;
 pub(crate) mod key_set;
 mod open_file;
+mod page_layouts;
 mod posting_list;
 mod reader;
 pub(crate) mod schema;
 pub(crate) mod scrub;
+mod shared_catalog;
 pub(crate) mod statistics;
 pub(crate) mod tag_key;
 mod tag_page;
@@ -74,10 +78,12 @@ mod tests;
 pub(crate) use crate::limits::BLOCK_ROWS_MAX;
 pub use block::BlockRows;
 pub use block_cache::BlockCache;
+pub(crate) use catalog::{Catalog, FileColumn, FileMeasurement};
+pub(crate) use evictable::Charged;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
 pub(crate) use key_set::{FingerprintBuilder, SeriesFingerprint};
-pub(crate) use reader::ChunkTable;
+pub(crate) use reader::{ChunkTable, TAIL_BYTES, TsmFile};
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };

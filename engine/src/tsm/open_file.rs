@@ -70,6 +70,11 @@ impl OpenFiles {
     fn add(&self, file: Weak<dyn ClosableFile>) {
         let Some(max) = self.max.get() else { return };
         let mut open = self.open.borrow_mut();
+        if open.len() == open.capacity() {
+            open.retain(|file| file.strong_count() > 0);
+            let spare = open.len() / 2;
+            open.reserve_exact(spare);
+        }
         open.push_back(file);
         // Two passes are needed, because the first may only clear the `is_used` flags.
         for _ in 0..2 * open.len() {
@@ -91,6 +96,10 @@ impl<D: Disk> OpenFile<D> {
             Self { disk: disk.clone(), path: path.to_owned(), files: files.clone(), handle: Rc::new(handle) };
         file.file().await?;
         Ok(file)
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.path
     }
 
     /// Returns the descriptor, reopening the file if necessary. Concurrent callers may each open it, but only

@@ -1,5 +1,5 @@
 //! The schema section lists a file's measurements, tag keys and fields, and locates its tag pages (the pages
-//! of the inverted tag index). It is read on first use.
+//! of the inverted tag index). Queries use it in a more compact form; see `catalog.rs`.
 //!
 //! ```text
 //! varint measurement count · each: varint length, name · varint tag key count · each: varint length, name
@@ -22,6 +22,9 @@ use crate::index::fields::FieldDefinition;
 use crate::model::FieldType;
 use crate::model::varint::put_prefixed;
 use crate::model::versions::is_version_column;
+use crate::pool::MemoryCharge;
+
+const MALFORMED: DecodeError = DecodeError("invalid schema");
 
 /// Identifies a field (measurement, name and type) within one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,28 +56,36 @@ pub struct TagPageEntry {
     pub crc: u32,
 }
 
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Default)]
 pub struct Schema {
     pub measurements: Vec<MeasurementEntry>,
     pub fields: Vec<FieldEntry>,
     pub tag_pages: Vec<TagPageEntry>,
     /// Maps each measurement name to its index in `measurements`.
     by_name: HashMap<Vec<u8>, u32>,
-    by_measurement: ByMeasurement,
-}
-
-/// Field IDs sorted by measurement. Built on first use, which must come after all fields have been added.
-#[derive(Debug, Default)]
-struct ByMeasurement(OnceCell<Vec<u32>>);
-
-impl PartialEq for ByMeasurement {
-    /// Returns true, because this index is derived from the fields.
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
+    /// Field IDs sorted by measurement. Built on first use, which must come after all fields have been added.
+    by_measurement: OnceCell<Vec<u32>>,
+    pub(super) charge: Option<MemoryCharge>,
 }
 
 impl Schema {
+    /// Returns the memory usage in bytes. Takes time proportional to the number of names.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let measurements = self.measurements.iter().map(|MeasurementEntry { name, tag_keys }| {
+            let key_bytes: usize = tag_keys.iter().map(Vec::len).sum();
+            2 * name.len() + tag_keys.capacity() * size_of::<Vec<u8>>() + key_bytes
+        });
+        let names: usize = measurements.chain(self.fields.iter().map(|field| field.name.len())).sum();
+        names + self.table_bytes() + tag_pages_bytes(&self.tag_pages)
+    }
+
+    /// Returns the memory usage of the lists of measurements and fields, without their names.
+    pub(super) fn table_bytes(&self) -> usize {
+        self.measurements.capacity() * size_of::<MeasurementEntry>()
+            + self.fields.capacity() * size_of::<FieldEntry>()
+            + self.by_name.allocation_size()
+    }
+
     /// Returns the fields, without the version columns.
     pub fn field_definitions(&self) -> Vec<FieldDefinition> {
         let fields = self.fields.iter().filter(|field| !is_version_column(&field.name));
@@ -132,7 +143,7 @@ impl Schema {
     pub(crate) fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let Some(id) = self.measurement_id(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
-        let sorted_ids = self.by_measurement.0.get_or_init(|| {
+        let sorted_ids = self.by_measurement.get_or_init(|| {
             let mut sorted_ids: Vec<u32> = (0..self.fields.len() as u32).collect();
             sorted_ids.sort_by_key(measurement_of);
             sorted_ids
@@ -193,7 +204,6 @@ impl Schema {
 
     /// Decodes the schema section. All tag pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const MALFORMED: DecodeError = DecodeError("invalid schema");
         let bytes = &mut bytes;
         let take_name = |bytes: &mut &[u8]| -> Result<Vec<u8>, DecodeError> {
             let length = take_length(bytes)?;
@@ -214,15 +224,27 @@ impl Schema {
             let field_type = FieldType::from_byte(take_byte(bytes)?).ok_or(MALFORMED)?;
             schema.fields.push(FieldEntry { measurement, field_type, name: take_name(bytes)? });
         }
-        let mut key = Vec::new();
-        for _ in 0..take_length(bytes)? {
-            take_key(bytes, &mut key)?;
-            let (offset, length, crc) = (take_u64(bytes)?, take_u32(bytes)?, take_u32(bytes)?);
-            if offset.checked_add(u64::from(length)).is_none_or(|end| end > limit) {
-                return Err(MALFORMED);
-            }
-            schema.tag_pages.push(TagPageEntry { first_key: key.clone(), offset, length, crc });
-        }
-        if bytes.is_empty() { Ok(schema) } else { Err(MALFORMED) }
+        schema.tag_pages = take_tag_pages(bytes, limit)?;
+        Ok(schema)
     }
+}
+
+/// Returns the memory usage of a directory of tag pages.
+pub(super) fn tag_pages_bytes(pages: &[TagPageEntry]) -> usize {
+    pages.iter().map(|page| size_of_val(page) + page.first_key.len()).sum()
+}
+
+/// Decodes the end of the schema section. All tag pages must end at or before file offset `limit`.
+pub(super) fn take_tag_pages(mut bytes: &[u8], limit: u64) -> Result<Vec<TagPageEntry>, DecodeError> {
+    let (bytes, mut key, mut pages) = (&mut bytes, Vec::new(), Vec::new());
+    for _ in 0..take_length(bytes)? {
+        take_key(bytes, &mut key)?;
+        let (offset, length, crc) = (take_u64(bytes)?, take_u32(bytes)?, take_u32(bytes)?);
+        if offset.checked_add(u64::from(length)).is_none_or(|end| end > limit) {
+            return Err(MALFORMED);
+        }
+        pages.push(TagPageEntry { first_key: key.clone(), offset, length, crc });
+    }
+    pages.shrink_to_fit();
+    if bytes.is_empty() { Ok(pages) } else { Err(MALFORMED) }
 }

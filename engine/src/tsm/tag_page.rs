@@ -20,7 +20,7 @@ const RESTARTS_SIZE_DIVISOR: usize = 4;
 #[derive(Debug, Default)]
 pub struct TagPage {
     pub bytes: Box<[u8]>,
-    /// Built by the first lookup, because sequential reads do not need them.
+    /// Built by the first lookup.
     restarts: OnceCell<RestartPoints>,
 }
 
@@ -50,6 +50,13 @@ impl TagPage {
 
     /// Returns the encoded posting list for a key, or `None` if the page does not contain the key.
     pub(crate) fn find(&self, target: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
+        let (previous, next_offset) = self.seek(target)?;
+        find_after(previous, &self.bytes[next_offset..], target)
+    }
+
+    /// Returns a key shortly before `target`, and the offset of the entry after it.
+    #[inline]
+    pub(crate) fn seek(&self, target: &[u8]) -> Result<(&[u8], usize), DecodeError> {
         let restarts = match self.restarts.get() {
             Some(restarts) => restarts,
             None => {
@@ -57,8 +64,7 @@ impl TagPage {
                 self.restarts.get_or_init(|| restarts)
             }
         };
-        let (previous, next_offset) = restarts.last_before(target);
-        find_after(previous, &self.bytes[next_offset..], target)
+        Ok(restarts.last_before(target))
     }
 }
 

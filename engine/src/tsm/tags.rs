@@ -175,7 +175,9 @@ impl TagBuilder {
         }
         let columns = &mut self.postings_by_tag_key[measurement as usize];
         if columns.len() <= column {
+            let capacity = columns.capacity();
             columns.resize_with(column + 1, || ValuePostings::Ascending(SortedPostings::default()));
+            self.bytes += (columns.capacity() - capacity) * size_of::<ValuePostings>();
         }
         let values = &mut columns[column];
         self.bytes -= values.memory_bytes();

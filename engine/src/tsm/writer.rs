@@ -52,6 +52,8 @@ pub struct TsmWriter<D: Disk> {
     /// Memory usage of `top`.
     top_bytes: usize,
     schema: Schema,
+    /// Memory usage of the names in `schema` and `fields`.
+    name_bytes: usize,
     /// Maps an encoded (measurement, type, name) to its field ID.
     fields: HashMap<Vec<u8>, FieldId>,
     /// Scratch buffer for building a key of `fields`.
@@ -137,6 +139,7 @@ impl<D: Disk> TsmWriter<D> {
             top: TopLevel::default(),
             top_bytes: 0,
             schema: Schema::default(),
+            name_bytes: 0,
             fields: HashMap::new(),
             field_key: Vec::new(),
             first_field: FieldId(0),
@@ -218,6 +221,8 @@ impl<D: Disk> TsmWriter<D> {
         if !is_same_measurement {
             self.measurement_id = self.schema.add_measurement(&series_key::measurement(key));
             self.measurement_length = series_key::measurement_escaped(key).len();
+            // The schema has the name twice, and a list of the tag keys.
+            self.name_bytes += 2 * key.len() + 4 * size_of::<Vec<u8>>();
         }
         self.key.truncate(shared);
         self.key.extend_from_slice(&key[shared..]);
@@ -262,6 +267,7 @@ impl<D: Disk> TsmWriter<D> {
             name: name.to_vec(),
             field_type,
         });
+        self.name_bytes += name.len() + self.field_key.len();
         self.fields.insert(self.field_key.clone(), field);
         field
     }
@@ -497,9 +503,10 @@ impl<D: Disk> TsmWriter<D> {
         ignore_failed_removal(self.disk.remove_file(&temporary_path(&self.path)).await)
     }
 
-    /// Returns the memory used by the tag postings, the top level and the write buffer.
+    /// Returns the memory used by the schema, the tag postings, the top level and the write buffer.
     pub fn memory_bytes(&self) -> usize {
-        self.tags.memory_bytes() + self.top_bytes + WRITE_BYTES
+        let schema_bytes = self.schema.table_bytes() + self.fields.allocation_size() + self.name_bytes;
+        schema_bytes + self.tags.memory_bytes() + self.top_bytes + WRITE_BYTES
     }
 
     fn offset(&self) -> u64 {

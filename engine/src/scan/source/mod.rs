@@ -6,6 +6,7 @@
 //! without reading their data.
 
 mod cached;
+mod open;
 mod read;
 mod remaining;
 mod series;
@@ -15,23 +16,25 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use self::series::{MirrorFile, SeriesInput};
 use super::request::ScanCost;
 use super::select::matching_positions;
 use crate::compact::file::ShardFile;
-use crate::compact::tombstone::{Mask, Tombstone, masks};
+use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::TagMatcher;
 use crate::model::{FieldType, Rows, TagFilter, TimeRange, Value};
-use crate::shard::{CacheView, ShardReadView};
+use crate::shard::CacheView;
 use crate::task::YieldBudget;
-use crate::tsm::{BlockEntry, ChunkTable, FieldId, LazyBlockList, SeriesFingerprint, TsmReader};
+use crate::tsm::{
+    BlockEntry, ChunkTable, FieldId, FileMeasurement, LazyBlockList, SeriesFingerprint, TsmReader,
+};
 
+pub(crate) use self::open::{FEW_FILES, PAGE_BYTES, ShardFiles};
 pub(crate) use self::series::SeriesStream;
 
 /// Looks up the tombstones that apply to a series in one file, given the series key. Each is returned as a
@@ -71,29 +74,6 @@ impl<D: Disk> ShardSources<D> {
     /// Creates sources from files only, which must be ordered oldest first.
     pub fn from_files(files: Vec<FileSource<D>>) -> Self {
         Self { files, cache: CacheView::new() }
-    }
-
-    /// Returns the sources of these shards, opening the files that overlap `time`.
-    pub(crate) async fn open_all(views: Vec<ShardReadView<D>>, time: TimeRange) -> Result<Vec<Self>> {
-        let mut shards = Vec::with_capacity(views.len());
-        for view in views {
-            let mut files = Vec::with_capacity(view.files.len());
-            for file in view.files.iter().filter(|file| file.time_range().overlaps(&time)) {
-                let id = file.entry.id;
-                let tombstones: Vec<Rc<Tombstone>> =
-                    view.tombstones.iter().filter(|tombstone| tombstone.masks_file(id)).cloned().collect();
-                let reader = file.reader().await?;
-                let meta = *reader.meta();
-                let masks: Option<TombstoneLookup> = (!tombstones.is_empty()).then(|| {
-                    Rc::new(move |key: &[u8]| {
-                        masks(&tombstones, id, key).map(|mask| mask.for_file(&meta)).collect()
-                    }) as TombstoneLookup
-                });
-                files.push(FileSource { reader, tombstones: masks, pinned: Some(file.clone()) });
-            }
-            shards.push(Self { files, cache: view.cache });
-        }
-        Ok(shards)
     }
 }
 
@@ -225,8 +205,11 @@ pub(crate) enum AccessPattern {
     Newest,
 }
 
-/// Approximate cost in nanoseconds of indexing one field of a file.
-const FIELD_NS: u64 = 150;
+/// With at most this many series per measurement, testing the keys is cheaper than reading a tag page.
+const FEW_SERIES: usize = 16;
+
+/// Approximate cost in nanoseconds of preparing to list the series of a source.
+const INPUT_NS: u64 = 500;
 
 /// Approximate cost in nanoseconds of listing one block.
 const LIST_BLOCK_NS: u64 = 100;
@@ -246,6 +229,10 @@ pub(crate) struct Sources<D: Disk> {
     has_versions: bool,
     /// The fields that the scan reads. Only these have statistics, and reading exactly these is fastest.
     scanned_fields: Vec<Vec<u8>>,
+    /// The bytes of index pages that the scan may hold per file, if it cannot hold whole pages.
+    page_share: Option<usize>,
+    /// What opening the sources has reserved from the budget.
+    pub reserved_bytes: u64,
     /// Never borrowed across an await.
     chunk_table: RefCell<ChunkTable>,
     pub yield_budget: YieldBudget,
@@ -254,10 +241,7 @@ pub(crate) struct Sources<D: Disk> {
 enum Source<D: Disk> {
     File {
         file: FileSource<D>,
-        /// Maps each field name of the measurement to its IDs in this file. Most fields have only one.
-        fields: HashMap<Vec<u8>, Vec<FieldId>>,
-        /// Maps each field ID back to its name.
-        names: HashMap<FieldId, Vec<u8>>,
+        columns: Rc<FileMeasurement>,
         /// The sorted IDs of [`Sources::scanned_fields`].
         scanned_ids: OnceCell<Vec<FieldId>>,
     },
@@ -265,52 +249,30 @@ enum Source<D: Disk> {
 }
 
 impl<D: Disk> Sources<D> {
-    /// Opens the sources that may have rows of the measurement within `time`.
-    pub(crate) async fn open(
-        shards: Vec<ShardSources<D>>,
-        measurement: &[u8],
-        time: TimeRange,
-    ) -> Result<Self> {
-        let (mut list, yield_budget) = (Vec::new(), YieldBudget::new());
-        for shard in shards {
-            for file in shard.files {
-                if !file.span().overlaps(&time) {
-                    continue;
-                }
-                let schema = file.reader.schema().await?;
-                if schema.measurement_id(measurement).is_none() {
-                    continue;
-                }
-                let mut fields: HashMap<Vec<u8>, Vec<FieldId>> = HashMap::new();
-                let mut names = HashMap::new();
-                for (field_id, name, _) in schema.columns_of(measurement) {
-                    fields.entry(name.to_vec()).or_default().push(field_id);
-                    names.insert(field_id, name.to_vec());
-                    yield_budget.consume(FIELD_NS).await;
-                }
-                list.push(Source::File { file, fields, names, scanned_ids: OnceCell::new() });
-            }
-            if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
-                list.push(Source::Cache(shard.cache));
+    /// Returns `Error::Full` if the scan keeps rows in memory that have since been written to files, and
+    /// other readers do so beyond the limit. Slow readers could otherwise hold a write cache each.
+    pub(crate) fn check_pinned_caches(&self) -> Result<()> {
+        let (mut pinned_pool, mut own_bytes) = (None, 0);
+        for source in &self.sources {
+            if let Source::Cache(cache) = source
+                && let Some(pool) = cache.pinned_pool()
+            {
+                let size = cache.size();
+                (pinned_pool, own_bytes) = (Some(pool), own_bytes + size.row_bytes + size.index_bytes);
             }
         }
-        let has_versions = list.iter().any(|source| match source {
-            Source::File { file, .. } => file.reader.meta().has_versions,
-            Source::Cache(_) => false,
-        });
-        Ok(Self {
-            measurement: measurement.to_vec(),
-            sources: list,
-            has_versions,
-            scanned_fields: Vec::new(),
-            chunk_table: RefCell::default(),
-            yield_budget,
-        })
+        match pinned_pool {
+            Some(pool) if pool.used().saturating_sub(own_bytes) > pool.max() => Err(pool.reject()),
+            _ => Ok(()),
+        }
     }
 
-    /// Sets the fields that the scan reads. Must be called before any block is used.
-    pub(crate) fn with_fields(self, scanned_fields: Vec<Vec<u8>>) -> Self {
-        Self { scanned_fields, ..self }
+    /// Returns the files, each with what it lists for the measurement.
+    pub(crate) fn files(&self) -> impl Iterator<Item = (&FileSource<D>, &FileMeasurement)> {
+        self.sources.iter().filter_map(|source| match source {
+            Source::File { file, columns, .. } => Some((file, &**columns)),
+            Source::Cache(_) => None,
+        })
     }
 
     /// Returns a stream of the measurement's series that match the filter, in key order.
@@ -327,14 +289,15 @@ impl<D: Disk> Sources<D> {
         // scanned; it becomes a *mirror* of the scanned file.
         let mut scanned: Vec<(usize, SeriesFingerprint)> = Vec::new();
         for at in self.access_order(access) {
-            let file = match &self.sources[at] {
+            self.yield_budget.consume(INPUT_NS + scanned.len() as u64).await;
+            let (file, columns) = match &self.sources[at] {
                 Source::Cache(cache) => {
                     let sorted = cache.sorted_series(&self.yield_budget).await;
                     let positions = cache.measurement_series(&sorted, &self.measurement);
                     inputs[at] = SeriesInput::Cache { positions, next: 0 };
                     continue;
                 }
-                Source::File { file, .. } => file,
+                Source::File { file, columns, .. } => (file, columns),
             };
             let fingerprint = file.reader.series_fingerprint(&self.measurement);
             if let Some(fingerprint) = fingerprint
@@ -349,9 +312,16 @@ impl<D: Disk> Sources<D> {
                 mirrors[*other].push(mirror);
                 continue;
             }
-            inputs[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.yield_budget)
-                .await?
-            {
+            let tests_keys = self.page_share.is_some()
+                && file.reader.page_count() <= 2
+                && file.reader.series_per_measurement().is_some_and(|series| series <= FEW_SERIES);
+            let filter = filter.filter(|_| !tests_keys);
+            let fits = |positions: &Vec<u32>| {
+                self.page_share.is_none_or(|share| positions.len() <= FEW_SERIES + share / 8)
+            };
+            let positions = matching_positions(&file.reader, columns, filter, &self.yield_budget).await?;
+            inputs[at] = match positions.filter(fits) {
+                None if self.page_share.is_some() => SeriesInput::Parked { position: None },
                 None => SeriesInput::all_series(file, &self.measurement, fingerprint),
                 Some(positions) => SeriesInput::Selected { positions, next: 0, keys: VecDeque::new() },
             };
@@ -445,14 +415,12 @@ impl<D: Disk> Sources<D> {
     }
 
     pub(crate) fn file_count(&self) -> u64 {
-        self.sources.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
+        self.files().count() as u64
     }
 
     /// Returns whether any file has tombstones.
     pub(crate) fn has_tombstones(&self) -> bool {
-        self.sources
-            .iter()
-            .any(|source| matches!(source, Source::File { file, .. } if file.tombstones.is_some()))
+        self.files().any(|(file, _)| file.tombstones.is_some())
     }
 
     /// Adds to `cost` the series, its cached rows, and its blocks in files that overlap `time`.
@@ -489,23 +457,25 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    /// Returns up to `max` of the smallest values of a tag key from each file. The result is not sorted
-    /// across files.
-    pub(crate) async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
-        let mut values = Vec::new();
-        for source in &self.sources {
-            let Source::File { file, .. } = source else { continue };
-            let mut cursor = file.reader.tag_values(&self.measurement, key).await?;
+    /// Calls `visit` with up to `max` of the smallest values of a tag key from each file.
+    pub(crate) async fn for_each_tag_value(
+        &self,
+        key: &[u8],
+        max: usize,
+        mut visit: impl FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        for (file, measurement) in self.files() {
+            let mut cursor = file.reader.tag_values_of(measurement, key).await?;
             let mut count = 0;
             while count < max
                 && let Some(value) = cursor.next().await?
             {
-                values.push(value.to_vec());
+                visit(value)?;
                 count += 1;
                 self.yield_budget.consume(100).await;
             }
         }
-        Ok(values)
+        Ok(())
     }
 }
 

@@ -1,12 +1,10 @@
 //! Reads the statistics and the rows of listed blocks.
 
-use hashbrown::HashMap;
-
 use super::{Block, BlockData, ColumnStats, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Column, Field, Rows, TimeRange, Value, versions};
-use crate::tsm::{ColumnSelection, ColumnSummary, FieldId, Statistics};
+use crate::tsm::{ColumnSelection, ColumnSummary, FileColumn, Statistics};
 
 /// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
 const COLUMN_READ_NS: u64 = 60;
@@ -18,28 +16,34 @@ impl<D: Disk> Sources<D> {
     /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
     /// `Some(None)` if the block does not have the column.
     pub(crate) fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
-        let (BlockData::File { entries, at, .. }, Source::File { file, fields, scanned_ids, .. }) =
+        let (BlockData::File { entries, at, .. }, Source::File { file, columns, scanned_ids }) =
             (&block.data, &self.sources[block.source as usize])
         else {
             return None;
         };
         let entry = &entries[*at as usize];
-        let Some(ids) = fields.get(field) else { return Some(None) };
+        let mut ids = columns.ids(field);
+        let Some(first_id) = ids.next() else { return Some(None) };
         let selection =
-            ColumnSelection::Fields(scanned_ids.get_or_init(|| field_ids(fields, &self.scanned_fields)));
-        if !selection.contains(ids[0]) {
+            ColumnSelection::Fields(scanned_ids.get_or_init(|| columns.sorted_ids(&self.scanned_fields)));
+        if !selection.contains(first_id) {
             return None;
         }
         let mut table = self.chunk_table.borrow_mut();
         // On corruption, the caller falls back to reading the block, which reports the error.
         let summaries = file.reader.selected_summaries(&mut table, entry, selection).ok()?;
-        let mut field_summaries = ids.iter().flat_map(|field_id| {
-            let first = summaries.partition_point(|summary| summary.field < *field_id);
-            summaries[first..].iter().take_while(move |summary| summary.field == *field_id)
-        });
-        let Some(summary) = field_summaries.next() else { return Some(None) };
-        // If the field has several types in this block, the rows must be read.
-        if field_summaries.next().is_some() { None } else { Some(Some(ColumnStats::from_summary(summary))) }
+        let (mut next_id, mut found) = (Some(first_id), None);
+        while let Some(id) = next_id {
+            let first = summaries.partition_point(|summary| summary.field < id);
+            for summary in summaries[first..].iter().take_while(|summary| summary.field == id) {
+                // If the field has several types in this block, the rows must be read.
+                if found.replace(summary).is_some() {
+                    return None;
+                }
+            }
+            next_id = ids.next();
+        }
+        Some(found.map(ColumnStats::from_summary))
     }
 
     /// Returns the first or last value of a column of an unread file block, provided that every row has a
@@ -116,7 +120,7 @@ impl<D: Disk> Sources<D> {
 
     /// Reads the scanned fields of a file block, if that needs neither I/O nor a yield.
     fn read_from_memory(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Option<Rows>> {
-        let (BlockData::File { entries, at, .. }, Source::File { file, fields, names, scanned_ids }) =
+        let (BlockData::File { entries, at, .. }, Source::File { file, columns: listed, scanned_ids }) =
             (&block.data, &self.sources[block.source as usize])
         else {
             return Ok(None);
@@ -124,10 +128,11 @@ impl<D: Disk> Sources<D> {
         if field_names.len() > UNINTERRUPTED_FIELDS_MAX || field_names != self.scanned_fields {
             return Ok(None);
         }
-        let ids = scanned_ids.get_or_init(|| field_ids(fields, field_names));
+        let ids = scanned_ids.get_or_init(|| listed.sorted_ids(field_names));
         let (mut fields, mut columns) = (Vec::with_capacity(ids.len()), Vec::with_capacity(ids.len()));
         let add = |id, column: Column| {
-            fields.push(Field { name: names[&id].clone(), field_type: column.field_type() });
+            let Some(FileColumn { name, .. }) = listed.column(id) else { return };
+            fields.push(Field { name: name.clone(), field_type: column.field_type() });
             columns.push(column);
         };
         let (table, entry) = (&mut self.chunk_table.borrow_mut(), &entries[*at as usize]);
@@ -145,15 +150,15 @@ impl<D: Disk> Sources<D> {
                 self.yield_budget.consume(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
                 Ok(rows)
             }
-            (BlockData::File { entries, at, end, .. }, Source::File { file, fields, names, .. }) => {
-                let ids = field_ids(fields, field_names);
+            (BlockData::File { entries, at, end, .. }, Source::File { file, columns, .. }) => {
+                let ids = columns.sorted_ids(field_names);
                 let blocks = &entries[*at as usize..*end as usize];
                 let block_rows =
                     file.reader.read_with_prefetch(blocks, ColumnSelection::Fields(&ids)).await?;
                 self.yield_budget.consume(COLUMN_READ_NS * block_rows.columns.len() as u64).await;
                 let mut rows = Rows { times: block_rows.times, fields: Vec::new(), columns: Vec::new() };
                 for (field_id, column) in block_rows.columns {
-                    let Some(name) = names.get(&field_id) else { continue };
+                    let Some(FileColumn { name, .. }) = columns.column(field_id) else { continue };
                     rows.fields.push(Field { name: name.clone(), field_type: column.field_type() });
                     rows.columns.push(column);
                 }
@@ -163,13 +168,6 @@ impl<D: Disk> Sources<D> {
             | (BlockData::CachedLazy { .. }, Source::File { .. }) => Ok(Rows::default()),
         }
     }
-}
-
-/// Returns the sorted IDs that these fields have in a file.
-fn field_ids(fields: &HashMap<Vec<u8>, Vec<FieldId>>, names: &[Vec<u8>]) -> Vec<FieldId> {
-    let mut ids: Vec<FieldId> = names.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
-    ids.sort_unstable();
-    ids
 }
 
 impl ColumnStats {

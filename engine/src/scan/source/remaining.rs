@@ -13,6 +13,7 @@ use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{FieldSet, FieldType, Rows, TimeRange, series_key, versions};
+use crate::tsm::FileColumn;
 
 /// The part of a block that remains after applying tombstones.
 enum BlockRemainder {
@@ -68,7 +69,8 @@ impl<D: Disk> Sources<D> {
             }
         };
         for location in &series.locations {
-            let Source::File { file, names, .. } = &self.sources[location.occurrence.source as usize] else {
+            let Source::File { file, columns, .. } = &self.sources[location.occurrence.source as usize]
+            else {
                 continue;
             };
             if file.tombstones.is_none() {
@@ -81,7 +83,7 @@ impl<D: Disk> Sources<D> {
                     BlockRemainder::Nothing => {}
                     BlockRemainder::Edge => {
                         for summary in file.reader.summaries(&entries[*at as usize])? {
-                            if let Some(name) = names.get(&summary.field) {
+                            if let Some(FileColumn { name, .. }) = columns.column(summary.field) {
                                 add(name, summary.field_type);
                             }
                         }
@@ -111,7 +113,7 @@ impl<D: Disk> Sources<D> {
         if masks.iter().any(|mask| mask.covers_rows(block.time_min, block.time_max)) {
             return Ok(BlockRemainder::Nothing);
         }
-        let Source::File { file, fields, names, .. } = &self.sources[block.source as usize] else {
+        let Source::File { file, columns, .. } = &self.sources[block.source as usize] else {
             return Ok(BlockRemainder::Edge);
         };
         if let Some(dropped) = masks.iter().map(Mask::covered_fields).collect::<Option<Vec<_>>>()
@@ -119,7 +121,7 @@ impl<D: Disk> Sources<D> {
         {
             let mut remaining = Vec::new();
             for summary in file.reader.summaries(&entries[*at as usize])? {
-                if let Some(name) = names.get(&summary.field)
+                if let Some(FileColumn { name, .. }) = columns.column(summary.field)
                     && summary.count > 0
                     && !versions::is_version_column(name)
                     && !dropped.iter().any(|fields| fields.contains(name))
@@ -133,7 +135,8 @@ impl<D: Disk> Sources<D> {
                 BlockRemainder::Fields(remaining)
             });
         }
-        let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;
+        let names = Vec::from_iter(columns.columns.iter().map(|column| column.name.clone()));
+        let mut rows = self.read(block, &names).await?;
         masks.iter().for_each(|mask| mask.apply(&mut rows));
         Ok(if rows.is_empty() { BlockRemainder::Nothing } else { BlockRemainder::Rows(rows) })
     }

@@ -71,6 +71,11 @@ pub(super) enum SeriesInput<D: Disk> {
         /// Computes the file's series fingerprint during the scan, if it is not known yet.
         fingerprint_builder: Option<Box<FingerprintBuilder>>,
     },
+    /// Like `All`, but without a cursor, whose pages would exceed the file's share of the scan's memory.
+    Parked {
+        /// The position of the next series, or `None` before the first.
+        position: Option<u32>,
+    },
     /// Series selected through the postings. Their keys are read in batches.
     Selected {
         positions: Vec<u32>,
@@ -82,6 +87,8 @@ pub(super) enum SeriesInput<D: Disk> {
 
 /// Number of keys read per batch for selected positions, roughly the series of one index page.
 const KEY_BATCH_SIZE: usize = 128;
+/// If memory is short, a batch has one key for this many bytes of the file's share.
+const SHARE_BYTES_PER_KEY: usize = 256;
 
 impl<D: Disk> SeriesInput<D> {
     pub(super) fn all_series(
@@ -99,6 +106,17 @@ impl<D: Disk> SeriesInput<D> {
             prefix,
             fingerprint_builder,
         }
+    }
+
+    #[cold]
+    fn resume(file: &FileSource<D>, measurement: &[u8], position: Option<u32>) -> Self {
+        let Some(position) = position else {
+            return Self::all_series(file, measurement, file.reader.series_fingerprint(measurement));
+        };
+        let Some(cursor) = file.reader.cursor_at(position) else { return Self::End };
+        let mut prefix = series_key::escape_measurement(measurement);
+        prefix.push(b',');
+        Self::All { cursor: Box::new(cursor), untagged_key: None, prefix, fingerprint_builder: None }
     }
 }
 
@@ -145,6 +163,13 @@ impl<D: Disk> SeriesStream<D> {
     async fn advance(&mut self, sources: &Sources<D>, source: u32) -> Result<()> {
         let input = &mut self.inputs[source as usize];
         let mirrors = &self.mirrors[source as usize];
+        if let SeriesInput::Parked { position } = *input
+            && let Source::File { file, .. } = &sources.sources[source as usize]
+        {
+            *input = SeriesInput::resume(file, &sources.measurement, position);
+        }
+        // Set once a series has been added, if the loop continues only to find where to resume.
+        let mut is_parking = false;
         match (&sources.sources[source as usize], &mut *input) {
             (Source::Cache(cache), SeriesInput::Cache { positions, next }) => {
                 while let Some(&position) = positions.get(*next) {
@@ -200,15 +225,29 @@ impl<D: Disk> SeriesStream<D> {
                     fingerprint_builder.add(series.position, &series.key);
                 }
                 if self.matcher.matches_key(&series.key) {
+                    if is_parking {
+                        *input = SeriesInput::Parked { position: Some(series.position) };
+                        return Ok(());
+                    }
                     let occurrence = SeriesInSource { source, position: series.position };
-                    let location = SeriesLocation { occurrence, blocks: Some(lazy_blocks) };
+                    let mut keeps_blocks = true;
+                    if let Some(share) = sources.page_share {
+                        is_parking = lazy_blocks.page_bytes() > share;
+                        // A series pays for a part of its slice, which is too little if others are skipped.
+                        keeps_blocks = !is_parking && matches!(self.matcher, TagMatcher::Constant(true));
+                    }
+                    let location = SeriesLocation { occurrence, blocks: keeps_blocks.then_some(lazy_blocks) };
                     add_head(&mut self.heads, &series.key, location, mirrors);
-                    return Ok(());
+                    if !is_parking {
+                        return Ok(());
+                    }
                 }
             },
             (Source::File { file, .. }, SeriesInput::Selected { positions, next, keys }) => {
                 if keys.is_empty() && *next < positions.len() {
-                    let batch = &positions[*next..positions.len().min(*next + KEY_BATCH_SIZE)];
+                    let size =
+                        sources.page_share.map_or(KEY_BATCH_SIZE, |share| 1 + share / SHARE_BYTES_PER_KEY);
+                    let batch = &positions[*next..positions.len().min(*next + size)];
                     *keys = file.reader.keys_at(batch).await?.into();
                     sources.yield_budget.consume(100 * batch.len() as u64).await;
                 }

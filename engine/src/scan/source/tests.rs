@@ -102,7 +102,7 @@ proptest! {
                     sources.push(write_file(&disk, number as i64, &keys).await);
                 }
             }
-            let sources = Sources::open(vec![ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
+            let sources = Sources::open(&[ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
             let sources = sources.expect("failed to open the sources");
             let expected: Vec<_> = expected.into_iter().collect();
             use AccessPattern::{All, Newest, Oldest};
@@ -124,7 +124,7 @@ fn regex_filter_yields_after_every_value_and_key() {
     let sources = block_on(async {
         disk.create_dir_all("data").await.expect("failed to create the data directory");
         let shard = ShardSources::from_files(vec![write_file(&disk, 1, &keys).await]);
-        Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
+        Sources::open(&[shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
     });
     // All series match, so the scan first tests every tag value and then every series key.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };

@@ -15,7 +15,7 @@ fn schema_queries_omit_deleted_series() {
             budget_bytes: 1 << 20,
         };
         block_on(async {
-            schema_query::query_schema_from_sources(build_shards(steps).await, &request, None).await
+            schema_query::query_schema_from_sources(&build_shards(steps).await, &request, None).await
         })
         .expect("schema query failed")
     };

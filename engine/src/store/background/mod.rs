@@ -88,6 +88,8 @@ impl<D: Disk> Store<D> {
         inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
         self.wait_for_wal_replay().await?;
         let _guard = inner.shard_files_lock.lock().await;
+        // Readers may have pinned more than the cache can keep.
+        inner.block_cache.make_room(0);
         self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
         if inner.space.needs_attention()

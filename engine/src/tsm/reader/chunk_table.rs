@@ -72,7 +72,7 @@ impl<D: Disk> TsmReader<D> {
         selection: ColumnSelection<'_>,
         mut visit: impl FnMut(FieldId, Column),
     ) -> Result<Option<Vec<i64>>> {
-        let [layout] = block.layout().groups.as_slice() else { return Ok(None) };
+        let Some(layout) = block.layout().only_group() else { return Ok(None) };
         let inner = &*self.inner;
         let cached =
             if block.is_inline { None } else { inner.cache.block(inner.cache_file_id, block.data_at) };

@@ -29,6 +29,8 @@ pub struct SeriesCursor<D: Disk> {
     key: Vec<u8>,
     /// Series with smaller keys are skipped. Empty once the cursor has reached it.
     start_key: Vec<u8>,
+    /// Series at lower positions are skipped.
+    start_position: u32,
     /// Continuation pages that lie outside this range are skipped.
     time_range: TimeRange,
 }
@@ -50,12 +52,13 @@ impl<D: Disk> TsmReader<D> {
             use_cache: true,
             prefetched: VecDeque::new(),
             reader: self.clone(),
-            page_index: self.inner.top.page_for_key(from),
+            page_index: self.index.top.page_for_key(from),
             page: None,
             offset: 0,
             index_in_page: 0,
             key: Vec::new(),
             start_key: from.to_vec(),
+            start_position: 0,
             time_range: TimeRange::ALL,
         }
     }
@@ -68,17 +71,28 @@ impl<D: Disk> TsmReader<D> {
         Ok(cursor.next().await?.filter(|series| series.key == key))
     }
 
+    /// Returns a cursor that starts at a position, or `None` if the file has no such series.
+    pub(crate) fn cursor_at(&self, position: u32) -> Option<SeriesCursor<D>> {
+        let page_index = self.index.top.page_for_position(position)?;
+        let mut cursor = self.cursor(b"");
+        (cursor.page_index, cursor.start_position) = (page_index, position);
+        Some(cursor)
+    }
+
     /// Looks up a series by position.
     pub(crate) async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
-        let Some(page_index) = self.inner.top.page_for_position(position) else { return Ok(None) };
-        let mut cursor = self.cursor(b"");
-        (cursor.page_index, cursor.time_range) = (page_index, time);
-        cursor.skip_to(position).await?;
+        let Some(mut cursor) = self.cursor_at(position) else { return Ok(None) };
+        cursor.time_range = time;
         Ok(cursor.next().await?.filter(|series| series.position == position))
     }
 }
 
 impl<D: Disk> SeriesCursor<D> {
+    /// Returns the size of the pages that the cursor holds.
+    pub(crate) fn page_bytes(&self) -> usize {
+        self.page.iter().chain(&self.prefetched).map(|page| page.memory_bytes()).sum()
+    }
+
     /// Returns the next series, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<SeriesEntry>> {
         let mut series = SeriesEntry::default();
@@ -88,7 +102,7 @@ impl<D: Disk> SeriesCursor<D> {
     /// Reads the next series into `series`, reusing its buffers. Returns false at the end.
     pub async fn next_into(&mut self, series: &mut SeriesEntry) -> Result<bool> {
         let Some((page, entries)) = self.advance(series).await? else { return Ok(false) };
-        let is_last = entries.end >= page.series_end();
+        let is_last = entries.end >= page.series_end() && page.has_last_series;
         self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
         if is_last {
             self.list_continuation(series).await?;
@@ -110,15 +124,18 @@ impl<D: Disk> SeriesCursor<D> {
     /// Returns `None` at the end.
     pub async fn next_lazy(&mut self, series: &mut SeriesEntry) -> Result<Option<LazyBlockList>> {
         let Some((page, entries)) = self.advance(series).await? else { return Ok(None) };
-        let continuation =
-            if entries.end < page.series_end() { None } else { self.skip_continuation(series).await? };
+        let continuation = if entries.end < page.series_end() || !page.has_last_series {
+            None
+        } else {
+            self.skip_continuation(series).await?
+        };
         Ok(Some(LazyBlockList { page, entries, continuation }))
     }
 
     /// Skips the remaining entries of the last series in the current page. Returns their location if the
     /// series continues in later pages.
     async fn skip_continuation(&mut self, series: &SeriesEntry) -> Result<Option<Rc<Continuation>>> {
-        let pages = &self.reader.inner.top.pages;
+        let pages = &self.reader.index.top.pages;
         let continues = |at: usize| pages.get(at).is_some_and(|page| page.continues);
         let first = self.page_index + 1;
         if !continues(first) {
@@ -161,7 +178,10 @@ impl<D: Disk> SeriesCursor<D> {
             let Some(page) = self.page.clone() else { return Ok(None) };
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((entries, next)) = step else {
-                self.skip_page();
+                match page.has_last_series {
+                    true => self.skip_page(),
+                    false => (self.page, self.start_position) = (None, page.first_position + page.series),
+                }
                 continue;
             };
             let position = page.first_position + self.index_in_page;
@@ -181,7 +201,7 @@ impl<D: Disk> SeriesCursor<D> {
     async fn list_continuation(&mut self, series: &mut SeriesEntry) -> Result<()> {
         self.skip_page();
         loop {
-            let pages = &self.reader.inner.top.pages;
+            let pages = &self.reader.index.top.pages;
             let Some(entry) = pages.get(self.page_index) else { return Ok(()) };
             if !entry.continues {
                 return Ok(());
@@ -197,16 +217,18 @@ impl<D: Disk> SeriesCursor<D> {
             let (entries, next) = self.decode_continuation(&page, series)?;
             self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
             (self.offset, self.index_in_page) = (next, 1);
-            if next < page.series_end() {
+            if next < page.series_end() || !page.has_last_series {
                 return Ok(());
             }
             self.skip_page();
         }
     }
 
-    async fn skip_to(&mut self, position: u32) -> Result<()> {
-        let Some(page) = self.current_page().await? else { return Ok(()) };
-        while page.first_position + self.index_in_page < position {
+    /// Moves to the first series of a newly loaded page that is not before `start_position`.
+    fn enter(&mut self, page: &IndexPage) -> Result<()> {
+        (self.offset, self.index_in_page) = (page.series_start(), 0);
+        page.previous_key().clone_into(&mut self.key);
+        while page.first_position + self.index_in_page < self.start_position {
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((_, next)) = step else { break };
             (self.offset, self.index_in_page) = (next, self.index_in_page + 1);
@@ -217,15 +239,18 @@ impl<D: Disk> SeriesCursor<D> {
     /// Returns the current page, reading it if necessary, or `None` after the last page.
     async fn current_page(&mut self) -> Result<Option<Rc<IndexPage>>> {
         if self.page.is_none() {
-            if self.page_index >= self.reader.inner.top.pages.len() {
+            if self.page_index >= self.reader.index.top.pages.len() {
                 return Ok(None);
             }
             let page = match self.use_cache {
+                true if self.reader.slice_bytes > 0 => {
+                    Box::pin(self.reader.page_slice(self.page_index, &self.start_key, self.start_position))
+                        .await?
+                }
                 true => self.reader.page(self.page_index).await?,
                 false => self.read_ahead().await?,
             };
-            (self.offset, self.index_in_page) = (page.series_start(), 0);
-            self.key.clear();
+            self.enter(&page)?;
             self.page = Some(page);
         }
         Ok(self.page.clone())

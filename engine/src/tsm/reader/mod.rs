@@ -5,22 +5,27 @@
 mod blocks;
 mod chunk_table;
 mod cursor;
+mod metadata;
+mod narrow;
 mod tag_values;
 
-use std::cell::OnceCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use super::FieldId;
 use super::block_cache::{BlockCache, CacheEntry};
-use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC};
+use super::catalog::FileMeasurement;
+use super::evictable::{Charged, Slot};
+use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
 use super::index::{BlockEntry, IndexPage, NewestBlocks, TopLevel, decompress_page};
 use super::key_set::{FingerprintCache, SeriesFingerprint};
 use super::open_file::OpenFile;
 use super::schema::{Schema, TagPageEntry};
+use super::shared_catalog::SharedCatalog;
 use super::statistics::Statistics;
-use super::tag_key::{KEY_PREFIX_BYTES, TagIndexKey, key_prefix};
+use super::tag_key::TagIndexKey;
 use super::tag_page::{TagPage, visit_page};
 use crate::checksum;
 use crate::codec::DecodeError;
@@ -36,35 +41,102 @@ pub use cursor::SeriesCursor;
 pub use tag_values::TagValues;
 
 /// Bytes read from the end of a file when opening it. This usually includes the top level.
-const TAIL_BYTES: u64 = 16 << 10;
+pub(crate) const TAIL_BYTES: u64 = 16 << 10;
 /// Index pages separated by small gaps are fetched in a single read of up to this size.
 const PAGES_BYTES_MAX: u64 = 128 << 10;
 const PAGE_GAP_BYTES_MAX: u64 = 4 << 10;
 
 /// A handle to an open TSM file. Cheap to clone. The descriptor is closed when the last clone is dropped, or
-/// temporarily if too many files are open.
+/// temporarily if too many files are open. It pins the top level.
 pub struct TsmReader<D: Disk> {
-    inner: Rc<Inner<D>>,
+    inner: Rc<TsmFile<D>>,
+    index: Rc<Charged<FileIndex>>,
+    /// The size of the slices that cursors hold, or 0 for whole pages. See `narrow.rs`.
+    slice_bytes: usize,
 }
 
 impl<D: Disk> Clone for TsmReader<D> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone() }
+        Self { inner: self.inner.clone(), index: self.index.clone(), ..*self }
     }
 }
 
-struct Inner<D: Disk> {
-    path: String,
+struct FileIndex {
+    top: TopLevel,
+    /// The memory usage of `top`.
+    top_bytes: usize,
+    fingerprints: FingerprintCache,
+}
+
+impl FileIndex {
+    fn new(top: TopLevel) -> Self {
+        Self { top_bytes: top.memory_bytes(), top, fingerprints: FingerprintCache::default() }
+    }
+}
+
+/// What stays in memory of a file that nothing is reading. Its size does not depend on the file's contents.
+pub(crate) struct TsmFile<D: Disk> {
     file: OpenFile<D>,
     footer: Footer,
-    top: TopLevel,
-    schema: OnceCell<Rc<Schema>>,
-    fingerprints: FingerprintCache,
+    index: Rc<Slot<FileIndex>>,
+    last_slice: Rc<Slot<Rc<IndexPage>>>,
+    schema: RefCell<Weak<Schema>>,
+    /// `None` until the catalog is first read, which also sets `tag_section`.
+    catalog: RefCell<Option<Rc<SharedCatalog>>>,
+    /// The part of the schema section that holds `tag_directory`.
+    tag_section: Cell<Section>,
+    tag_directory: Rc<Slot<Vec<TagPageEntry>>>,
     cache: Rc<BlockCache>,
     cache_file_id: u64,
 }
 
-impl<D: Disk> Drop for Inner<D> {
+impl<D: Disk> TsmFile<D> {
+    pub(crate) fn meta(&self) -> &FileMeta {
+        &self.footer.meta
+    }
+
+    /// Returns a reader, unless the top level has been evicted.
+    pub(crate) fn cached_reader(self: &Rc<Self>) -> Option<TsmReader<D>> {
+        Some(TsmReader { index: self.index.get()?, inner: self.clone(), slice_bytes: 0 })
+    }
+
+    /// Reads the top level and returns a reader.
+    pub(crate) async fn load_reader(self: Rc<Self>) -> Result<TsmReader<D>> {
+        let bytes = self.file.read_at(self.footer.top.offset, self.footer.top.length as usize).await?;
+        self.reader_with_top_level(&bytes)
+    }
+
+    fn reader_with_top_level(self: Rc<Self>, bytes: &[u8]) -> Result<TsmReader<D>> {
+        let Section { offset, length, crc } = self.footer.top;
+        if bytes.len() != length as usize || !checksum::verify(bytes, crc) {
+            return Err(self.corrupted(offset, "top-level index: checksum mismatch"));
+        }
+        let top =
+            TopLevel::take(bytes, self.meta().bytes).map_err(|error| self.corrupted(offset, error.0))?;
+        let index = FileIndex::new(top);
+        let bytes = index.top_bytes;
+        Ok(TsmReader {
+            index: self.cache.put_metadata(&self.index, index, bytes),
+            inner: self,
+            slice_bytes: 0,
+        })
+    }
+
+    fn corrupted(&self, offset: u64, description: &str) -> Error {
+        self.cache.record_corruption(self.file.path());
+        Error::Corrupted { file: self.file.path().to_owned(), offset, what: description.to_owned() }
+    }
+
+    /// Closes the file and waits for completion if this is the last handle. Dropping a handle closes the file
+    /// asynchronously instead.
+    pub(crate) async fn close(self: Rc<Self>) {
+        if Rc::strong_count(&self) == 1 {
+            self.file.close().await;
+        }
+    }
+}
+
+impl<D: Disk> Drop for TsmFile<D> {
     fn drop(&mut self) {
         self.cache.evict_file(self.cache_file_id);
     }
@@ -102,6 +174,11 @@ struct Continuation {
 }
 
 impl LazyBlockList {
+    /// Returns the size of the pages that this keeps in memory.
+    pub(crate) fn page_bytes(&self) -> usize {
+        self.page.memory_bytes() + self.continuation.as_ref().map_or(0, |rest| rest.page.memory_bytes())
+    }
+
     /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
     pub(crate) fn memory_bytes(&self) -> usize {
         let bytes_per_series = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
@@ -145,14 +222,6 @@ impl ColumnSelection<'_> {
 }
 
 impl<D: Disk> TsmReader<D> {
-    /// Closes the file and waits for completion if this is the last handle. Dropping a handle closes the file
-    /// asynchronously instead.
-    pub(crate) async fn close(self) {
-        if Rc::strong_count(&self.inner) == 1 {
-            self.inner.file.close().await;
-        }
-    }
-
     /// Opens a file. This takes one read, or two if the top level is large.
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;
@@ -166,28 +235,29 @@ impl<D: Disk> TsmReader<D> {
         let footer_at = length.saturating_sub(FOOTER_BYTES as u64);
         let footer = Footer::from_bytes(&tail[tail.len().saturating_sub(FOOTER_BYTES)..], length)
             .map_err(|error| corrupted(footer_at, error))?;
-        let section = footer.top;
-        let read;
-        let top = if section.offset >= tail_at {
-            let start = (section.offset - tail_at) as usize;
-            tail.get(start..start + section.length as usize).unwrap_or_default()
-        } else {
-            read = file.read_at(section.offset, section.length as usize).await?;
-            &read
-        };
-        if top.len() != section.length as usize || !checksum::verify(top, section.crc) {
-            return Err(corrupted(section.offset, DecodeError("top-level index: checksum mismatch")));
-        }
-        let top = TopLevel::take(top, length).map_err(|error| corrupted(section.offset, error))?;
-        let cache_file_id = cache.open_file(path);
-        let (schema, fingerprints) = Default::default();
-        let inner =
-            Inner { path: path.to_owned(), file, footer, top, schema, fingerprints, cache, cache_file_id };
-        Ok(Self { inner: Rc::new(inner) })
+        let file = Rc::new(TsmFile {
+            file,
+            footer,
+            index: Rc::default(),
+            last_slice: Rc::default(),
+            schema: RefCell::default(),
+            catalog: RefCell::default(),
+            tag_section: Cell::default(),
+            tag_directory: Rc::default(),
+            cache_file_id: cache.open_file(path),
+            cache,
+        });
+        let Some(start) = footer.top.offset.checked_sub(tail_at) else { return file.load_reader().await };
+        let range = start as usize..start as usize + footer.top.length as usize;
+        file.reader_with_top_level(tail.get(range).unwrap_or_default())
+    }
+
+    pub(crate) fn file(&self) -> &Rc<TsmFile<D>> {
+        &self.inner
     }
 
     pub fn path(&self) -> &str {
-        &self.inner.path
+        self.inner.file.path()
     }
 
     pub fn meta(&self) -> &FileMeta {
@@ -196,18 +266,38 @@ impl<D: Disk> TsmReader<D> {
 
     /// Returns the memory that the open file uses, excluding the lazily loaded schema.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Inner<D>>() + self.inner.path.len() + self.inner.top.memory_bytes()
+        size_of::<TsmFile<D>>() + self.path().len() + self.index_bytes()
+    }
+
+    /// Returns the memory usage of the top level.
+    pub(crate) fn index_bytes(&self) -> usize {
+        size_of::<Charged<FileIndex>>() + self.index.top_bytes
+    }
+
+    /// Returns a generous estimate of the memory usage of one index page.
+    pub(crate) fn page_bytes(&self) -> usize {
+        let length = self.index.top.pages.first().map_or(0, |page| page.length.max(page.raw_length));
+        size_of::<IndexPage>() + 2 * length as usize
+    }
+
+    /// Returns the bytes of pages that the block cache always has room for.
+    pub(crate) fn cached_bytes_min(&self) -> usize {
+        self.inner.cache.entry_bytes_min()
+    }
+
+    /// Returns whether the block cache has no room for the metadata that is in use.
+    pub(crate) fn is_cache_overcommitted(&self) -> bool {
+        !self.inner.cache.trim_metadata()
     }
 
     /// Returns the number of index pages.
     pub fn page_count(&self) -> usize {
-        self.inner.top.pages.len()
+        self.index.top.pages.len()
     }
 
     /// Records the file as corrupt and returns the corresponding error.
     pub fn corrupted(&self, offset: u64, description: &str) -> Error {
-        self.inner.cache.record_corruption(&self.inner.path);
-        Error::Corrupted { file: self.inner.path.clone(), offset, what: description.to_owned() }
+        self.inner.corrupted(offset, description)
     }
 
     fn or_corrupt<T>(&self, offset: u64, result: Result<T, DecodeError>) -> Result<T> {
@@ -235,7 +325,7 @@ impl<D: Disk> TsmReader<D> {
 
     async fn page(&self, at: usize) -> Result<Rc<IndexPage>> {
         let inner = &*self.inner;
-        let entry = &inner.top.pages[at];
+        let entry = &self.index.top.pages[at];
         if let Some(CacheEntry::Page(page)) = inner.cache.get(inner.cache_file_id, entry.offset) {
             return Ok(page);
         }
@@ -245,14 +335,14 @@ impl<D: Disk> TsmReader<D> {
     }
 
     async fn read_page(&self, at: usize) -> Result<Rc<IndexPage>> {
-        let entry = &self.inner.top.pages[at];
+        let entry = &self.index.top.pages[at];
         let bytes = self.read(entry.offset, entry.length as usize).await?;
         self.decode_page(at, bytes)
     }
 
     /// Reads the page at index `at` and the pages that closely follow it, in a single read.
     async fn read_pages(&self, at: usize) -> Result<VecDeque<Rc<IndexPage>>> {
-        let pages = &self.inner.top.pages;
+        let pages = &self.index.top.pages;
         let start = pages[at].offset;
         let mut end = start + u64::from(pages[at].length);
         let mut count = 1;
@@ -275,7 +365,7 @@ impl<D: Disk> TsmReader<D> {
 
     /// Verifies, decompresses and parses an index page.
     fn decode_page(&self, at: usize, bytes: Vec<u8>) -> Result<Rc<IndexPage>> {
-        let entry = &self.inner.top.pages[at];
+        let entry = &self.index.top.pages[at];
         if !checksum::verify(&bytes, entry.crc) {
             return Err(self.corrupted(entry.offset, "index page: checksum mismatch"));
         }
@@ -303,7 +393,7 @@ impl<D: Disk> TsmReader<D> {
         self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
         let Some(continuation) = continuation else { return Ok(blocks) };
         for at in continuation.intermediate_pages.clone() {
-            let entry = &self.inner.top.pages[at];
+            let entry = &self.index.top.pages[at];
             if entry.max_time < time.start || entry.min_time >= time.end {
                 continue;
             }
@@ -343,7 +433,7 @@ impl<D: Disk> TsmReader<D> {
             return Ok(NewestBlocks { blocks: self.list_blocks(lazy, time).await?, older: None });
         }
         // The blocks in all earlier pages are older than the ones found.
-        let start = self.inner.top.pages[continuation.intermediate_pages.start - 1].min_time;
+        let start = self.index.top.pages[continuation.intermediate_pages.start - 1].min_time;
         let end = newest.older.map_or(newest.blocks[0].min_time, |older| older.end);
         let older = TimeRange::new(start, end);
         Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
@@ -351,12 +441,14 @@ impl<D: Disk> TsmReader<D> {
 
     /// Returns the fingerprint (a hash of the keys) of a measurement's series, if an earlier scan cached it.
     pub(crate) fn series_fingerprint(&self, measurement: &[u8]) -> Option<SeriesFingerprint> {
-        self.inner.fingerprints.get(measurement)
+        self.inner.index.get()?.fingerprints.get(measurement)
     }
 
     /// Caches the fingerprint computed by a scan over all series of a measurement.
     pub(crate) fn cache_series_fingerprint(&self, measurement: &[u8], fingerprint: SeriesFingerprint) {
-        self.inner.fingerprints.insert(measurement, fingerprint);
+        if let Some(index) = self.inner.index.get() {
+            index.grow(index.fingerprints.insert(measurement, fingerprint));
+        }
     }
 
     /// Returns the series keys at `positions`, which must be ascending. Reads each page once.
@@ -364,10 +456,10 @@ impl<D: Disk> TsmReader<D> {
         let mut keys = Vec::with_capacity(positions.len());
         let mut rest = positions;
         while let Some(&position) = rest.first() {
-            let Some(page_index) = self.inner.top.page_for_position(position) else {
+            let Some(page_index) = self.index.top.page_for_position(position) else {
                 return Err(Error::Invalid(format!(
                     "BUG: series index {position} is out of range in {}",
-                    self.inner.path
+                    self.path()
                 )));
             };
             let page = self.page(page_index).await?;
@@ -391,28 +483,10 @@ impl<D: Disk> TsmReader<D> {
         Ok(keys)
     }
 
-    // ---- schema and tags ----
+    // ---- tags ----
 
-    /// Returns the file's measurements, fields and tag keys. The schema is read once and then cached.
-    pub async fn schema(&self) -> Result<Rc<Schema>> {
-        if let Some(schema) = self.inner.schema.get() {
-            return Ok(schema.clone());
-        }
-        let section = self.inner.footer.schema;
-        let bytes = self.read_verified(section.offset, section.length, section.crc, "schema").await?;
-        let schema = Rc::new(self.or_corrupt(section.offset, Schema::take(&bytes, section.offset))?);
-        // Another task may have loaded the schema first, in which case its copy is retained.
-        let _ = self.inner.schema.set(schema.clone());
-        Ok(schema)
-    }
-
-    pub(crate) fn is_schema_loaded(&self) -> bool {
-        self.inner.schema.get().is_some()
-    }
-
-    async fn tag_page(&self, schema: &Schema, at: usize) -> Result<Rc<TagPage>> {
+    async fn tag_page(&self, entry: &TagPageEntry) -> Result<Rc<TagPage>> {
         let inner = &*self.inner;
-        let entry = &schema.tag_pages[at];
         if let Some(CacheEntry::TagPage(page)) = inner.cache.get(inner.cache_file_id, entry.offset) {
             return Ok(page);
         }
@@ -474,24 +548,34 @@ impl<D: Disk> TsmReader<D> {
 
     /// Returns the positions of all series of a measurement.
     pub async fn measurement_positions(&self, measurement: &[u8]) -> Result<Positions> {
-        let schema = self.schema().await?;
-        let Some(measurement_id) = schema.measurement_id(measurement) else { return Ok(Vec::new()) };
-        self.find_postings(&schema, &key_prefix(measurement_id, None)).await
+        self.positions_of(&*self.measurement(measurement).await?).await
+    }
+
+    pub(crate) async fn positions_of(&self, measurement: &FileMeasurement) -> Result<Positions> {
+        let Some(key) = measurement.all_series_key() else { return Ok(Vec::new()) };
+        self.find_postings(&key).await
     }
 
     /// Returns the positions of the series that have exactly this tag value.
     pub async fn tag_positions(&self, measurement: &[u8], key: &[u8], value: &[u8]) -> Result<Positions> {
-        let schema = self.schema().await?;
-        let Some(prefix) = tag_prefix(&schema, measurement, key) else { return Ok(Vec::new()) };
-        self.find_postings(&schema, &[&prefix[..], value].concat()).await
+        self.tag_positions_of(&*self.measurement(measurement).await?, key, value).await
     }
 
-    async fn find_postings(&self, schema: &Schema, key: &[u8]) -> Result<Positions> {
-        let mut positions = Vec::new();
-        let at = schema.tag_pages.partition_point(|page| page.first_key.as_slice() <= key);
+    pub(crate) async fn tag_positions_of(
+        &self,
+        measurement: &FileMeasurement,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Positions> {
+        let Some(prefix) = measurement.tag_prefix(key) else { return Ok(Vec::new()) };
+        self.find_postings(&[&prefix[..], value].concat()).await
+    }
+
+    async fn find_postings(&self, key: &[u8]) -> Result<Positions> {
+        let (directory, mut positions) = (self.tag_directory().await?, Vec::new());
+        let at = directory.partition_point(|page| page.first_key.as_slice() <= key);
         let Some(at) = at.checked_sub(1) else { return Ok(positions) };
-        let page = self.tag_page(schema, at).await?;
-        let offset = schema.tag_pages[at].offset;
+        let (page, offset) = (self.tag_page(&directory[at]).await?, directory[at].offset);
         if let Some(bytes) = self.or_corrupt(offset, page.find(key))? {
             self.or_corrupt(offset, self.decode_positions(bytes, &mut positions))?;
         }
@@ -572,13 +656,4 @@ impl<D: Disk> TsmReader<D> {
         }
         Ok(())
     }
-}
-
-/// Returns the prefix that all values of a tag key have in the tag pages, or `None` if the file does not
-/// have the tag key.
-fn tag_prefix(schema: &Schema, measurement: &[u8], key: &[u8]) -> Option<[u8; KEY_PREFIX_BYTES]> {
-    let measurement_id = schema.measurement_id(measurement)?;
-    let keys = &schema.measurements[measurement_id as usize].tag_keys;
-    let at = keys.iter().position(|other| other == key)?;
-    Some(key_prefix(measurement_id, Some(at as u16)))
 }

@@ -3,19 +3,20 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::{TsmReader, tag_prefix};
+use super::TsmReader;
+use super::metadata::TagDirectory;
 use crate::codec::DecodeError;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::postings::Positions;
-use crate::tsm::schema::Schema;
+use crate::tsm::catalog::FileMeasurement;
 use crate::tsm::tag_key::KEY_PREFIX_BYTES;
 use crate::tsm::tag_page::{TagPage, take_entry};
 
 /// A cursor over the values of a tag key, in ascending order. It holds its own handle to the file.
 pub struct TagValues<D: Disk> {
     reader: TsmReader<D>,
-    schema: Rc<Schema>,
+    directory: TagDirectory,
     /// The prefix shared by all entries of this tag key.
     prefix: [u8; KEY_PREFIX_BYTES],
     page: Rc<TagPage>,
@@ -32,17 +33,25 @@ impl<D: Disk> TsmReader<D> {
     /// Returns a cursor over the values of a tag key. It is empty if no series of the measurement has the
     /// key.
     pub async fn tag_values(&self, measurement: &[u8], key: &[u8]) -> Result<TagValues<D>> {
-        let schema = self.schema().await?;
-        let (prefix, next_page) = match tag_prefix(&schema, measurement, key) {
+        self.tag_values_of(&*self.measurement(measurement).await?, key).await
+    }
+
+    pub(crate) async fn tag_values_of(
+        &self,
+        measurement: &FileMeasurement,
+        key: &[u8],
+    ) -> Result<TagValues<D>> {
+        let directory = self.tag_directory().await?;
+        let (prefix, next_page) = match measurement.tag_prefix(key) {
             Some(prefix) => {
-                let after = schema.tag_pages.partition_point(|page| page.first_key[..] <= prefix[..]);
+                let after = directory.partition_point(|page| page.first_key[..] <= prefix[..]);
                 (prefix, after.saturating_sub(1))
             }
-            None => ([0; KEY_PREFIX_BYTES], schema.tag_pages.len()),
+            None => ([0; KEY_PREFIX_BYTES], directory.len()),
         };
         Ok(TagValues {
             reader: self.clone(),
-            schema,
+            directory,
             prefix,
             page: Rc::default(),
             next_page,
@@ -57,13 +66,18 @@ impl<D: Disk> TagValues<D> {
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
         loop {
             if self.at >= self.page.bytes.len() {
-                if self.next_page >= self.schema.tag_pages.len() {
+                if self.next_page >= self.directory.len() {
                     return Ok(None);
                 }
-                self.page = self.reader.tag_page(&self.schema, self.next_page).await?;
+                let entry = &self.directory[self.next_page];
+                self.page = self.reader.tag_page(entry).await?;
                 self.next_page += 1;
-                self.at = 0;
-                self.key.clear();
+                let (key, at) = match entry.first_key[..] < self.prefix[..] {
+                    true => self.or_corrupt(self.page.seek(&self.prefix))?,
+                    false => Default::default(),
+                };
+                key.clone_into(&mut self.key);
+                self.at = at;
                 continue;
             }
             let step = self.next_entry();
@@ -90,13 +104,13 @@ impl<D: Disk> TagValues<D> {
         self.positions = self.at - positions.len()..self.at;
         let head = self.key.get(..KEY_PREFIX_BYTES).ok_or(DecodeError("tag page: key is too short"))?;
         if head > &self.prefix[..] {
-            (self.at, self.next_page) = (self.page.bytes.len(), self.schema.tag_pages.len());
+            (self.at, self.next_page) = (self.page.bytes.len(), self.directory.len());
         }
         Ok(head == self.prefix)
     }
 
     fn or_corrupt<T>(&self, result: Result<T, DecodeError>) -> Result<T> {
         let page = self.next_page.saturating_sub(1);
-        self.reader.or_corrupt(self.schema.tag_pages.get(page).map_or(0, |page| page.offset), result)
+        self.reader.or_corrupt(self.directory.get(page).map_or(0, |page| page.offset), result)
     }
 }
