@@ -50,3 +50,10 @@ pub fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let result = work();
     (result, (PEAK.get() - before) as u64)
 }
+
+/// Drops `value` and returns the number of bytes that this freed.
+pub fn measure_freed<T>(value: T) -> u64 {
+    let before = ALLOCATED.get();
+    drop(value);
+    (before - ALLOCATED.get()) as u64
+}

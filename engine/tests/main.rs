@@ -9,6 +9,7 @@ mod faults;
 mod field_types;
 mod formats;
 mod full_disk;
+mod history;
 mod idle;
 mod memory;
 mod oracle;
