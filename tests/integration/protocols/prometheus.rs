@@ -97,6 +97,20 @@ fn read(client: &Client, start_ms: i64, end_ms: i64, matchers: &[(i32, &str, &st
 }
 
 #[test]
+fn remote_read_joins_compressed_blocks() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE prom");
+    let all = [("a", 3), ("b", 9_000), ("c", 3_000), ("d", 3_000), ("e", 1)].map(|(job, count)| {
+        series(&[("__name__", "up"), ("job", job)], &Vec::from_iter((0..count).map(|at| (at, at as f64))))
+    });
+    let request = SeriesList { series: all.into() };
+    let written = client.request("POST", "/api/v1/prom/write?db=prom", &HEADERS, &compressed(&request));
+    assert_eq!(written.status, 204, "{}", written.body);
+    assert!(read(&client, 0, 9_000, &[]) == request.series);
+}
+
+#[test]
 fn remote_read_returns_written_samples_by_matcher() {
     let node = Node::start("");
     let client = node.client();

@@ -31,14 +31,6 @@ pub(super) fn take_field<'a>(
     Ok(Some((number, message.split_off(..length).ok_or_else(|| malformed("buffer underflow"))?)))
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct TimeSeries {
-    #[prost(message, repeated, tag = "1")]
-    pub labels: Vec<Label>,
-    #[prost(message, repeated, tag = "2")]
-    pub samples: Vec<Sample>,
-}
-
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct Label {
     #[prost(string, tag = "1")]
@@ -84,17 +76,4 @@ pub(crate) enum MatcherKind {
     NotEqual = 1,
     Matches = 2,
     NotMatches = 3,
-}
-
-/// `prometheus.ReadResponse`.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ReadResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub results: Vec<QueryResult>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueryResult {
-    #[prost(message, repeated, tag = "1")]
-    pub timeseries: Vec<TimeSeries>,
 }

@@ -5,22 +5,22 @@
 //! including the name, becomes a tag, and the value is stored in the float field `value`.
 
 mod message;
+mod response;
 mod samples;
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use prost::Message;
 use tidemark_influxql::ast::*;
 use tidemark_influxql::regex::Pattern;
 use tidemark_influxql::{MemoryBudget, bounded_name, check_size};
 use tidemark_line_protocol::{Points, Precision};
-use tidemark_net::http1::{RequestBody, ResponseBody, content_length};
+use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_net::pool::{Pool, Reservation};
 use tidemark_query::error::QueryError;
-use tidemark_query::result::{Cell, ResultSink, Sending, Series};
+use tidemark_query::result::Series;
 
 use super::memory::{grow_query, query_claim, query_too_large};
 use super::rejects::senders;
@@ -32,9 +32,8 @@ use crate::cores::counters;
 use crate::error::ApiError;
 use crate::statement::executor::RequestContext;
 use crate::write::{WriteError, WriteRequest, WriteSummary};
-use message::{
-    Label, LabelMatcher, MatcherKind, Query, ReadResponse, Sample, TimeSeries, decode_error, take_field,
-};
+use message::{Label, LabelMatcher, MatcherKind, Query, decode_error, take_field};
+use response::ResponseSink;
 use samples::{METRIC_NAME_LABEL, batch_bytes, for_each_batch};
 
 /// The message type of remote write 1.0, as named in `Content-Type`.
@@ -45,9 +44,6 @@ const EXPECTED_RATIO: u64 = 16;
 
 /// The memory of a decoded matcher and of its condition, besides their text.
 const MATCHER_BYTES: usize = 512;
-
-/// A larger response is sent in parts of this size, so that it stays charged until the client has read it.
-const RESPONSE_PART_BYTES: usize = 64 << 10;
 
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/x-protobuf");
 
@@ -116,6 +112,7 @@ impl Http {
         let cancellation = body.cancellation();
         let (message, mut memory) = self.snappy_body(&self.pools.queries, head, body, |_| 0).await?;
         cancellation.allow();
+        cancellation.mark_holding_memory();
         // As for InfluxQL, the statement is charged when its size is known, and is dropped during a wait.
         let (statement, name_matchers) = loop {
             let mut budget = MemoryBudget::new(self.pools.allowance as usize, 0);
@@ -130,12 +127,15 @@ impl Http {
             grow_query(&mut memory, total).await?;
         };
         let statement = context.resolve(statement);
-        let mut sink = SeriesSink { name_matchers, reservation: memory, series: Vec::new() };
+        let mut sink = ResponseSink::new(name_matchers);
         self.executor.execute(&statement, &context, &mut sink).await.map_err(|error| match error {
             QueryError::Overloaded => ApiError::overload(error.to_string()),
             _ => ApiError::bad_request(error.to_string()),
         })?;
-        sink.into_response()
+        let body = sink.into_body().map_err(|error| ApiError::internal(error.to_string()))?;
+        let mut reply = reply::with_body(200, PROTOBUF, body);
+        reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
+        Ok(reply)
     }
 
     /// Reads and decompresses a body. Also reserves `decoding_bytes` of the message's size.
@@ -354,82 +354,6 @@ fn condition(matcher: &LabelMatcher, kind: MatcherKind, budget: &mut MemoryBudge
 /// Anchors a pattern, because Prometheus matches entire values.
 fn anchored(pattern: &str) -> Regex {
     Regex { pattern: format!("^(?:{pattern})$") }
-}
-
-/// Collects query results as Prometheus series. Their memory is reserved as part of the request.
-struct SeriesSink {
-    name_matchers: Vec<NameMatcher>,
-    reservation: Reservation,
-    series: Vec<TimeSeries>,
-}
-
-impl SeriesSink {
-    fn into_response(self) -> HttpResult {
-        let Self { mut reservation, series: timeseries, .. } = self;
-        let encoded = ReadResponse { results: vec![message::QueryResult { timeseries }] }.encode_to_vec();
-        let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
-        let mut compressed = compressed.map_err(|error| ApiError::internal(error.to_string()))?;
-        compressed.shrink_to_fit();
-        let compressed = Bytes::from(compressed);
-        let mut reply = reply::with_body(200, PROTOBUF, compressed.clone());
-        reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("snappy"));
-        if compressed.len() > RESPONSE_PART_BYTES {
-            reservation.set(compressed.len() as u64);
-            reply.headers_mut().insert(CONTENT_LENGTH, compressed.len().into());
-            let parts = (0..compressed.len()).step_by(RESPONSE_PART_BYTES).map(move |at| {
-                let _held = &reservation;
-                Ok(Bytes::copy_from_slice(&compressed[at..compressed.len().min(at + RESPONSE_PART_BYTES)]))
-            });
-            *reply.body_mut() = ResponseBody::chunks(futures_lite::stream::iter(parts));
-        }
-        Ok(reply)
-    }
-}
-
-impl ResultSink for SeriesSink {
-    fn series(&mut self, chunk: Series) -> Sending<'_> {
-        Box::pin(async move {
-            let [times, values] = chunk.values.as_slice() else { return Ok(()) };
-            if !self.name_matchers.iter().all(|matcher| matcher.matches(&chunk.name)) {
-                return Ok(());
-            }
-            let labels = labels(&chunk);
-            let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
-            let bytes = (size_of::<Sample>() * times.len()
-                + size_of::<Label>() * (labels.len() + 2)
-                + label_bytes) as u64;
-            let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
-            if requested > limit {
-                return Err(QueryError::statement(format!(
-                    "not enough memory for the remote read response: need {requested} bytes, request \
-                     buffer pool limit {limit} bytes"
-                )));
-            }
-            if !self.reservation.try_grow_to(requested, query_claim(&self.reservation, requested)) {
-                return Err(QueryError::Overloaded);
-            }
-            let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
-                (Cell::Time(time), Cell::Float(value)) => {
-                    Some(Sample { value, timestamp: time.div_euclid(1_000_000) })
-                }
-                _ => None,
-            });
-            if self.series.last().is_none_or(|last| last.labels != labels) {
-                self.series.push(TimeSeries { labels, samples: Vec::new() });
-            }
-            if let Some(last) = self.series.last_mut() {
-                if last.samples.capacity() - last.samples.len() < times.len() {
-                    last.samples.reserve_exact(times.len().max(last.samples.len() / 8));
-                }
-                last.samples.extend(samples);
-            }
-            Ok(())
-        })
-    }
-
-    fn message<'a>(&'a mut self, _: &'a str, _: &'a str) -> Sending<'a> {
-        Box::pin(async move { Ok(()) })
-    }
 }
 
 /// Returns the sorted labels of a series: its tags, plus its measurement as the metric name.
