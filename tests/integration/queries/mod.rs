@@ -3,4 +3,5 @@
 mod cancellation;
 mod hostile;
 mod limits;
+mod overload;
 mod query;
