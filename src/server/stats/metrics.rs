@@ -229,13 +229,14 @@ fn with_aliases(mut metrics: Vec<Metric>) -> Vec<Metric> {
 /// Returns the metrics that are computed from the statistics of the cores.
 pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let mut metrics = Vec::new();
+    let counters: Vec<_> = cores.iter().map(|core| core.counters.list()).collect();
+    for (position, (name, help, _)) in counters.first().into_iter().flatten().enumerate() {
+        let values = counters.iter().map(|list| list[position].2).collect();
+        metrics.push(Metric::new(exported_name(name), help, values));
+    }
     let mut push = |name: &str, help: &str, value: &dyn Fn(&CoreStats) -> u64| {
         metrics.push(Metric::new(exported_name(name), help, cores.iter().map(value).collect()));
     };
-    let counters = cores.first().map(|core| core.counters.list()).unwrap_or_default();
-    for (position, (name, help, _)) in counters.into_iter().enumerate() {
-        push(name, help, &|core| core.counters.list()[position].2);
-    }
     for (name, help, value) in STORE_METRICS {
         push(name, help, &|core| value(&core.store));
     }
