@@ -1,0 +1,1 @@
+"""Checks that a server runs for a year within its memory budget."""
