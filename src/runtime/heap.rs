@@ -25,6 +25,13 @@ pub fn peak_bytes() -> u64 {
     PEAK_BYTES.load(Ordering::Relaxed) as u64
 }
 
+/// Runs `work`, and returns its result and the most that the heap grew meanwhile. Resets [`peak_bytes`].
+pub fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let before = live_bytes();
+    PEAK_BYTES.store(before as isize, Ordering::Relaxed);
+    (work(), peak_bytes().saturating_sub(before))
+}
+
 fn count(bytes: isize) {
     let bytes = PENDING_BYTES.get().wrapping_add(bytes);
     if bytes.unsigned_abs() < STEP_BYTES {

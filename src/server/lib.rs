@@ -38,6 +38,8 @@ mod service;
 // Client protocols.
 pub mod http;
 mod input;
+#[cfg(feature = "sim")]
+pub use input::fuzz_listeners;
 
 // Startup, shutdown and the wiring of all other modules.
 pub mod node;

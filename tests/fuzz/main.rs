@@ -12,6 +12,10 @@ use std::time::{Duration, Instant};
 
 use mutate::Mutator;
 use targets::TARGETS;
+use tidemark_runtime::heap::Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting<std::alloc::System> = Counting(std::alloc::System);
 
 /// An input that takes longer than this counts as a failure.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
@@ -59,6 +63,10 @@ fn main() {
     }));
     for target in selected_targets {
         let started = Instant::now();
+        for input in (target.seeds)() {
+            CURRENT_INPUT.replace((target.name, input.clone()));
+            (target.run)(&input);
+        }
         let mut mutator = Mutator::new(seed, (target.seeds)());
         let mut inputs = 0u64;
         while started.elapsed() < Duration::from_secs(seconds) {

@@ -4,6 +4,7 @@ use tidemark_influxql::{MemoryBudget, ResolvedStatement};
 
 use super::form::FormKind;
 pub use super::prometheus::{fuzz_read as prometheus_read, fuzz_write as prometheus_write};
+pub use super::transfer::fuzz_transfer as transfer;
 pub use super::v2::fuzz_delete as delete_v2;
 
 /// Decodes a form, which is multipart if it has a boundary. Returns the memory that the request is charged.

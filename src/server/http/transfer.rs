@@ -147,12 +147,8 @@ impl Http {
     ) -> Result<(Vec<u8>, Reservation)> {
         let headroom = content_length(&head.parts.headers).unwrap_or(0).min(self.pools.allowance);
         let (body, mut memory) = self.read_body(head, body.with_headroom(headroom)).await?.into_parts();
-        let length = body.len() as u64;
-        let total = match path {
-            "file" if head.parameters.find("offset").is_some() => 2 * length,
-            "fields" => 3 * length + FIELD_BYTES * u64::take(&mut &body[..]).map_err(malformed)?.min(length),
-            _ => DECODED_BYTES_PER_BYTE * length,
-        };
+        let is_chunk = path == "file" && head.parameters.find("offset").is_some();
+        let total = if is_chunk { 2 * body.len() as u64 } else { decoded_bytes(path, &body) };
         memory.grow_to(total, total).await?;
         Ok((body, memory))
     }
@@ -188,6 +184,26 @@ impl Http {
             _ => Err(ApiError::internal("BUG: unexpected reply type from a core")),
         }
     }
+}
+
+/// Returns the memory for a body and for what it decodes into.
+fn decoded_bytes(path: &str, mut body: &[u8]) -> u64 {
+    let length = body.len() as u64;
+    match path {
+        "fields" => 3 * length + FIELD_BYTES * u64::take(&mut body).unwrap_or(0).min(length),
+        _ => DECODED_BYTES_PER_BYTE * length,
+    }
+}
+
+/// Decodes a body. Returns the memory that the request is charged.
+#[cfg(feature = "sim")]
+pub fn fuzz_transfer(path: &str, body: &[u8]) -> u64 {
+    match path {
+        "fields" => drop(binary::decode_exact(body).map(ImportRequest::Fields)),
+        "restore" => drop(binary::decode_exact(body).map(ImportRequest::Restore)),
+        _ => drop(decode_command(body)),
+    }
+    decoded_bytes(path, body)
 }
 
 impl From<ReplicaError> for ApiError {

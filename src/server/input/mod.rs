@@ -10,3 +10,11 @@ pub(crate) mod reader;
 pub(crate) mod shutdown;
 pub(crate) mod tcp;
 pub(crate) mod udp;
+
+/// Passes a line or a datagram to the decoders of the listeners.
+#[cfg(feature = "sim")]
+pub fn fuzz_listeners(bytes: &[u8]) {
+    collectd::fuzz(bytes);
+    graphite::fuzz(bytes);
+    opentsdb::fuzz(bytes);
+}

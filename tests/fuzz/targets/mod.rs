@@ -3,8 +3,10 @@
 mod consensus;
 mod files;
 mod nodes;
+mod requests;
 mod texts;
 mod wire;
+mod writer;
 
 pub struct Target {
     pub name: &'static str,
@@ -13,10 +15,11 @@ pub struct Target {
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     Target { name: "line_protocol", run: tidemark_line_protocol::fuzz, seeds: texts::line_protocol_seeds },
     Target { name: "influxql", run: texts::influxql, seeds: texts::influxql_seeds },
     Target { name: "http1", run: wire::http1, seeds: wire::http1_seeds },
+    Target { name: "requests", run: requests::run, seeds: requests::seeds },
     Target { name: "batch", run: wire::batch, seeds: wire::batch_seeds },
     Target { name: "scan", run: wire::scan, seeds: wire::scan_seeds },
     Target { name: "meta", run: files::meta, seeds: files::meta_seeds },

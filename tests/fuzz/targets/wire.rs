@@ -17,9 +17,14 @@ use tidemark_net::socket::sim::{Faults, pair};
 const BODY_BYTES_MAX: u64 = 64 << 10;
 const POOL_BYTES: u64 = 1 << 20;
 
-/// Sends the bytes to an HTTP server and disconnects. The server must close the connection and release its
-/// memory.
+/// Sends the bytes to an HTTP server and disconnects. The server must stay within its pool, close the
+/// connection and release its memory.
 pub fn http1(bytes: &[u8]) {
+    let ((), peak) = tidemark_runtime::heap::measure_peak(|| exchange(bytes));
+    assert!(peak <= POOL_BYTES, "BUG: a request allocated {peak} bytes");
+}
+
+fn exchange(bytes: &[u8]) {
     let pool = Pool::new(POOL_BYTES);
     block_on(async {
         let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
@@ -51,10 +56,12 @@ async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<Respon
 
 pub fn http1_seeds() -> Vec<Vec<u8>> {
     let gzip = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xcbM\x54(\x53\xb0\x05\0\xd3\x0f\x5d\xa9\x07\0\0\0";
-    let head = format!(
-        "POST /write?db=d HTTP/1.1\r\nHost: a\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\n\r\n",
-        gzip.len()
-    );
+    let post = |gzip: &[u8]| {
+        let head = "POST /write?db=d HTTP/1.1\r\nHost: a\r\nContent-Encoding: gzip\r\nContent-Length:";
+        [format!("{head} {}\r\n\r\n", gzip.len()).as_bytes(), gzip].concat()
+    };
+    let mut bomb = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    std::io::Write::write_all(&mut bomb, &vec![0; 2 * POOL_BYTES as usize]).expect("failed to compress");
     vec![
         b"GET /ping HTTP/1.1\r\nHost: a\r\n\r\n\
           GET /query?q=x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -65,7 +72,8 @@ pub fn http1_seeds() -> Vec<Vec<u8>> {
         b"POST /write HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n\
           5\r\nm v=1\r\n0\r\n\r\n"
             .to_vec(),
-        [head.as_bytes(), gzip].concat(),
+        post(gzip),
+        post(&bomb.finish().expect("failed to compress")),
     ]
 }
 

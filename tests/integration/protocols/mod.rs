@@ -11,4 +11,5 @@ mod newer_apis;
 mod prometheus;
 mod refused;
 mod rejects;
+mod request_memory;
 mod write_and_query;

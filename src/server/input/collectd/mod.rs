@@ -367,6 +367,14 @@ fn parse_values(body: &[u8]) -> Option<Vec<f64>> {
     values.collect()
 }
 
+/// Fuzz target for the decoder.
+#[cfg(feature = "sim")]
+pub(crate) fn fuzz(datagram: &[u8]) {
+    let (mut decoder, mut points) = (Decoder::default(), Points::default());
+    decoder.read(datagram, &Settings::default(), SecurityLevel::None);
+    decoder.points.iter().for_each(|point| point.add_to(&mut points));
+}
+
 #[cfg(test)]
 mod tests {
     use ofb::cipher::{KeyIvInit, StreamCipher};

@@ -195,6 +195,14 @@ fn add_point(points: &mut Points, parsed_path: &ParsedPath, value: f64, timestam
     points.add(series, timestamp, [(parsed_path.field.as_slice(), Value::Float(value))]);
 }
 
+/// Fuzz target for the decoder.
+#[cfg(feature = "sim")]
+pub(crate) fn fuzz(line: &[u8]) {
+    let templates =
+        Templates::new(&["host.measurement.field*".to_owned()], &[], "_").expect("BUG: invalid template");
+    let _ = std::hint::black_box(parse_line(&templates, line, 0));
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::batch::to_lines;

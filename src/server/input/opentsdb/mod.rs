@@ -246,6 +246,18 @@ impl DataPoint {
     }
 }
 
+/// Fuzz target for the decoder.
+#[cfg(feature = "sim")]
+pub(crate) fn fuzz(text: &[u8]) {
+    let _ = std::hint::black_box(parse_put(&text.split(u8::is_ascii_whitespace).collect::<Vec<_>>()));
+    let mut points = Points::default();
+    let _ = futures_lite::future::block_on(json_items::for_each_item(text, async |item, _| {
+        if let Ok(point) = DataPoint::from_json(&item) {
+            point.add_to(&mut points);
+        }
+    }));
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::batch::to_lines;

@@ -229,7 +229,7 @@ fn json_response(status: StatusCode, body: &impl ToString) -> Response<ResponseB
 impl DataPoint {
     /// Converts a JSON object to a point. Numbers may be quoted, and strings may be given as numbers or
     /// booleans.
-    fn from_json(json: &Json) -> Result<Self, &'static str> {
+    pub(super) fn from_json(json: &Json) -> Result<Self, &'static str> {
         let text = |json: &Json| match json {
             Json::String(text) => Some(text.clone()),
             Json::Number(_) | Json::Bool(_) => Some(json.to_string()),

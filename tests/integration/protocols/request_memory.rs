@@ -1,0 +1,110 @@
+//! Tests that a request stays within its allowance, and cannot take the memory that other requests need.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use crate::support::{Client, Node, wait_until};
+
+/// Gives requests an allowance of 16 MiB.
+const LOW_MEMORY: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
+
+const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
+
+fn start(configuration: &str) -> (Node, Client) {
+    let node = Node::start(&format!("{configuration}{LOW_MEMORY}"));
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    (node, client)
+}
+
+fn metric(client: &Client, name: &str) -> usize {
+    let metrics = client.request("GET", "/metrics", &[], b"").body;
+    let line = metrics.lines().find(|line| line.starts_with(&format!("tidemark_{name}")));
+    line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).expect("the metric is missing")
+}
+
+/// Sends the first `sent` bytes of a body of `length` bytes.
+fn begin_upload(client: &Client, path: &str, length: usize, sent: usize) -> TcpStream {
+    let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
+    let headers = format!("Host: x\r\nContent-Type: {}\r\nContent-Length: {length}", FORM.1);
+    let request = format!("POST {path} HTTP/1.1\r\n{headers}\r\n\r\n{}", "#".repeat(sent));
+    stream.write_all(request.as_bytes()).expect("failed to send the request");
+    stream
+}
+
+#[test]
+fn small_requests_do_not_expand_beyond_the_budget() {
+    let (node, client) = start("");
+    let idle_bytes = node.resident_bytes();
+    let check = |path: &str, body: &[u8], status| {
+        let reply = client.request("POST", &format!("{path}?db=db"), &[FORM], body);
+        assert_eq!(reply.status, status, "{path}: {:.200}", reply.body);
+        assert!(node.resident_bytes() < idle_bytes + (80 << 20), "{path}: {}", node.resident_bytes());
+    };
+    let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).unwrap();
+    let repeated =
+        format!("q=SELECT {}v FROM m&params={{\"a\":\"{}\"}}", "$a,".repeat(600), "x".repeat(100_000));
+    check("/query", repeated.as_bytes(), 413);
+    check("/ui/api/parse", repeated.as_bytes(), 413);
+    check("/query", format!("q=SHOW USERS&params=[{}1]", "[1],".repeat(100_000)).as_bytes(), 413);
+    check("/query", format!("q=SELECT v FROM /{}/", r"\pL".repeat(20_000)).as_bytes(), 413);
+    check("/api/v1/prom/write", &snappy(&b"\x0a\0".repeat(2_000_000)), 204);
+    check("/api/v1/prom/read", &snappy(&b"\x0a\0".repeat(1_000_000)), 400);
+    check("/write", format!("m {}v=1", "a=1,".repeat(100_000)).as_bytes(), 400);
+    wait_until("the memory is released", || metric(&client, "body_pool_bytes") == 0);
+}
+
+#[test]
+fn unfinished_requests_do_not_block_others() {
+    let (_node, client) = start("auth-enabled = true\n");
+    client.query("", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
+    assert_eq!(client.request("POST", "/query", &[FORM], b"u=root&p=x&q=CREATE DATABASE db").status, 200);
+    let _writes = [(); 2].map(|()| begin_upload(&client, "/write?db=db&u=root&p=x", 8 << 20, 10));
+    let _anonymous_forms = [(); 10].map(|()| begin_upload(&client, "/query", 600_000, 60_000));
+    assert_eq!(client.write("db=db&u=root&p=x", &"m v=1 1\n".repeat(20_000)).status, 204);
+    let reply = client.request("POST", "/query?u=root&p=x", &[FORM], b"db=db&q=SELECT v FROM m");
+    assert!(reply.body.contains(",1]]"), "{reply:?}");
+}
+
+#[test]
+#[ignore = "waits for a sender to fall five seconds behind"]
+fn stalled_upload_is_disconnected_when_another_write_waits() {
+    let (_node, client) = start("");
+    let _stalled = begin_upload(&client, "/write?db=db", 16 << 20, 15 << 20);
+    wait_until("the upload is charged", || metric(&client, "body_pool_bytes") >= 15 << 20);
+    assert_eq!(client.write("db=db", "m v=1").status, 204);
+}
+
+#[test]
+fn concurrent_writers_wait_for_memory() {
+    let (_node, client) = start("");
+    let padding = format!("#{}\n", "x".repeat(1_000)).repeat(2_000);
+    std::thread::scope(|scope| {
+        for writer in 0..24 {
+            let (client, padding) = (&client, &padding);
+            scope.spawn(move || {
+                let (mut body, mut encoding) = (format!("{padding}m v=1 {writer}").into_bytes(), "identity");
+                if writer % 2 == 0 {
+                    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+                    gzip.write_all(&body).unwrap();
+                    (body, encoding) = (gzip.finish().unwrap(), "gzip");
+                }
+                let reply = client.request("POST", "/write?db=db", &[("Content-Encoding", encoding)], &body);
+                assert_eq!(reply.status, 204, "{}", reply.body);
+            });
+        }
+    });
+    assert!(client.query("db", "SELECT count(v) FROM m").contains("[0,24]"));
+}
+
+#[test]
+fn write_that_outgrows_its_buffers_keeps_every_point() {
+    let (_node, client) = start("");
+    // Each line has its own list of fields.
+    let line = |at| format!("m,t={} a{}=1,b{}=1,v={at} {at}\n", at % 7, at / 100, at % 100);
+    assert_eq!(client.write("db=db", &(0..10_000).map(line).collect::<String>()).status, 204);
+    let sum: u64 = (3..10_000).step_by(7).sum();
+    assert!(client.query("db", "SELECT sum(v) FROM m WHERE t = '3'").contains(&format!("[0,{sum}]")));
+    assert!(client.query("db", "SELECT count(a99), count(b5) FROM m").contains("[0,100,100]"));
+    assert!(metric(&client, "batch_pool_bytes") <= 4 << 20);
+}
