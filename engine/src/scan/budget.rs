@@ -37,6 +37,13 @@ impl Budget {
         self.max = self.target;
     }
 
+    /// Returns an empty budget with the same bounds, for memory that must not make this one's buffers
+    /// smaller. Returns `None` if there is no account to charge.
+    pub(crate) fn sibling(&self) -> Option<Self> {
+        let charge = Charge::new(self.charge.borrow().account()?.clone());
+        Some(Self { max: self.max, ..Self::new(self.limit, Some(charge)) })
+    }
+
     /// Reserves `bytes`. Fails like a [`Charge`].
     pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
         self.reserve_within(bytes, self.max)
@@ -104,6 +111,11 @@ impl Budget {
     /// Returns the peak usage in bytes.
     pub(crate) fn peak(&self) -> u64 {
         self.peak.get()
+    }
+
+    /// Returns whether `bytes` more would leave half of the target free.
+    pub(crate) fn can_spare(&self, bytes: u64) -> bool {
+        self.used.get() + bytes <= self.target / 2
     }
 
     /// Returns the bytes left under the target, from which buffers are sized.

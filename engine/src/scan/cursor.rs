@@ -162,6 +162,27 @@ impl Cursor {
         }
     }
 
+    /// Returns the memory of the blocks and rows that the cursor holds. Only an input's next block can have
+    /// been copied from a cache.
+    pub(crate) fn bytes(&self) -> u64 {
+        let input_bytes = |input: &CursorInput| {
+            let blocks = input.blocks.as_ref().and_then(|blocks| blocks.split_last());
+            blocks.map_or(0, |(next, later)| next.memory_bytes() + size_of_val(later))
+                + input.head.as_ref().map_or(0, Rows::bytes)
+        };
+        let pending = self.pending_merges.iter().flatten().map(Rows::bytes);
+        self.inputs.iter().map(input_bytes).chain(pending).sum::<usize>() as u64
+    }
+
+    /// See [`Block::drop_copy`].
+    pub(crate) fn drop_copies(&mut self) {
+        for input in &mut self.inputs {
+            if let Some(block) = input.blocks.as_mut().and_then(|blocks| blocks.last_mut()) {
+                block.drop_copy(input.location.occurrence);
+            }
+        }
+    }
+
     /// Returns the next item, or `None` at the end.
     pub(crate) async fn next<D: Disk>(
         &mut self,

@@ -38,6 +38,8 @@ pub(crate) struct SeriesMerger {
     rows_max: Option<usize>,
     /// The most rows that the limit can need of one series.
     rows_hint: usize,
+    /// Counts what the cursors of several series hold before their rows are buffered.
+    cursors: Option<Budget>,
 }
 
 struct MergeInput {
@@ -46,9 +48,22 @@ struct MergeInput {
     chunk: Option<Rc<OutputRows>>,
     at: usize,
     reserved_bytes: u64,
+    cursor_bytes: u64,
     /// The indexes that the series' key and `chunk` had when they were last added to a [`PendingChunk`].
     key_index: usize,
     chunk_index: usize,
+}
+
+impl MergeInput {
+    fn charge_cursor(&mut self, cursors: Option<&Budget>) -> Result<()> {
+        let (Some(budget), cursor) = (cursors, &mut self.reader.cursor) else { return Ok(()) };
+        let mut bytes = cursor.bytes();
+        if bytes > self.cursor_bytes && !budget.can_spare(bytes - self.cursor_bytes) {
+            cursor.drop_copies();
+            bytes = cursor.bytes();
+        }
+        budget.resize(&mut self.cursor_bytes, bytes)
+    }
 }
 
 /// The rows that have been chosen for the next chunk.
@@ -109,6 +124,7 @@ impl SeriesMerger {
             cutoff: None,
             rows_max: None,
             rows_hint,
+            cursors: if series.len() > 1 { context.budget.sibling() } else { None },
         };
         for series in series {
             let Some(mut reader) = SeriesReader::open(context, series, rows_hint) else { continue };
@@ -121,14 +137,21 @@ impl SeriesMerger {
                 Some(bound) => {
                     let sort_time = if lookahead { i64::MIN } else { bound };
                     merge.queue.push((sort_time, merge.series.len() as u32));
-                    merge.series.push(MergeInput {
+                    let mut input = MergeInput {
                         reader,
                         chunk: None,
                         at: 0,
                         reserved_bytes: 0,
+                        cursor_bytes: 0,
                         key_index: 0,
                         chunk_index: 0,
-                    });
+                    };
+                    let charged = input.charge_cursor(merge.cursors.as_ref());
+                    merge.series.push(input);
+                    if let Err(error) = charged {
+                        merge.finish(context.budget);
+                        return Err(error);
+                    }
                 }
             }
         }
@@ -239,6 +262,7 @@ impl SeriesMerger {
             self.finish_series(context, series_index);
             return Ok(None);
         };
+        input.charge_cursor(self.cursors.as_ref())?;
         let rest = input.reader.buffered_rows.as_ref().map_or(0, Rows::bytes) as u64;
         context.budget.resize(&mut input.reserved_bytes, rows.bytes() + rest)?;
         let time = directed_time(rows.times[0], context.descending);

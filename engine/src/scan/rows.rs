@@ -76,7 +76,7 @@ pub(super) fn directed_time(time: i64, descending: bool) -> i64 {
 /// Reads the projected rows of one series.
 pub(super) struct SeriesReader {
     pub(super) key: Rc<Vec<u8>>,
-    cursor: Cursor,
+    pub(super) cursor: Cursor,
     projection: Rc<SeriesProjection>,
     /// Rows that have been decoded but not yet projected and returned.
     pub(super) buffered_rows: Option<Rows>,

@@ -488,6 +488,18 @@ impl Block {
         }
     }
 
+    /// Returns the memory of the listed block, including rows that were copied from a cache.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + if let BlockData::Cached(rows) = &self.data { rows.bytes() } else { 0 }
+    }
+
+    /// Drops rows that were copied from a cache. Reading the block copies them again.
+    pub(crate) fn drop_copy(&mut self, series: SeriesInSource) {
+        if matches!(self.data, BlockData::Cached(_)) {
+            self.data = BlockData::CachedLazy { position: series.position };
+        }
+    }
+
     /// Returns the size of the block on disk, or 0 for a cache block.
     pub(crate) fn file_bytes(&self) -> u64 {
         match &self.data {
