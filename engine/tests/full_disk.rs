@@ -82,7 +82,8 @@ fn dropped_measurement_frees_a_full_disk_despite_power_loss_at_any_step() {
         };
         let disk = with_reserve(original.durable_copy());
         let store = start(&disk);
-        disk.stop_at_change(disk.changes() + change, StopMode::Fails);
+        let last_change = disk.changes() + change;
+        disk.stop_at_change(last_change, StopMode::Fails);
         let result = run(&store, free(&store));
         assert!(!matches!(result, Err(Error::DiskFull { .. })), "change {change}");
 
@@ -92,7 +93,7 @@ fn dropped_measurement_frees_a_full_disk_despite_power_loss_at_any_step() {
         run(&store, free(&store)).expect("failed to free the disk");
         assert_eq!(stored(&store), after, "change {change}");
         run(&store, write(&store, &points(1, 1, 20), 3, SECOND)).expect("writes did not resume");
-        if result.is_ok() {
+        if result.is_ok() && disk.changes() < last_change {
             return assert!(change > 20, "only {change} changes");
         }
     }

@@ -13,8 +13,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::Claim;
 use super::file_system::{free_bytes, total_bytes};
+use super::{BLOCK_BYTES, Claim};
 
 /// The name of a reserve's file.
 pub const FILE_NAME: &str = "tidemark-reserve";
@@ -31,8 +31,8 @@ const BYTES_MIN: u64 = RECORD_BYTES + (1 << 20);
 const FILE_SYSTEM_DIVISOR: u64 = 16;
 /// Manifests and nearly empty TSM files are at most this long.
 const SMALL_WRITE_BYTES: u64 = 256 << 10;
-/// A reserve that does not fit as a whole grows in steps of this size.
-const STEP_BYTES: u64 = 64 << 10;
+/// A reserve grows in steps of each size in turn, until not even a block is free.
+const STEP_BYTES: [u64; 3] = [1 << 20, 64 << 10, BLOCK_BYTES as u64];
 
 /// A node's reserves, one for each of its file systems. Cheap to clone.
 #[derive(Clone, Default)]
@@ -124,7 +124,7 @@ impl Reserves {
 impl Reserve {
     fn create(dir: &Path, device: u64, bytes: u64) -> io::Result<Self> {
         let bytes = bytes.min(total_bytes(dir)? / FILE_SYSTEM_DIVISOR).max(BYTES_MIN);
-        let reserve = Self { dir: dir.to_owned(), device, bytes: bytes.next_multiple_of(STEP_BYTES) };
+        let reserve = Self { dir: dir.to_owned(), device, bytes: bytes.next_multiple_of(BLOCK_BYTES as u64) };
         let filled = reserve.trim().and_then(|()| reserve.fill());
         match filled {
             Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => Err(error),
@@ -149,6 +149,7 @@ impl Reserve {
             Claim::Rewrite if bytes <= SMALL_WRITE_BYTES => METADATA_BYTES,
             Claim::Delete => METADATA_BYTES.midpoint(RECORD_BYTES),
             Claim::Rewrite => RECORD_BYTES,
+            Claim::Snapshot if bytes <= SMALL_WRITE_BYTES => RECORD_BYTES + (self.bytes - RECORD_BYTES) / 4,
             Claim::Snapshot => RECORD_BYTES.midpoint(self.bytes),
         }
     }
@@ -172,17 +173,21 @@ impl Reserve {
     fn fill(&self) -> io::Result<()> {
         let file = self.lock()?;
         let mut length = file.metadata()?.len();
-        let step = if free_bytes(&self.dir)? > self.bytes { BYTES_PER_CORE } else { STEP_BYTES };
-        while length < self.bytes {
+        let mut steps = STEP_BYTES.into_iter().peekable();
+        while length < self.bytes
+            && let Some(&step) = steps.peek()
+        {
             let bytes = step.min(self.bytes - length);
             let grown = allocate(&file, 0, length, bytes).or_else(|error| match error.raw_os_error() {
                 Some(libc::ENOSPC | libc::EDQUOT) => Err(error),
                 _ => file.write_all_at(&vec![0; bytes as usize], length),
             });
-            if let Err(error) = grown {
-                return file.set_len(length).and(Err(error));
+            if grown.is_ok() {
+                length += bytes;
+            } else {
+                file.set_len(length)?;
+                steps.next();
             }
-            length += bytes;
         }
         Ok(())
     }

@@ -8,13 +8,13 @@ use std::rc::Rc;
 use super::reserve::{Reserves, allocate_ahead};
 use super::threaded::{IoThreads, ThreadedDisk, ThreadedFile};
 use super::uring::{UringDisk, UringFile};
-use super::{AlignedBuffer, Claim, DirEntry, Disk, DiskFile, OpenMode};
+use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 
-/// Released in addition to the bytes of a write, for directories and the file system's own records.
-const OVERHEAD_BYTES: u64 = 32 << 10;
+/// Each further attempt releases this much more, for directories and the file system's own records.
+const OVERHEAD_BYTES: u64 = 8 << 10;
 /// How often an operation releases space before it fails. Another writer can take that space first.
-const RELEASES_MAX: usize = 16;
+const RELEASES_MAX: u64 = 16;
 /// The Raft log owns one to two times this much beyond its end, enough for 64 entries. Drops then succeed
 /// even if another program takes whatever the reserve releases.
 const LOG_AHEAD_BYTES: u64 = 256 << 10;
@@ -87,9 +87,8 @@ impl SystemDisk {
         loop {
             let result = run().await;
             let (Err(Error::DiskFull { .. }), Some(claim)) = (&result, self.claim) else { return result };
-            let release = self.run_blocking(path, move |reserves, path| {
-                reserves.release(path, claim, bytes + OVERHEAD_BYTES)
-            });
+            let bytes = bytes.max(BLOCK_BYTES as u64) + releases * OVERHEAD_BYTES;
+            let release = self.run_blocking(path, move |reserves, path| reserves.release(path, claim, bytes));
             releases += 1;
             if releases > RELEASES_MAX || Box::pin(release).await != Ok(true) {
                 return result;

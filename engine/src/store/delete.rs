@@ -78,10 +78,9 @@ impl<D: Disk> Store<D> {
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
             if inner.replay.has_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
-                match self.flush_with_reserve(shard).await {
-                    Err(Error::DiskFull { .. }) if self.can_copy_cache(shard) => {
-                        inner.disk.refill_reserve().await
-                    }
+                match self.flush_shard(shard).await.map(drop) {
+                    Err(Error::DiskFull { .. }) if self.can_copy_cache(shard) => {}
+                    Err(Error::DiskFull { .. }) => self.flush_with_reserve(shard).await?,
                     flushed => flushed?,
                 }
             }

@@ -99,7 +99,7 @@ fn disk_without_a_free_byte_is_emptied_through_the_server() {
     };
     let mut line =
         |at| format!("m,s={} v=\"{}\" {at}\n", at % 8, String::from_iter((0..50_000).map(|_| noise())));
-    let lines: Vec<String> = (0..1600).map(&mut line).collect();
+    let lines: Vec<String> = (0..2000).map(&mut line).collect();
     for (database, statement) in [
         ("db", "DROP MEASUREMENT m"),
         ("large", "DROP DATABASE large"),
@@ -116,7 +116,11 @@ fn disk_without_a_free_byte_is_emptied_through_the_server() {
         }
         node.kill();
         fill(&volume);
-        node.restart();
+        // The node does not become ready while its disk is full.
+        node.spawn();
+        wait_within(RECOVERY_TIMEOUT, "the node serves queries", || {
+            node.client().try_query("", "SHOW DATABASES").is_some_and(|reply| reply.status == 200)
+        });
         let deletes =
             ["DELETE FROM kept WHERE time = 2", "DROP SERIES WHERE t = 'a'", "DROP FIELD w FROM kept"];
         for statement in deletes.into_iter().chain([statement]) {

@@ -25,6 +25,8 @@ const RETRY_DELAY_MAX_NS: u64 = 3600 * 1_000_000_000;
 const RETRY_FACTOR: u64 = 8;
 /// Failed work is repeated at once when the available space has grown by 1/N.
 const GROWTH_DIVISOR: u64 = 8;
+/// With less than this left, the snapshots' share of the reserve is too small for even a few rows.
+const SPENT_BYTES: u64 = 256 << 10;
 /// Approximate cost of looking for the tombstones of one shard.
 const SHARD_COST_NS: u64 = 200;
 
@@ -125,10 +127,12 @@ impl<D: Disk> Store<D> {
         let oldest = self.0.wal.get().and_then(|wal| wal.oldest_unsnapshotted());
         let shard = oldest.and_then(|(shard, _)| self.existing_shard(shard));
         let Some(shard) = shard.filter(|shard| shard.needs_snapshot()) else { return Ok(false) };
-        // Only the last shard's snapshot is certain to free the WAL.
-        let unflushed = self.0.background.work_list.filter_map(|it| it.needs_snapshot().then_some(()));
-        let claim = if unflushed.len() == 1 { Claim::Rewrite } else { Claim::Snapshot };
         self.0.space.attempt.set(Some(Work::Snapshot));
+        // The last shard's snapshot is certain to free the WAL, so it may go on when the others may not.
+        let is_last =
+            self.0.background.work_list.filter_map(|it| it.needs_snapshot().then_some(())).len() == 1;
+        let is_spent = self.0.disk.with_claim(Some(Claim::Snapshot)).free_bytes().await? < SPENT_BYTES;
+        let claim = if is_last && is_spent { Claim::Rewrite } else { Claim::Snapshot };
         self.snapshot_with_claim(&shard, Some(claim)).await?;
         self.shrink_wal().await.map(|()| true)
     }

@@ -428,6 +428,22 @@ fn hints_over_size_or_age_limit_are_dropped() {
 }
 
 #[test]
+fn only_hints_for_dropped_shards_are_discarded() {
+    run(2, |fixture| async move {
+        let queues = fixture.queues(0, 1, LIMITS).await;
+        enqueue(&queues, 2, 1, 1, 10).await;
+        let queue = queues.0.queues.borrow().values().next().cloned().expect("no queue");
+        let mut dropped = cluster_meta(2);
+        dropped.databases.clear();
+        for (meta, depth) in [(ClusterMeta::default(), 1), (cluster_meta(2), 1), (dropped, 0)] {
+            queue.discard_dropped(&meta).await.expect("failed to discard hints");
+            assert_eq!(sum_statistic(&queues, "queueDepth"), depth);
+        }
+        assert_eq!(fixture.disk.used_bytes(), 0);
+    });
+}
+
+#[test]
 fn dropping_the_hints_for_all_owners_reports_a_loss() {
     run(2, |fixture| async move {
         fixture.cluster.rejected_shard.set(1);
