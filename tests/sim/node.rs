@@ -230,7 +230,7 @@ impl Node {
         let listener = member.map(|member| member.network.listen(member.address));
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
         let auth = RpcAuth { secret, ..RpcAuth::default() };
-        let parts = MeshEndpoint::create_all(core_count, CORE_BYTES)
+        let parts = MeshEndpoint::create_all(core_count, CORE_BYTES / 3 * 4)
             .into_iter()
             .zip(barriers)
             .zip(receivers)

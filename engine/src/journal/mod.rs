@@ -31,6 +31,11 @@ pub use writer::{Journal, RecordLocation};
 /// Sequence number of the first record of a new journal.
 pub(crate) const FIRST_SEQUENCE: u64 = 1;
 
+/// The number of segments prefetched while the current one is applied. A prefetch is polled once per applied
+/// record and needs about ten polls. A segment may hold fewer records than that, so prefetching only one
+/// would not be enough.
+const PREFETCH_SEGMENTS: usize = 2;
+
 /// The maximum number of corrupt segments retained for inspection. Beyond this, the oldest is deleted; the
 /// server log still has the details of its corruption.
 pub(crate) const QUARANTINED_SEGMENTS_MAX: usize = 16;
@@ -59,6 +64,8 @@ pub struct JournalOptions {
     /// Bytes of disk space that must remain free after a new segment is created. This leaves room for the
     /// snapshot that must be written before old segments can be released.
     pub free_bytes_min: u64,
+    /// The number of segments that a replay loads ahead.
+    pub prefetch_segments: usize,
 }
 
 impl JournalOptions {
@@ -73,6 +80,7 @@ impl JournalOptions {
             // while the rest of an append costs 0.03 us. Few disks are slow enough to benefit.
             compression: Compression::Never,
             free_bytes_min: 32 * 1024 * 1024,
+            prefetch_segments: PREFETCH_SEGMENTS,
         }
     }
 
@@ -84,6 +92,7 @@ impl JournalOptions {
             spare_segments_max: 0,
             compression: Compression::Never,
             free_bytes_min: 0,
+            prefetch_segments: PREFETCH_SEGMENTS,
         }
     }
 }

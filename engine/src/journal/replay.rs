@@ -27,11 +27,6 @@ use crate::error::{Error, Result};
 /// The read size used after reading a whole segment fails. It bounds the data lost to one bad sector.
 const FALLBACK_READ_BYTES: usize = 64 * 1024;
 
-/// The number of segments prefetched while the current one is applied. A prefetch is polled once per applied
-/// record and needs about ten polls. A segment may hold fewer records than that, so prefetching only one
-/// would not be enough.
-const PREFETCH_SEGMENTS: usize = 2;
-
 /// The maximum number of corruptions reported individually. Further ones are only counted.
 const CORRUPTIONS_MAX: usize = 1024;
 
@@ -255,8 +250,11 @@ impl<D: Disk> Replay<D> {
     /// Waits for the current segment to load, and prefetches the following ones concurrently.
     async fn load(&mut self) -> Result<LoadedSegment> {
         let first_unstarted = self.segment_index + self.prefetches.len();
-        for segment in
-            self.segments.iter().take(self.segment_index + 1 + PREFETCH_SEGMENTS).skip(first_unstarted)
+        for segment in self
+            .segments
+            .iter()
+            .take(self.segment_index + 1 + self.options.prefetch_segments)
+            .skip(first_unstarted)
         {
             let path = self.path_of(segment);
             self.prefetches.push_back(Prefetch::Loading(Box::pin(load(self.disk.clone(), path))));

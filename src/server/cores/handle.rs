@@ -31,6 +31,7 @@ use super::counters::{self, Counters};
 use super::file_request::RepairRequest;
 use super::in_flight::InFlightWrites;
 use super::lagging::LaggingReplicas;
+use super::memory::MemoryShares;
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
@@ -38,14 +39,6 @@ use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 use super::time_bounds::{Now, TimeBounds};
-
-/// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
-/// queue elsewhere.
-pub(super) const PAIR_BYTES_MAX: u64 = 32 << 20;
-
-/// Separate credit for field type requests. A core sends these while it serves a write, whose sender still
-/// holds credit. With a single pool, two cores saturated with each other's writes would deadlock.
-const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 
 /// Handles the requests addressed to a core. Implemented by [`super::serve::Server`].
 pub(super) trait RequestHandler {
@@ -72,8 +65,10 @@ struct Inner {
     mailboxes: Vec<flume::Sender<Message>>,
     /// Remaining send credit per destination core.
     credits: Vec<Pool>,
-    /// Like `credits`, but only for field type requests.
+    /// Separate credit for field type requests. A core sends these while it serves a write, whose sender
+    /// still holds credit. With a single pool, two cores saturated with each other's writes would deadlock.
     field_credits: Vec<Pool>,
+    memory: MemoryShares,
     handler: OnceCell<Rc<dyn RequestHandler>>,
     runtime: Runtime,
     view: View,
@@ -111,8 +106,9 @@ impl Cores {
         let inner = Inner {
             index: endpoint.core,
             mailboxes: endpoint.senders.clone(),
-            credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_BYTES_MAX)).collect(),
-            field_credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_FIELDS_BYTES_MAX)).collect(),
+            credits: endpoint.senders.iter().map(|_| Pool::new(endpoint.memory.mailbox)).collect(),
+            field_credits: endpoint.senders.iter().map(|_| Pool::new(endpoint.memory.mailbox / 8)).collect(),
+            memory: endpoint.memory,
             handler: OnceCell::new(),
             runtime,
             view,
@@ -146,6 +142,10 @@ impl Cores {
 
     pub(super) fn admission(&self) -> &Admission {
         &self.0.gauges.admission
+    }
+
+    pub(crate) fn memory(&self) -> &MemoryShares {
+        &self.0.memory
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::pool::PoolLimits;
 use tidemark_runtime::SharedAtomics;
 use tidemark_runtime::query_pool::QueryPool;
 
 use super::admission::Admission;
 use super::clock::SharedClock;
+use super::memory::MemoryShares;
 use super::message::Message;
 
 /// Nodes that share a slot also end each other's leases, which is safe.
@@ -48,11 +48,13 @@ pub struct MeshEndpoint {
     pub(super) senders: Vec<flume::Sender<Message>>,
     pub(super) receiver: flume::Receiver<Message>,
     pub(super) gauges: SharedGauges,
+    pub(super) memory: MemoryShares,
 }
 
 impl MeshEndpoint {
-    /// Creates the endpoints of `cores` cores, in core order. Each has `store_bytes` for its pools.
-    pub fn create_all(cores: usize, store_bytes: u64) -> Vec<Self> {
+    /// Creates the endpoints of `cores` cores, in core order. Each has a budget of `core_bytes`.
+    pub fn create_all(cores: usize, core_bytes: u64) -> Vec<Self> {
+        let memory = MemoryShares::of_core(core_bytes);
         // These channels need no bound, because senders limit the bytes that they have in flight to each
         // core.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
@@ -63,7 +65,7 @@ impl MeshEndpoint {
             schema_revocations: SharedAtomics::new(REVOCATION_SLOTS),
             queries: SharedAtomics::new(cores),
             lagging_replicas: SharedAtomics::new(cores),
-            query_pool: QueryPool::new(cores, PoolLimits::split(store_bytes).query_bytes),
+            query_pool: QueryPool::new(cores, memory.queries()),
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),
@@ -71,8 +73,13 @@ impl MeshEndpoint {
             last_type_reset: SharedAtomics::new(1),
             admission: Arc::default(),
         };
-        let endpoint =
-            |(core, receiver)| Self { core, senders: senders.clone(), receiver, gauges: gauges.clone() };
+        let endpoint = |(core, receiver)| Self {
+            core,
+            senders: senders.clone(),
+            receiver,
+            gauges: gauges.clone(),
+            memory,
+        };
         receivers.into_iter().enumerate().map(endpoint).collect()
     }
 

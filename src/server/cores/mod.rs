@@ -23,6 +23,7 @@ pub(crate) mod histogram;
 pub(crate) mod in_flight;
 pub(crate) mod lagging;
 pub(crate) mod losses;
+pub(crate) mod memory;
 mod mesh;
 mod message;
 pub(crate) mod placement;

@@ -15,7 +15,7 @@ use tidemark_meta::{Command, View};
 use tidemark_runtime::{LocalFuture, Runtime};
 
 use super::calls::tests::TaskCollector;
-use super::handle::{PAIR_BYTES_MAX, RequestHandler};
+use super::handle::RequestHandler;
 use super::message::Message;
 use super::*;
 
@@ -56,7 +56,7 @@ impl RequestHandler for BlockedHandler {
 
 /// Returns the handle of core 0 and the mailbox of core 1.
 fn two_core_mesh(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
-    let mut endpoints = MeshEndpoint::create_all(2, 48 << 20);
+    let mut endpoints = MeshEndpoint::create_all(2, 64 << 20);
     let other_mailbox = endpoints.pop().expect("the mesh has no endpoints").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
     (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other_mailbox)
@@ -94,7 +94,7 @@ fn local_mutation_completes_after_caller_is_dropped() {
 fn control_requests_bypass_a_full_mailbox() {
     let tasks = Rc::new(TaskCollector::default());
     let (cores, other_mailbox) = two_core_mesh(&tasks);
-    let mut writing = Box::pin(cores.call(1, request_of_size(PAIR_BYTES_MAX)));
+    let mut writing = Box::pin(cores.call(1, request_of_size(cores.memory().mailbox)));
     assert!(block_on(poll_once(&mut writing)).is_none());
     assert_eq!(other_mailbox.drain().count(), 1);
     for request in [
@@ -113,7 +113,7 @@ fn control_requests_bypass_a_full_mailbox() {
 fn small_write_does_not_overtake_a_waiting_large_one() {
     let tasks = Rc::new(TaskCollector::default());
     let (cores, other_mailbox) = two_core_mesh(&tasks);
-    let mut writes: Vec<_> = [PAIR_BYTES_MAX / 2, PAIR_BYTES_MAX, 100]
+    let mut writes: Vec<_> = [cores.memory().mailbox / 2, cores.memory().mailbox, 100]
         .map(|bytes| Box::pin(cores.call(1, request_of_size(bytes))))
         .into_iter()
         .collect();

@@ -3,8 +3,7 @@
 
 use tidemark_runtime::SharedAtomics;
 
-/// Room for about 10,000 ordinary lines. Each thread may add one more line.
-const QUEUE_BYTES_MAX: u64 = 4 << 20;
+use crate::cores::memory::LOG_QUEUE_BYTES;
 
 /// The sending end of the queue. Cheap to clone.
 #[derive(Clone)]
@@ -23,7 +22,7 @@ impl LogQueue {
 
     /// Queues a line, or drops it if the queue is full. An empty line is a marker and is never dropped.
     pub(crate) fn push(&self, line: String) {
-        if self.bytes.get(0) < QUEUE_BYTES_MAX || line.is_empty() {
+        if self.bytes.get(0) < LOG_QUEUE_BYTES || line.is_empty() {
             self.bytes.add(0, memory_of(&line));
             let _ = self.lines.send(line);
         }
@@ -52,7 +51,7 @@ mod tests {
     #[test]
     fn full_queue_drops_lines_until_one_is_taken() {
         let (queue, mut lines) = LogQueue::new();
-        (0..9).for_each(|_| queue.push("x".repeat(QUEUE_BYTES_MAX as usize / 4)));
+        (0..9).for_each(|_| queue.push("x".repeat(LOG_QUEUE_BYTES as usize / 4)));
         lines.next();
         queue.push("last".to_owned());
         drop(queue);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tidemark_net::pool::{Pool, Reservation, SMALL_CLAIM_BYTES, STALLED_INTERVALS_MAX, Timer};
 use tidemark_runtime::Runtime;
 
+use crate::cores::memory::MemoryShares;
 use crate::error::ApiError;
 
 /// One core's pools for requests. Cheap to clone.
@@ -26,18 +27,18 @@ pub(crate) struct RequestPools {
 
 impl RequestPools {
     /// A request fails if its pool serves no waiter for `timeout`.
-    pub(crate) fn new(allowance: u64, runtime: Runtime, timeout: Duration) -> Self {
+    pub(crate) fn new(shares: &MemoryShares, runtime: Runtime, timeout: Duration) -> Self {
         let timer: Timer = Rc::new(move || {
             let runtime = runtime.clone();
             Box::pin(async move { runtime.sleep(timeout / STALLED_INTERVALS_MAX).await })
         });
-        let eighth = allowance / 8;
+        let (allowance, queries, anonymous) =
+            (shares.writes, shares.query_requests, shares.anonymous_requests);
         Self {
             allowance,
-            // The writer's buffers get the other quarter.
-            writes: Pool::for_requests(6 * eighth, allowance, Rc::clone(&timer)),
-            queries: Pool::for_requests(4 * eighth, 3 * eighth, Rc::clone(&timer)),
-            anonymous: Pool::for_requests(eighth, eighth, timer),
+            writes: Pool::for_requests(shares.write_bodies, allowance, Rc::clone(&timer)),
+            queries: Pool::for_requests(queries, queries / 4 * 3, Rc::clone(&timer)),
+            anonymous: Pool::for_requests(anonymous, anonymous, timer),
         }
     }
 

@@ -28,6 +28,7 @@ use super::{accept, inputs, rpc_listener};
 use crate::cluster::health::event_log;
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::{Handshaker, RpcAuth};
+use crate::cores::memory::MemoryShares;
 use crate::cores::start::CoreSetup;
 use crate::http::log_queue::LogQueue;
 use crate::http::{AccessLog, Http};
@@ -36,9 +37,6 @@ use crate::service::continuous_query;
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// RPC requests get their own memory budget: the HTTP body budget divided by this number.
-const RPC_MEMORY_DIVISOR: u64 = 2;
 
 /// How long a store may spend flushing its caches at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -56,10 +54,8 @@ pub(crate) struct CoreMain {
     pub reserves: Reserves,
     /// The hinted handoff directory.
     pub hints_dir: PathBuf,
-    /// This core's memory budget for HTTP request bodies.
-    pub body_bytes: u64,
-    /// This core's memory and descriptors for connections.
-    pub connection_bytes: u64,
+    pub memory: MemoryShares,
+    /// This core's descriptors for connections.
     pub sockets_max: u64,
     pub sockets: Sockets,
     pub certificates: Certificates,
@@ -90,8 +86,7 @@ impl CoreMain {
         let registry =
             Rc::new(ServiceRegistry { recent_warnings: self.recent_warnings, ..ServiceRegistry::default() });
         let Sockets { http: http_socket, unix, rpc: rpc_socket, inputs: input_sockets } = self.sockets;
-        let (request_bytes, monitors_peers) =
-            (self.body_bytes / RPC_MEMORY_DIVISOR, self.setup.endpoint.core() == 0);
+        let (request_bytes, monitors_peers) = (self.memory.rpc_requests, self.setup.endpoint.core() == 0);
         let dispatcher = RpcDispatcher::new(&self.meta_rpc_channel);
         let listener = rpc_socket.map(SocketListener::tcp).transpose();
         let listener = listener.map_err(|error| format!("failed to listen for RPC connections: {error}"))?;
@@ -120,9 +115,9 @@ impl CoreMain {
 
         let access_log = self.access_log.map(|lines| AccessLog::new(lines, &self.config.http));
         let config = Rc::new(self.config);
-        let budget = Budget::new(self.connection_bytes, self.sockets_max);
+        let budget = Budget::new(self.memory.connections, self.sockets_max);
         rpc_server.charge_to(&budget);
-        let services = Rc::new(Services::new(core.cores.clone(), config, budget, self.body_bytes));
+        let services = Rc::new(Services::new(core.cores.clone(), config, budget));
         let http = Rc::new(Http::new(services.http_dependencies(), access_log));
         let _ = registry.services.set(Rc::clone(&services));
         let _ = registry.http.set(Rc::clone(&http));

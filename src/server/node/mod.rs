@@ -37,6 +37,7 @@ use tidemark_runtime::{allocator, headroom, host, steady_clock};
 
 use crate::cluster::RpcAuth;
 use crate::cores::MeshEndpoint;
+use crate::cores::memory::MemoryShares;
 use crate::cores::start::{
     CoreSetup, MetadataExchange, ReplayGauges, StartupBarrier, StoreSetup, startup_barriers,
 };
@@ -61,12 +62,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-
-/// HTTP request bodies may use one quarter of a core's memory. The store and queries get the rest.
-const BODY_MEMORY_DIVISOR: u64 = 4;
-
-/// Connections and listeners may use an eighth as much memory as a core has.
-const CONNECTION_MEMORY_DIVISOR: u64 = 8;
 
 /// Data files may use a quarter of the descriptors, and connections the other three. Idle connections keep
 /// only two of them, which leaves one for the journals.
@@ -352,7 +347,7 @@ impl Node<'_> {
         });
         let (wals, hints_path) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-        let endpoints = MeshEndpoint::create_all(cores, store_setup(config, self.resources, 0, &wals).bytes);
+        let endpoints = MeshEndpoint::create_all(cores, self.resources.core_bytes);
         let parts = endpoints.into_iter().zip(barriers).zip(receivers).zip(sockets);
         let core_mains = parts.enumerate().map(|(core, (((endpoint, barrier), receiver), sockets))| {
             let (command_sender, commands) = flume::unbounded();
@@ -371,8 +366,7 @@ impl Node<'_> {
                 meta_dir: self.dirs.meta.clone(),
                 reserves: reserves.clone(),
                 hints_dir: hints_path.clone(),
-                body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
-                connection_bytes: self.resources.core_bytes / CONNECTION_MEMORY_DIVISOR,
+                memory: MemoryShares::of_core(self.resources.core_bytes),
                 sockets_max: self.resources.files_open_max as u64 * SOCKETS_PER_DATA_FILE,
                 sockets,
                 certificates: shared.certificates.clone(),
@@ -441,7 +435,7 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
     StoreSetup {
         wal_id: core as u64,
         wal_ids_replayed: bootstrap::resources::wals_replayed(core, resources.cores, wals),
-        bytes: resources.core_bytes - resources.core_bytes / BODY_MEMORY_DIVISOR,
+        bytes: MemoryShares::of_core(resources.core_bytes).store,
         cache_bytes_max: match config.data.cache_max_memory_size.0 {
             0 => u64::MAX,
             bytes => bytes / cores,

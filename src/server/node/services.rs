@@ -3,7 +3,6 @@
 //! [`Services`] is built as soon as the core's store is open. The HTTP API, the other listeners, continuous
 //! queries and subscriptions all get the writer and the executor from it.
 
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -31,7 +30,7 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention};
 use crate::statement::executor::Executor;
-use crate::write::replicas::{PeerContext, Streams};
+use crate::write::replicas::{PeerContext, RetryFilter, SendCredits, Streams};
 use crate::write::{WriteBackend, Writer};
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
@@ -50,10 +49,9 @@ pub(super) struct Services {
 }
 
 impl Services {
-    /// `body_bytes_max` limits this core's memory for request bodies.
-    pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget, body_bytes_max: u64) -> Self {
+    pub(crate) fn new(cores: Cores, config: Rc<Config>, budget: Budget) -> Self {
         let pools = RequestPools::new(
-            body_bytes_max,
+            cores.memory(),
             cores.runtime().clone(),
             config.coordinator.write_timeout.std(),
         );
@@ -127,7 +125,7 @@ impl Services {
             timeout: section.http_timeout.std(),
             concurrency: per_core_share(section.write_concurrency),
             queue_capacity: per_core_share(section.write_buffer_size),
-            queued_bytes_max: self.pools.allowance / 2,
+            queued_bytes_max: self.cores.memory().subscriptions,
             connector: Rc::new(SocketConnector),
             tls,
         };
@@ -214,7 +212,7 @@ pub async fn attach_to_cluster<D: Disk>(
 ) -> tidemark_engine::Result<HintQueues<D>> {
     let nodes: Rc<dyn Nodes> = Rc::new(peers);
     let (write_timeout, hinted_handoff) = (config.coordinator.write_timeout.std(), &config.hinted_handoff);
-    let limits = HintLimits::per_core(hinted_handoff, write_timeout, cores.count());
+    let limits = HintLimits::per_core(hinted_handoff, write_timeout, cores.count(), cores.memory());
     let hints = HintQueues::open(hints_disk, HintContext::new(cores, Rc::clone(&nodes)), limits).await?;
     executor.join(Rc::clone(&nodes));
     backend.join(PeerContext {
@@ -222,7 +220,8 @@ pub async fn attach_to_cluster<D: Disk>(
         hints: Rc::new(hints.clone()),
         runtime: cores.runtime().clone(),
         write_timeout,
-        send_credits: RefCell::default(),
+        send_credits: SendCredits::new(cores.memory().deliveries),
+        retry_filter: RetryFilter::new(cores.memory().retry_hashes),
         streams: Streams::new(cores.runtime().random()),
     });
     if let Some(meta) = meta {

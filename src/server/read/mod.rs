@@ -136,7 +136,8 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
-        let (cache, next_index_build_ns, groups, stale_range, assumptions) = Default::default();
+        let cache = Rc::new(RefCell::new(SchemaCache::new(cores.memory().schema_cache as usize)));
+        let (next_index_build_ns, groups, stale_range, assumptions) = Default::default();
         Self {
             cores,
             peers,
@@ -156,7 +157,7 @@ impl FanOut {
 
     /// Empties the schema cache. Its keys list shards, so the entries of a dropped one are never replaced.
     pub(crate) fn clear_schema_cache(&self) {
-        self.cache.take();
+        self.cache.borrow_mut().clear();
     }
 
     /// Returns a copy with fresh per-statement state that reaches the cores through `cores`. If

@@ -16,9 +16,6 @@ use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryRe
 use super::core_pruning::TagCoreIndex;
 use super::tag_values::TagValueSet;
 
-/// The approximate cache capacity per core. The cache is cleared when it would exceed this size.
-const BYTES_MAX: usize = 4 << 20;
-
 /// The approximate size limits for one cached reply and one cached [`TagCoreIndex`].
 const REPLY_BYTES_MAX: usize = 256 << 10;
 const TAG_INDEX_BYTES_MAX: usize = 1 << 20;
@@ -59,8 +56,9 @@ pub(crate) enum CachedValue {
 }
 
 /// The schema cache of one core.
-#[derive(Default)]
 pub(crate) struct SchemaCache {
+    /// The cache is cleared when it would exceed this size.
+    bytes_max: usize,
     entries: HashMap<SchemaCacheKey, CacheEntry>,
     bytes: usize,
 }
@@ -137,6 +135,14 @@ impl CachedValue {
 }
 
 impl SchemaCache {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, entries: HashMap::new(), bytes: 0 }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::new(self.bytes_max);
+    }
+
     /// Returns the cached value if it was stored at `schema_version`.
     pub(crate) fn get(&self, key: &SchemaCacheKey, schema_version: u64) -> Option<&CachedValue> {
         let entry = self.entries.get(key).filter(|entry| entry.schema_version == schema_version)?;
@@ -151,8 +157,8 @@ impl SchemaCache {
     /// Caches a value, replacing any previous one. Does nothing if the value is too large.
     pub(crate) fn insert(&mut self, key: SchemaCacheKey, schema_version: u64, value: CachedValue) {
         let Some(bytes) = value.bytes().map(|bytes| bytes + key.bytes()) else { return };
-        if self.bytes + bytes > BYTES_MAX {
-            *self = Self::default();
+        if self.bytes + bytes > self.bytes_max {
+            self.clear();
         }
         self.bytes += bytes;
         if let Some(replaced) = self.entries.insert(key, CacheEntry { schema_version, bytes, value }) {
@@ -172,6 +178,8 @@ mod tests {
         SchemaCacheKey { node, measurement, shards: vec![ShardId(1)], kind: LookupKind::Series(0) }
     }
 
+    const BYTES_MAX: usize = 4 << 20;
+
     fn insert_series(cache: &mut SchemaCache, measurement: &str, key_bytes: usize) {
         let reply = SchemaQueryReply::Series(vec![vec![b'k'; key_bytes]]);
         cache.insert(cache_key(measurement), 1, CachedValue::Reply(reply));
@@ -179,7 +187,7 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_and_replaces_entries() {
-        let mut cache = SchemaCache::default();
+        let mut cache = SchemaCache::new(BYTES_MAX);
         insert_series(&mut cache, "m", 1_000);
         let bytes = cache.bytes;
         insert_series(&mut cache, "m", 1_000);
@@ -199,7 +207,7 @@ mod tests {
 
     #[test]
     fn entry_is_valid_until_schema_version_changes() {
-        let mut cache = SchemaCache::default();
+        let mut cache = SchemaCache::new(BYTES_MAX);
         insert_series(&mut cache, "m", 1);
         assert!(cache.get(&cache_key("m"), 1).is_some());
         assert!(cache.get(&cache_key("m"), 2).is_none() && cache.get(&cache_key("other"), 1).is_none());

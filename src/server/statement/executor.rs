@@ -195,7 +195,7 @@ impl Executor {
                 Rc::clone(config),
             ),
             reports: ReportCollector::new(cores.clone(), peers.clone()),
-            statistics: Statistics::default(),
+            statistics: Statistics::new(cores.memory().statements),
             peers,
             deletes,
             writer,

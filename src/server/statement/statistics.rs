@@ -8,15 +8,12 @@ use tidemark_influxql::{bounded_name, without_literals};
 
 use crate::cores::{StatementExample, StatementStats};
 
-/// Maximum entries per core. The entry with the lowest total time is evicted first, so expensive statements
-/// remain.
-const STATEMENTS_MAX: usize = 500;
-
-/// Maximum length of the example statement stored with an entry. Limits the examples of a core to 2 MB.
+/// Maximum length of the example statement stored with an entry.
 const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
-#[derive(Default)]
 pub(crate) struct Statistics {
+    /// The entry with the lowest total time is evicted first, so expensive statements remain.
+    entries_max: usize,
     /// Keyed by database and statement text.
     entries: RefCell<HashMap<(String, String), StatementStats>>,
 }
@@ -33,6 +30,10 @@ pub(crate) struct Execution<'a> {
 }
 
 impl Statistics {
+    pub(crate) fn new(entries_max: usize) -> Self {
+        Self { entries_max, entries: RefCell::default() }
+    }
+
     /// Records an execution. `text` is the possibly truncated statement. Each entry also keeps its slowest
     /// execution as an example, with literals. `example` returns the text for that, or `None` if it must not
     /// be stored, and is called only if this execution is slower than the stored example.
@@ -45,7 +46,7 @@ impl Statistics {
     ) {
         let mut entries = self.entries.borrow_mut();
         let key = (bounded_name(database).to_owned(), without_literals(text));
-        if entries.len() >= STATEMENTS_MAX && !entries.contains_key(&key) {
+        if entries.len() >= self.entries_max && !entries.contains_key(&key) {
             let cheapest = entries.iter().min_by_key(|(_, stats)| stats.total_ns).map(|(key, _)| key.clone());
             cheapest.and_then(|key| entries.remove(&key));
         }
@@ -106,6 +107,8 @@ pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<
 mod tests {
     use super::*;
 
+    const STATEMENTS_MAX: usize = 500;
+
     fn run(duration_ns: u64, is_failed: bool) -> Execution<'static> {
         Execution {
             retention_policy: "",
@@ -118,7 +121,7 @@ mod tests {
 
     #[test]
     fn statements_differing_only_in_literals_are_grouped() {
-        let (core_0, core_1) = (Statistics::default(), Statistics::default());
+        let (core_0, core_1) = (Statistics::new(STATEMENTS_MAX), Statistics::new(STATEMENTS_MAX));
         let slowest = "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m";
         for (statistics, text, run) in [
             (&core_0, "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", run(10, false)),
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn overlong_names_are_truncated() {
-        let (statistics, long) = (Statistics::default(), "x".repeat(100_000));
+        let (statistics, long) = (Statistics::new(STATEMENTS_MAX), "x".repeat(100_000));
         let run = Execution { retention_policy: &long, ..run(1, true) };
         statistics.record(&long, "SHOW USERS", &run, || Some("SHOW USERS".to_owned()));
         let stats = statistics.list().remove(0);
@@ -158,7 +161,7 @@ mod tests {
 
     #[test]
     fn cheapest_statement_is_evicted() {
-        let statistics = Statistics::default();
+        let statistics = Statistics::new(STATEMENTS_MAX);
         for at in 0..STATEMENTS_MAX as u64 + 10 {
             statistics.record("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
         }

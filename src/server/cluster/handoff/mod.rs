@@ -40,11 +40,9 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::Nodes;
 use super::replication::remote_write::ReplicaService;
+use crate::cores::memory::MemoryShares;
 use crate::cores::{Cores, TaggedStats};
 use queue::{OVERSIZED_BASE, Queue};
-
-/// Writers wait while this many bytes are being appended to queues.
-const PENDING_BYTES_MAX: u64 = 32 << 20;
 
 /// Stores writes for replicas that could not accept them.
 pub(crate) trait Hints {
@@ -79,6 +77,9 @@ pub(crate) struct HintLimits {
     pub batch_bytes: u64,
     /// Maximum number of pending appends.
     pub pending_max: usize,
+    /// Writers wait while this many bytes are being appended.
+    pub pending_bytes_max: u64,
+    pub segment_bytes: u64,
     /// Interval between checks for expired hints.
     pub purge_interval: Duration,
     /// Timeout for RPCs to the target.
@@ -87,7 +88,12 @@ pub(crate) struct HintLimits {
 
 impl HintLimits {
     /// Divides the configured limits among `cores` cores.
-    pub(crate) fn per_core(config: &HintedHandoff, write_timeout: Duration, cores: usize) -> Self {
+    pub(crate) fn per_core(
+        config: &HintedHandoff,
+        write_timeout: Duration,
+        cores: usize,
+        memory: &MemoryShares,
+    ) -> Self {
         let share = |total: u64| total.div_ceil(cores as u64);
         Self {
             bytes_max: share(config.max_size.0),
@@ -95,9 +101,11 @@ impl HintLimits {
             rate_bytes: share(config.retry_rate_limit.0),
             retry_interval: config.retry_interval.std(),
             retry_interval_max: config.retry_max_interval.std(),
-            concurrency_max: share(config.retry_concurrency).max(1) as usize,
+            concurrency_max: (share(config.retry_concurrency) as usize).clamp(1, memory.hint_replays),
             batch_bytes: config.batch_size.0,
             pending_max: share(config.max_writes_pending).max(1) as usize,
+            pending_bytes_max: memory.pending_hints,
+            segment_bytes: memory.hint_segment,
             purge_interval: config.purge_interval.std(),
             write_timeout,
         }
@@ -245,7 +253,7 @@ impl<D: Disk> HintQueues<D> {
         if let Some(queue) = inner.queues.borrow().get(&(node, number)) {
             return Ok(Rc::clone(queue));
         }
-        let queue = Rc::new(Queue::open(inner.disk.clone(), node, number).await?);
+        let queue = Rc::new(Queue::open(inner.disk.clone(), node, number, inner.limits.segment_bytes).await?);
         inner.queues.borrow_mut().insert((node, number), Rc::clone(&queue));
         let replay = replay::run(self.clone(), Rc::clone(&queue));
         let report = (!queue.was_intact).then(|| self.report_unreadable_hints(node));
@@ -353,7 +361,7 @@ impl<D: Disk> Hints for HintQueues<D> {
             let inner = &*queues.0;
             let has_capacity = || {
                 let (count, bytes) = inner.pending.get();
-                count < inner.limits.pending_max && bytes < PENDING_BYTES_MAX
+                count < inner.limits.pending_max && bytes < inner.limits.pending_bytes_max
             };
             inner.written.until(has_capacity).await;
         })

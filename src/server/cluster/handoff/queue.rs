@@ -23,9 +23,13 @@ pub(crate) const DIR: &str = "hints";
 /// queue as if it belonged to a core that no longer exists.
 pub const OVERSIZED_BASE: u64 = 1_000_000;
 
-/// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
-const OPTIONS: JournalOptions =
-    JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::without_preallocation() };
+/// Hints leave the last 128 MiB of the disk for local writes and for operations that free space. Many
+/// queues may be read at once, so each reader holds only one segment.
+const OPTIONS: JournalOptions = JournalOptions {
+    free_bytes_min: 128 << 20,
+    prefetch_segments: 0,
+    ..JournalOptions::without_preallocation()
+};
 
 pub(crate) struct Queue<D: Disk> {
     /// The node that the hints are for.
@@ -139,9 +143,10 @@ pub(crate) async fn list_queues<D: Disk>(disk: &D) -> Result<Vec<(NodeId, u64)>>
 
 impl<D: Disk> Queue<D> {
     /// Opens the queue and recovers the hints that were left at the last shutdown.
-    pub(crate) async fn open(disk: D, node: NodeId, number: u64) -> Result<Self> {
+    pub(crate) async fn open(disk: D, node: NodeId, number: u64, segment_bytes: u64) -> Result<Self> {
         let dir = format!("{DIR}/{node}/{number}");
-        let mut replay = Replay::open(disk.clone(), &dir, OPTIONS).await?;
+        let mut replay =
+            Replay::open(disk.clone(), &dir, JournalOptions { segment_bytes, ..OPTIONS }).await?;
         let mut segments: VecDeque<Segment> = VecDeque::new();
         let mut newest_record = None;
         while let Some(record) = replay.next().await? {

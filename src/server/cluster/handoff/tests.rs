@@ -171,6 +171,8 @@ const LIMITS: HintLimits = HintLimits {
     concurrency_max: 20,
     batch_bytes: 500_000,
     pending_max: 1_024,
+    pending_bytes_max: 32 << 20,
+    segment_bytes: 4 << 20,
     purge_interval: Duration::from_secs(60),
     write_timeout: Duration::from_secs(10),
 };

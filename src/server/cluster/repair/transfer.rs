@@ -20,8 +20,7 @@ use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{CopyProgress, Cores, FileRequest};
 
-/// The size of a chunk, and the pause before each one in a repair, which leaves capacity for client traffic.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// The pause before each chunk of a repair, which leaves capacity for client traffic.
 const CHUNK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Delay before a failed chunk request is retried.
@@ -238,7 +237,8 @@ impl<'a> SourceReplica<'a> {
             self.cores.copies().borrow_mut().insert(shard, progress);
         };
         publish(0);
-        let chunk_bytes = self.rate.map_or(CHUNK_BYTES, |(rate, _)| rate.chunk_bytes_max().min(CHUNK_BYTES));
+        let bytes_max = self.cores.memory().transfer_chunk;
+        let chunk_bytes = self.rate.map_or(bytes_max, |(rate, _)| rate.chunk_bytes_max().min(bytes_max));
         let write = async |chunk: Option<FileRequest>| match chunk {
             Some(request) => self.run_locally(request).await.map(drop),
             None => Ok(()),

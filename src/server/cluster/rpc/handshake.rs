@@ -22,8 +22,8 @@ use super::method::RpcMethod;
 /// Time limit for connection setup, including TCP, TLS and the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Limit on the bytes of in-flight requests per inbound connection. It equals the limit for requests between
-/// two cores of the same node.
+/// Limit on the bytes of in-flight requests per inbound connection. It reserves no memory: the server
+/// refuses a request that does not fit in its pool.
 pub(crate) const REQUEST_WINDOW: RequestLimits =
     RequestLimits { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 

@@ -24,8 +24,8 @@ use classify::{RejectedLine, find_rejected_lines, find_rejected_points};
 /// Only this many bytes of a body are checked.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Limit on the queued bytes per core. Further rejected writes are not recorded.
-const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// Larger sets of points are not checked. The last entry may exceed the limit of the queue.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// Estimated size of a queue entry, excluding its content.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
@@ -107,13 +107,21 @@ pub struct RejectCollector {
     queued_bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
     meta_view: Rc<OnceCell<View>>,
+    /// Further rejected writes are not recorded. Also set by `run`.
+    queued_bytes_max: Rc<Cell<usize>>,
 }
 
 impl Default for RejectCollector {
     fn default() -> Self {
-        // `QUEUE_BYTES_MAX` bounds this channel.
+        // `queued_bytes_max` bounds this channel.
         let (sender, receiver) = flume::unbounded();
-        Self { sender, receiver, queued_bytes: Rc::default(), meta_view: Rc::default() }
+        Self {
+            sender,
+            receiver,
+            queued_bytes: Rc::default(),
+            meta_view: Rc::default(),
+            queued_bytes_max: Rc::default(),
+        }
     }
 }
 
@@ -169,7 +177,7 @@ impl RejectCollector {
 
     fn add(&self, request: &WriteRequest<'_>, bytes: usize, build: impl FnOnce() -> (Payload, Senders)) {
         let bytes = bytes + ENTRY_OVERHEAD_BYTES;
-        if self.queued_bytes.get() + bytes > QUEUE_BYTES_MAX {
+        if self.queued_bytes.get() >= self.queued_bytes_max.get() || bytes > ENTRY_BYTES_MAX {
             return;
         }
         self.queued_bytes.set(self.queued_bytes.get() + bytes);
@@ -199,6 +207,7 @@ impl RejectCollector {
         limits: Limits,
     ) -> impl Future<Output = ()> + use<> {
         self.meta_view.get_or_init(|| cores.view().clone());
+        self.queued_bytes_max.set(cores.memory().rejects as usize);
         let receiver = self.receiver.clone();
         async move {
             while let Ok(first) = receiver.recv_async().await {
@@ -282,6 +291,7 @@ mod tests {
     #[test]
     fn queue_is_bounded_and_holds_only_rejections() {
         let rejects = RejectCollector::default();
+        rejects.queued_bytes_max.set(3 * BODY_BYTES_MAX);
         rejects.record_lines(&request(""), &Ok(WriteSummary::default()), b"m v=1", || {
             panic!("a successful write must not be queued")
         });

@@ -31,6 +31,7 @@
 //! the client may be writing to a recreated database.
 
 mod acks;
+mod credits;
 mod deliveries;
 mod oversized;
 mod retry_filter;
@@ -38,7 +39,6 @@ mod streams;
 mod type_authority;
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
@@ -50,7 +50,6 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_meta::{ClusterMeta, MetaError};
-use tidemark_net::pool::Pool;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
@@ -60,13 +59,10 @@ use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 use acks::AckTracker;
-use retry_filter::RetryFilter;
+pub(crate) use credits::SendCredits;
+pub(crate) use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
-
-/// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
-/// immediately.
-const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 
 /// A node that is unreachable for this long gets no shards in new shard groups. The delay is longer than a
 /// typical restart, so that restarts do not affect placement.
@@ -145,7 +141,6 @@ pub struct WriteCoordinator<L> {
     local: L,
     /// Set by [`join`](Self::join).
     peers: Rc<OnceCell<PeerContext>>,
-    retry_filter: Rc<RetryFilter>,
 }
 
 /// The state needed to write to other nodes.
@@ -155,15 +150,9 @@ pub(crate) struct PeerContext {
     pub runtime: Runtime,
     /// How long to wait for owners.
     pub write_timeout: Duration,
-    /// Limits the bytes in flight to each node to `IN_FLIGHT_BYTES_MAX`.
-    pub send_credits: RefCell<BTreeMap<NodeId, Pool>>,
+    pub send_credits: SendCredits,
+    pub retry_filter: RetryFilter,
     pub streams: Streams,
-}
-
-impl PeerContext {
-    fn credit_for(&self, node: NodeId) -> Pool {
-        self.send_credits.borrow_mut().entry(node).or_insert_with(|| Pool::new(IN_FLIGHT_BYTES_MAX)).clone()
-    }
 }
 
 impl WriteCoordinator<LocalCores> {
@@ -175,7 +164,7 @@ impl WriteCoordinator<LocalCores> {
 
 impl<L: LocalReplica> WriteCoordinator<L> {
     pub(crate) fn standalone(local: L) -> Self {
-        Self { local, peers: Rc::default(), retry_filter: Rc::default() }
+        Self { local, peers: Rc::default() }
     }
 
     /// Returns the other nodes, or `None` before [`join`](Self::join).
@@ -255,7 +244,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         for (index, mut routed) in batches.into_iter().enumerate() {
             let check_result = field_types::remove_conflicting_rows(&mut routed, &types, &authority).await;
             let check_result = check_result.and_then(|outcome| {
-                self.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
+                peers.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
             });
             if check_result.is_ok() && routed.write.batch.row_count() > 0 {
                 to_send.push(routed);
@@ -264,7 +253,10 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             results.push(check_result);
         }
         // Slow the client down if hints arrive faster than the disk can store them.
-        let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
+        if peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await.is_none() {
+            results.fill(Err(WriteError::Busy("too many hints are waiting for the disk".to_owned())));
+            return results;
+        }
         let next_version = || self.local.next_write_version();
         let (version, mut meta) = (next_version(), self.local.metadata());
         let mut all_shards_exist = true;
@@ -353,7 +345,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
         let is_local = node == peers.nodes.local_id();
         let rejected = match is_local {
-            true => self.write_local(acks, node, &batches).await,
+            true => self.write_local(peers, acks, node, &batches).await,
             false => self.write_remote(peers, acks, node, &batches).await,
         };
         let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
@@ -432,10 +424,16 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     /// Writes batches to the local cores and returns those that were rejected.
     async fn write_local(
         &self,
+        peers: &PeerContext,
         acks: &AckTracker,
         node: NodeId,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
+        let credit = peers.send_credits.reserve(&peers.runtime, acks, node, batches, peers.write_timeout);
+        let Some(_credit) = credit.await else {
+            let error = WriteError::Busy("too many writes are in flight on this node".to_owned());
+            return batches.iter().map(|index| (*index, error.clone())).collect();
+        };
         let write = async |parts: &[Part<'_>]| {
             let local_batches = parts
                 .iter()
@@ -523,9 +521,13 @@ async fn try_write_remote(
     if state == NodeState::Unreachable {
         return reject_all(format!("node {node} is unreachable"));
     }
-    let bytes: usize = batches.iter().map(|index| acks.batches[*index].bytes()).sum();
-    // Cap the reservation, so that a write larger than the limit can still be sent alone.
-    let Ok(_credit) = peers.credit_for(node).try_reserve(IN_FLIGHT_BYTES_MAX.min(bytes as u64)) else {
+    let timeout = match (acks.consistency, state) {
+        (Consistency::Reachable, NodeState::Up { .. }) => REACHABLE_HINT_DELAY,
+        (Consistency::Any | Consistency::Reachable, _) => HINT_DELAY_MIN,
+        _ => peers.write_timeout,
+    };
+    let Some(_credit) = peers.send_credits.reserve(&peers.runtime, acks, node, &batches, timeout).await
+    else {
         return reject_all(format!("too many writes are in flight to node {node}"));
     };
     let mut call = pin!(send(peers, acks, node, &batch_epochs));

@@ -12,14 +12,18 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::cluster::{NodeState, Nodes};
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
-/// Limit on the batch hashes per core. The set is cleared when it is full.
-const HASHES_MAX: usize = 1 << 16;
-
 /// The hashes of batches that arrived while too few owners were reachable for their consistency level.
-#[derive(Default)]
-pub(crate) struct RetryFilter(RefCell<HashSet<u64>>);
+pub(crate) struct RetryFilter {
+    hashes: RefCell<HashSet<u64>>,
+    /// The set is cleared when it is full.
+    hashes_max: usize,
+}
 
 impl RetryFilter {
+    pub(crate) fn new(hashes_max: usize) -> Self {
+        Self { hashes: RefCell::default(), hashes_max }
+    }
+
     /// Rejects a batch that was seen before and still cannot meet `consistency`. May reset the batch's
     /// version to zero, so that retries of it have the same hash.
     pub(crate) fn check(
@@ -42,8 +46,8 @@ impl RetryFilter {
         }
         routed.write.batch.set_version((0, 0));
         let hash = xxh3_64_with_seed(routed.write.batch.as_bytes(), routed.write.shard.0);
-        let mut seen_hashes = self.0.borrow_mut();
-        if seen_hashes.len() == HASHES_MAX {
+        let mut seen_hashes = self.hashes.borrow_mut();
+        if seen_hashes.len() == self.hashes_max {
             seen_hashes.clear();
         }
         if seen_hashes.insert(hash) {

@@ -378,7 +378,8 @@ fn write_to(
             runtime: runtime.clone(),
             streams: Streams::new(1),
             write_timeout: TIMEOUT,
-            send_credits: RefCell::default(),
+            send_credits: SendCredits::new(192 << 20),
+            retry_filter: RetryFilter::new(1_000),
         });
         let writer = Writer::new(coordinator);
         let request = WriteRequest {

@@ -1,0 +1,67 @@
+//! Limits the memory that deliveries hold, because they outlive the client's request and its reservation.
+//!
+//! Each owner, including this node, has its own credit, so that a stalled one cannot delay the others. A
+//! delivery without credit waits only while the client does, and then becomes a hint.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_lite::future::{or, poll_once};
+use tidemark_engine::model::NodeId;
+use tidemark_net::pool::{Pool, Reservation};
+use tidemark_runtime::Runtime;
+
+use super::acks::AckTracker;
+
+/// A few large batches and their copies. A higher limit would only move the queue elsewhere.
+const OWNER_BYTES_MAX: u64 = 64 << 20;
+
+/// An estimate for the task, the call and the bookkeeping of one delivery.
+const DELIVERY_BYTES: u64 = 4 << 10;
+
+/// The credits of one core.
+pub(crate) struct SendCredits {
+    total_bytes: u64,
+    pools: RefCell<BTreeMap<NodeId, Pool>>,
+}
+
+impl SendCredits {
+    pub(crate) fn new(total_bytes: u64) -> Self {
+        Self { total_bytes, pools: RefCell::default() }
+    }
+
+    /// Reserves credit for delivering `batches` to `node`. Returns `None` if there is none within `timeout`,
+    /// or by the time that the write is decided.
+    pub(super) async fn reserve(
+        &self,
+        runtime: &Runtime,
+        acks: &AckTracker,
+        node: NodeId,
+        batches: &[usize],
+        timeout: Duration,
+    ) -> Option<Reservation> {
+        // A delivery keeps all batches of the write alive, and copies its own.
+        let held = acks.batches.iter().chain(batches.iter().map(|index| &acks.batches[*index]));
+        let (pool, cost) = self.cost(node, held.map(|routed| routed.bytes() as u64).sum());
+        let mut reserving = pin!(pool.reserve(cost));
+        if let Some(reserved) = poll_once(&mut reserving).await {
+            return reserved.ok();
+        }
+        let decided = async {
+            acks.changed.until(|| acks.is_decided()).await;
+            None
+        };
+        Box::pin(runtime.timeout(timeout, or(async { reserving.await.ok() }, decided))).await?
+    }
+
+    /// Returns the pool of `node` and the cost of `bytes` in it. Each pool has the size of the total, and
+    /// costs grow with the number of owners. A write that exceeds its owner's part is sent alone.
+    fn cost(&self, node: NodeId, bytes: u64) -> (Pool, u64) {
+        let mut pools = self.pools.borrow_mut();
+        let pool = pools.entry(node).or_insert_with(|| Pool::new(self.total_bytes)).clone();
+        let parts = (pools.len() as u64).max(self.total_bytes / OWNER_BYTES_MAX);
+        (pool, ((bytes + DELIVERY_BYTES) * parts).min(self.total_bytes))
+    }
+}
