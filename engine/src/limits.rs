@@ -37,10 +37,6 @@ pub(crate) fn rows_max(columns: usize) -> usize {
 /// Maximum bytes of uncompressed values in a chunk of rows. This limit is needed because strings can be long.
 pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum fields per measurement in a shard group. Further fields are rejected, because the client is
-/// probably putting values in field names.
-pub(crate) const FIELDS_PER_MEASUREMENT_MAX: usize = 1 << 20;
-
 /// Maximum fields in one request to the core that assigns a shard group's field types. This takes about half
 /// a millisecond to process.
 pub const FIELD_REQUEST_FIELDS_MAX: usize = 1_024;

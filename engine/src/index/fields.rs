@@ -23,7 +23,6 @@ use hashbrown::{HashMap, HashSet};
 
 pub use super::group_types::{FieldDefinition, GroupTypes, UnknownFields};
 use super::group_types::{KnownType, MeasurementFields};
-use crate::limits::FIELDS_PER_MEASUREMENT_MAX;
 use crate::model::{Batch, FieldSet, FieldType, IdSet, ShardGroupId};
 use crate::pool::{MemoryCharge, Pool};
 
@@ -82,20 +81,23 @@ impl<'a> GroupPin<'a> {
     }
 
     /// Caches the types of all fields in `batch`. `fetch` requests types from the field type authority.
+    /// Returns whether it refused any, because the group is full.
     pub async fn fetch_unknown<E, F: Future<Output = Result<Vec<FieldDefinition>, E>>>(
         &self,
         batch: &Batch,
         fetch: impl Fn(Vec<FieldDefinition>) -> F,
-    ) -> Result<(), E> {
+    ) -> Result<bool, E> {
         loop {
+            let mut is_full = false;
             let invalidation_count = self.types.borrow().invalidation_count;
             let unknown = self.types.borrow().unknown_fields(self.group, batch);
             for requested in unknown {
                 let resolved = fetch_types(self.types, || fetch(requested.clone())).await?;
+                is_full |= resolved.len() < requested.len();
                 self.types.borrow_mut().insert(self.group, &resolved);
             }
             if self.types.borrow().invalidation_count == invalidation_count {
-                return Ok(());
+                return Ok(is_full);
             }
         }
     }
@@ -115,6 +117,8 @@ pub struct TypeCheck {
     pub rejected_layouts: Vec<bool>,
     /// The conflict in the first rejected row.
     pub conflict: Option<FieldTypeConflict>,
+    /// Replaces `conflict` if that row has a field for which the group has no room.
+    pub refused: Option<FieldDefinition>,
     /// The index of the first rejected row, and the number of rejected rows.
     pub first_rejected_row: u32,
     pub rejected_rows: u32,
@@ -214,8 +218,7 @@ impl FieldTypes {
 
     /// Returns the effective definitions of the `requested` fields. The first type to arrive wins.
     ///
-    /// Fields beyond the per-measurement limit are omitted. The caller must make new definitions durable
-    /// before inserting them.
+    /// The caller must make new definitions durable before inserting them.
     pub fn resolve(&self, group: ShardGroupId, requested: &[FieldDefinition]) -> Vec<FieldDefinition> {
         let mut resolved = Vec::with_capacity(requested.len());
         let mut pending: HashMap<&[u8], HashMap<&[u8], FieldType>> = HashMap::new();
@@ -226,9 +229,6 @@ impl FieldTypes {
                 .and_then(|fields| Some(fields.get(definition.field.as_slice())?.field_type))
                 .or_else(|| new_fields.get(definition.field.as_slice()).copied());
             if existing.is_none() {
-                if fields.map_or(0, HashMap::len) + new_fields.len() >= FIELDS_PER_MEASUREMENT_MAX {
-                    continue;
-                }
                 new_fields.insert(&definition.field, definition.field_type);
             }
             let field_type = existing.unwrap_or(definition.field_type);
@@ -281,9 +281,39 @@ impl FieldTypes {
         check
     }
 
-    /// Removes the rows with a type conflict from a batch, and marks the batch as checked.
-    pub fn remove_conflicts(&self, group: ShardGroupId, batch: &mut Batch) -> TypeCheck {
-        let check = self.check(group, batch);
+    /// Adds the rows that have an uncached field to `check`.
+    #[cold]
+    fn reject_unknown(&self, group: ShardGroupId, batch: &Batch, check: &mut TypeCheck) {
+        let unknown_field = |at: u32| {
+            let layout = batch.layout(at);
+            let cached = self.fields(group, layout.measurement());
+            let (field_type, name) =
+                layout.fields().find(|(_, name)| !cached.is_some_and(|it| it.contains_key(*name)))?;
+            Some(FieldDefinition {
+                measurement: layout.measurement().to_vec(),
+                field: name.to_vec(),
+                field_type,
+            })
+        };
+        check.rejected_layouts.resize(batch.layout_count(), false);
+        for (at, is_rejected) in check.rejected_layouts.iter_mut().enumerate() {
+            *is_rejected |= unknown_field(at as u32).is_some();
+        }
+        let mut rejected =
+            batch.rows().enumerate().filter(|(_, row)| check.rejected_layouts[row.layout as usize]);
+        if let Some((at, row)) = rejected.next() {
+            (check.first_rejected_row, check.refused) = (at as u32, unknown_field(row.layout));
+            check.rejected_rows = 1 + rejected.count() as u32;
+        }
+    }
+
+    /// Removes the rows with a type conflict from a batch, and marks the batch as checked. If the group
+    /// [`is_full`](GroupPin::fetch_unknown), also removes the rows with new fields.
+    pub fn remove_conflicts(&self, group: ShardGroupId, batch: &mut Batch, is_full: bool) -> TypeCheck {
+        let mut check = self.check(group, batch);
+        if is_full && !batch.are_types_checked() {
+            self.reject_unknown(group, batch, &mut check);
+        }
         if check.rejected_rows > 0 {
             *batch = batch.without_layouts(&check.rejected_layouts);
         }

@@ -120,11 +120,15 @@ impl GroupTypes {
         for name in names.names() {
             self.nested_bytes -= fields.remove(name.as_slice()).map_or(0, |_| name_bytes(name));
         }
+        self.nested_bytes -= fields.allocation_size();
+        fields.shrink_to_fit();
+        self.nested_bytes += fields.allocation_size();
     }
 
     pub(super) fn remove_measurement(&mut self, measurement: &[u8]) {
         let Some(fields) = self.measurements.remove(measurement) else { return };
         let names: usize = fields.keys().map(|name| name_bytes(name)).sum();
         self.nested_bytes -= name_bytes(measurement) + fields.allocation_size() + names;
+        self.measurements.shrink_to(2 * self.measurements.len());
     }
 }

@@ -75,15 +75,22 @@ impl<D: Disk> FieldTypeAuthority<D> {
 
     /// Assigns types to new fields and returns the effective definitions in request order. New definitions
     /// are durable when this returns. Fails with `Error::Closed` if the group was dropped.
+    ///
+    /// New fields are omitted if the types of the group already use `bytes_max`.
     pub(crate) async fn register(
         &self,
         group: ShardGroupId,
         requested: &[FieldDefinition],
+        bytes_max: u64,
     ) -> Result<Vec<FieldDefinition>> {
         let _guard = self.lock.lock().await;
         let _pin = self.load_locked(group).await?;
         loop {
-            let resolved = self.types.borrow().resolve(group, requested);
+            let mut resolved = self.types.borrow().resolve(group, requested);
+            if self.types.borrow().of_group(group).is_some_and(|types| types.bytes() as u64 >= bytes_max) {
+                let types = self.types.borrow();
+                resolved.retain(|it| types.field_type(group, &it.measurement, &it.field).is_some());
+            }
             let new = resolved.iter().filter(|field| !self.types.borrow().is_journaled(group, field));
             let new: Vec<_> = new.cloned().collect();
             if new.is_empty() {
@@ -326,14 +333,14 @@ mod tests {
             let float = definition("m", "v", FieldType::Float);
             let other = definition("n", "v", FieldType::Integer);
             authority
-                .register(group, &[float.clone(), other.clone()])
+                .register(group, &[float.clone(), other.clone()], u64::MAX)
                 .await
                 .expect("failed to register field types");
 
             let disk = disk.crash();
             let authority = open(&disk);
             let late = definition("m", "v", FieldType::String);
-            assert_eq!(authority.register(group, &[late]).await, Ok(vec![float.clone()]));
+            assert_eq!(authority.register(group, &[late], u64::MAX).await, Ok(vec![float.clone()]));
             authority.remove_measurement(group, b"m").await.expect("failed to remove the measurement");
 
             let existing = open(&disk.crash()).existing_types(group, vec![float, other.clone()]).await;
@@ -352,7 +359,11 @@ mod tests {
             let fields = ["a", "b", "c"].map(|field| definition("m", field, FieldType::Float));
             let assignments = async {
                 for field in fields.chunks(1) {
-                    assert_eq!(authority.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
+                    assert_eq!(
+                        authority.register(group, field, u64::MAX).await,
+                        Ok(field.to_vec()),
+                        "seed {seed}"
+                    );
                 }
             };
             let (existing, ()) =

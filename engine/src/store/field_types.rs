@@ -28,9 +28,13 @@ impl<D: Disk> Store<D> {
         register: impl Fn(Vec<FieldDefinition>) -> F,
     ) -> Result<WriteOutcome> {
         let pin = GroupPin::new(&self.0.fields, write.group);
-        pin.fetch_unknown(&write.batch, register).await?;
+        let is_full = pin.fetch_unknown(&write.batch, register).await?;
         let has_conflict = self.0.fields.borrow().check(write.group, &write.batch).rejected_rows > 0;
-        Ok(if has_conflict { self.remove_type_conflicts(write) } else { WriteOutcome::default() })
+        Ok(if has_conflict || is_full {
+            self.remove_type_conflicts(write, is_full)
+        } else {
+            WriteOutcome::default()
+        })
     }
 
     /// Returns the fields in `batch` whose types this core does not know.
@@ -47,10 +51,21 @@ impl<D: Disk> Store<D> {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
+        self.register_fields_within(group, requested, u64::MAX).await
+    }
+
+    /// Like [`register_fields`](Self::register_fields), but omits new fields if the types of the group
+    /// already use `bytes_max`.
+    pub async fn register_fields_within(
+        &self,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+        bytes_max: u64,
+    ) -> Result<Vec<FieldDefinition>> {
         if let Some(error) = self.read_only_error() {
             return Err(error);
         }
-        self.stop_on_write_error(self.0.type_authority.register(group, &requested).await)
+        self.stop_on_write_error(self.0.type_authority.register(group, &requested, bytes_max).await)
     }
 
     /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.

@@ -1,6 +1,6 @@
 //! The arguments and results of writes and deletes.
 
-use crate::index::fields::{FieldTypeConflict, TypeCheck};
+use crate::index::fields::{FieldDefinition, FieldTypeConflict, TypeCheck};
 use crate::model::{Batch, FieldSet, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Version};
 
 /// A batch for one shard of this core.
@@ -23,9 +23,9 @@ pub struct WriteOutcome {
 
 impl From<TypeCheck> for WriteOutcome {
     fn from(type_check: TypeCheck) -> Self {
-        let first = type_check
-            .conflict
-            .map(|conflict| (type_check.first_rejected_row, DropReason::FieldTypeConflict(conflict)));
+        let conflict = type_check.conflict.map(DropReason::FieldTypeConflict);
+        let reason = type_check.refused.map(DropReason::TooManyNames).or(conflict);
+        let first = reason.map(|reason| (type_check.first_rejected_row, reason));
         Self { dropped: type_check.rejected_rows, first_dropped: first, is_refused: false }
     }
 }
@@ -33,6 +33,8 @@ impl From<TypeCheck> for WriteOutcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DropReason {
     FieldTypeConflict(FieldTypeConflict),
+    /// The field is new, and the shard group has no room for more names.
+    TooManyNames(FieldDefinition),
 }
 
 /// Selects rows to delete from `shards`.

@@ -47,8 +47,19 @@ impl Cores {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>> {
+        self.register_fields_within(group, requested, u64::MAX).await
+    }
+
+    /// Like [`register_fields`](Self::register_fields), but omits new fields if the types of the group
+    /// already use `bytes_max`. Only writes that no node has accepted yet may be limited.
+    pub(crate) async fn register_fields_within(
+        &self,
+        group: ShardGroupId,
+        requested: Vec<FieldDefinition>,
+        bytes_max: u64,
+    ) -> Result<Vec<FieldDefinition>> {
         let core = placement::type_authority_core(group, self.count());
-        payload!(self.call(core, CoreRequest::RegisterFields { group, requested }).await?, Fields)
+        payload!(self.call(core, CoreRequest::RegisterFields { group, requested, bytes_max }).await?, Fields)
     }
 
     /// Returns those of the requested fields that are already registered on this node, with their types.

@@ -63,7 +63,7 @@ impl MemoryShares {
             anonymous_requests: bytes / 32,
             connections: bytes / 8,
             subscriptions: bytes / 8,
-            group_names: bytes / 8,
+            group_names: bytes / 2,
             // The largest entry has 1 MiB.
             schema_cache: (bytes / 48).min(4 * MIB),
             rejects: (bytes / 64).min(4 * MIB),

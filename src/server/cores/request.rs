@@ -38,6 +38,8 @@ pub enum CoreRequest {
     RegisterFields {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
+        /// New fields are omitted if the types of the group already use this much.
+        bytes_max: u64,
     },
     /// Returns the fields that are already registered. Sent to the shard group's type authority core.
     KnownFields {

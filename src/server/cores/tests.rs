@@ -101,7 +101,7 @@ fn control_requests_bypass_a_full_mailbox() {
         CoreRequest::InstallMetadata(Arc::default()),
         CoreRequest::SetReadOnly(Error::Closed),
         CoreRequest::DropShards(Vec::new()),
-        CoreRequest::RegisterFields { group: ShardGroupId(1), requested: Vec::new() },
+        CoreRequest::RegisterFields { group: ShardGroupId(1), requested: Vec::new(), bytes_max: 0 },
     ] {
         let mut call = Box::pin(cores.call(1, request));
         assert!(block_on(poll_once(&mut call)).is_none());

@@ -49,11 +49,11 @@ async fn fetch_and_check(
     let (group, unchecked) = (routed.write.group, &*routed);
     let pin = GroupPin::new(types, group);
     let fetch = |requested| authority.resolve_types(unchecked, requested);
-    pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
-    if types.borrow().check(group, &unchecked.write.batch).rejected_rows > 0 {
+    let mut is_full = pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
+    if is_full || types.borrow().check(group, &unchecked.write.batch).rejected_rows > 0 {
         // Clients discard rejected rows, so an outdated type must not reject any.
         authority.wait_for_freed_types(group).await?;
-        pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
+        is_full = pin.fetch_unknown(&unchecked.write.batch, fetch).await?;
     }
-    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
+    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch, is_full).into())
 }

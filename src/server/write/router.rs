@@ -450,8 +450,17 @@ impl DroppedPoints {
 
 /// Formats a drop reason as InfluxDB's error message.
 pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
-    let DropReason::FieldTypeConflict(FieldTypeConflict { measurement, field, input_type, existing }) =
-        reason;
+    let FieldTypeConflict { measurement, field, input_type, existing } = match reason {
+        DropReason::FieldTypeConflict(conflict) => conflict,
+        DropReason::TooManyNames(new) => {
+            return format!(
+                "too many measurement and field names in the shard group: cannot add field \"{}\" on \
+                 measurement \"{}\"; drop unused ones or raise [engine] memory",
+                String::from_utf8_lossy(&new.field),
+                String::from_utf8_lossy(&new.measurement)
+            );
+        }
+    };
     format!(
         "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",
         String::from_utf8_lossy(field),

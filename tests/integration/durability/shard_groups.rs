@@ -64,3 +64,36 @@ fn field_types_survive_eviction_and_end_with_a_drop_in_a_cluster() {
     nodes[0].client().query("", "DROP DATABASE db");
     nodes.iter().for_each(wait_until_empty);
 }
+
+/// Fills a shard group with names through the first node, and checks that every node refuses only new ones.
+fn check_name_limit(nodes: &[Node]) {
+    let write = |node: &Node, lines: &str| node.client().write("db=db&consistency=all", lines);
+    nodes[0].client().query("", "CREATE DATABASE db");
+    assert_eq!(write(&nodes[0], "m v=1 0").status, 204);
+    let fields = Vec::from_iter((0..8).map(|at| format!("{}{at}=1", "f".repeat(60_000)))).join(",");
+    let accepted = (0..80).take_while(|at| write(&nodes[0], &format!("wide{at} {fields} 0")).status == 204);
+    assert_eq!(accepted.count(), 70);
+    for node in nodes {
+        let body = "m v=2 1\nm new=1 2\nnew v=1 3\nm v=true 4";
+        let reply = write(node, body).body;
+        assert!(reply.contains("too many measurement") && reply.contains("dropped=3"), "{reply}");
+        let reply = node.client().request(
+            "POST",
+            "/api/v3/write_lp?db=db&precision=nanosecond",
+            &[],
+            body.as_bytes(),
+        );
+        assert_eq!(reply.body.matches("too many measurement").count(), 2, "{}", reply.body);
+        assert!(node.client().query("db", "SELECT sum(v) FROM m").contains(",3]"));
+    }
+    nodes[0].client().query("db", "DROP MEASUREMENT wide0");
+    assert_eq!(write(&nodes[0], "new v=1 3").status, 204);
+}
+
+#[test]
+fn full_group_refuses_only_new_names() {
+    check_name_limit(&[Node::start(CONFIGURATION)]);
+    let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, CONFIGURATION, |_| {});
+    let first = start("");
+    check_name_limit(&[start(&first.bind_address), first]);
+}

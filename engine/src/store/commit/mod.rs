@@ -76,7 +76,7 @@ impl<D: Disk> Store<D> {
             inner.stats.borrow_mut().writes_rejected += 1;
             inner.background.signal.raise();
         })?;
-        let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
+        let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write, false)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
         self.enqueue_and_wait(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
         Ok(outcomes)
@@ -85,8 +85,8 @@ impl<D: Disk> Store<D> {
     /// Removes the rows with a type conflict before the batch is logged. The check must precede logging
     /// because the registered types may change before a replay, which could then reject rows that were
     /// acknowledged.
-    pub(super) fn remove_type_conflicts(&self, write: &mut ShardWrite) -> WriteOutcome {
-        let type_check = self.0.fields.borrow().remove_conflicts(write.group, &mut write.batch);
+    pub(super) fn remove_type_conflicts(&self, write: &mut ShardWrite, is_full: bool) -> WriteOutcome {
+        let type_check = self.0.fields.borrow().remove_conflicts(write.group, &mut write.batch, is_full);
         if type_check.rejected_rows > 0 {
             self.0.stats.borrow_mut().points_dropped += u64::from(type_check.rejected_rows);
             if let Some(shard) = self.0.shards.borrow().get(&write.shard) {

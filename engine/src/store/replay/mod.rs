@@ -212,7 +212,7 @@ impl<D: Disk> Store<D> {
                 if !batch.are_types_checked() {
                     inner.replay.has_unchecked.set(true);
                     let _pin = inner.type_authority.load(shard.group).await?;
-                    inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
+                    inner.fields.borrow().remove_conflicts(shard.group, &mut batch, false);
                 }
                 if inner.dropped_shards.borrow().contains(&shard.shard) {
                     return Ok(batch.into_bytes());

@@ -36,17 +36,19 @@ const SCHEMA_BYTES_MAX: u64 = 16 << 20;
 type Fields = Vec<FieldDefinition>;
 
 /// Assigns types to `fields` and returns the types in effect. The error message is returned to the writing
-/// client.
+/// client. If the group has too many names, the fields that no node knows are omitted.
 pub(crate) async fn assign_types(
     cores: &Cores,
     nodes: &dyn Nodes,
     group: ShardGroupId,
     mut fields: Fields,
 ) -> Result<Fields, String> {
-    let register =
-        async |fields| cores.register_fields(group, fields).await.map_err(|error| error.to_string());
+    let bytes_max = cores.memory().group_names;
+    let register = async |fields, bytes_max| {
+        cores.register_fields_within(group, fields, bytes_max).await.map_err(|error| error.to_string())
+    };
     if cores.view().current().nodes.len() < 2 {
-        return register(fields).await;
+        return register(fields, bytes_max).await;
     }
     if !cores.cluster_progress().has_leader {
         return Err("the node cannot reach a majority of the cluster".to_owned());
@@ -82,7 +84,14 @@ pub(crate) async fn assign_types(
         }
     }
     let is_unconfirmed = cores.has_unconfirmed_types(group);
-    let assigned = register(fields.clone()).await?;
+    let mut assigned = register(fields.clone(), bytes_max).await?;
+    if assigned.len() < fields.len() {
+        let existing = responses.iter().flatten().flatten().chain(&assigned);
+        let existing: BTreeSet<_> = existing.map(|it| (&it.measurement, &it.field)).collect();
+        let kept = fields.iter().filter(|it| existing.contains(&(&it.measurement, &it.field)));
+        let kept: Fields = kept.cloned().collect();
+        assigned = register(kept, u64::MAX).await?;
+    }
     if is_unconfirmed && has_other_types(&assigned, &fields) {
         return Err(
             "the node has yet to confirm its field types after a rollback; retry, and start any node \

@@ -138,8 +138,8 @@ impl<D: Disk> Server<D> {
             CoreRequest::RegisterFields { group, .. } if self.cores.view().current().has_deleted(group) => {
                 CoreReply::Fields(Err(Error::Closed))
             }
-            CoreRequest::RegisterFields { group, requested } => {
-                CoreReply::Fields(self.store.register_fields(group, requested).await)
+            CoreRequest::RegisterFields { group, requested, bytes_max } => {
+                CoreReply::Fields(self.store.register_fields_within(group, requested, bytes_max).await)
             }
             CoreRequest::KnownFields { group, requested } => {
                 CoreReply::Fields(self.store.registered_fields(group, requested).await)
@@ -253,7 +253,10 @@ impl<D: Disk> Server<D> {
         for (at, write) in writes.iter_mut().enumerate() {
             if !self.store.accepts_types(write) {
                 let group = write.group;
-                let register = |fields| self.cores.register_fields(group, fields);
+                // A replica must store whatever a coordinator has accepted.
+                let is_accepted = write.batch.are_types_checked();
+                let bytes_max = if is_accepted { u64::MAX } else { self.cores.memory().group_names };
+                let register = |fields| self.cores.register_fields_within(group, fields, bytes_max);
                 let outcome = Box::pin(self.store.resolve_types(write, register)).await?;
                 conflicts.extend((outcome.dropped > 0).then_some((at, outcome)));
             }

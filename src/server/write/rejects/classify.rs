@@ -220,8 +220,8 @@ impl<'p> LineValidator<'p> {
                 field: name.clone(),
                 field_type: *field_type,
             });
-            if let Some(conflict) = types.find_conflict(&group, definitions.collect()).await {
-                return Some(format_drop_reason(&DropReason::FieldTypeConflict(conflict)));
+            if let Some(reason) = types.find_drop_reason(&group, definitions.collect()).await {
+                return Some(format_drop_reason(&reason));
             }
         }
         None
@@ -255,56 +255,68 @@ struct FieldTypeCache<'c> {
 }
 
 impl FieldTypeCache<'_> {
-    async fn find_conflict(
+    async fn find_drop_reason(
         &mut self,
         group: &ShardGroupInfo,
         fields: Vec<FieldDefinition>,
-    ) -> Option<FieldTypeConflict> {
+    ) -> Option<DropReason> {
         if self.bytes > CACHE_BYTES_MAX {
             (self.definitions, self.bytes) = Default::default();
         }
         let key = |field: &FieldDefinition| (group.id.0, field.measurement.clone(), field.field.clone());
         let uncached_fields: Vec<_> =
             fields.iter().filter(|field| !self.definitions.contains_key(&key(field))).cloned().collect();
+        let mut is_complete = true;
         if !uncached_fields.is_empty() {
-            for field in self.fetch_types(group, uncached_fields).await {
+            let fetched = self.fetch_types(group, uncached_fields).await;
+            is_complete = fetched.is_ok();
+            for field in fetched.unwrap_or_else(|cached| cached) {
                 self.bytes +=
                     4 * size_of::<FieldDefinition>() + 2 * (field.measurement.len() + field.field.len());
                 self.definitions.insert(key(&field), field);
             }
         }
         fields.into_iter().find_map(|field| {
-            let existing = self.definitions.get(&key(&field))?.field_type;
-            let FieldDefinition { measurement, field, field_type: input } = field;
-            (existing != input).then_some(FieldTypeConflict {
-                measurement,
-                field,
-                input_type: input,
-                existing,
-            })
+            let Some(existing) = self.definitions.get(&key(&field)).map(|it| it.field_type) else {
+                return is_complete.then_some(DropReason::TooManyNames(field));
+            };
+            let FieldDefinition { measurement, field, field_type: input_type } = field;
+            let conflict = FieldTypeConflict { measurement, field, input_type, existing };
+            (existing != input_type).then_some(DropReason::FieldTypeConflict(conflict))
         })
     }
 
     /// Looks up field types. On the node that assigns this group's field types, calls `register_fields`. The
     /// write already registered these fields, so the call only reads them. Other nodes use this core's cache,
-    /// and ask that node if the types were evicted.
+    /// and ask that node if the types were evicted. If it does not respond, the error has the cached types.
     async fn fetch_types(
         &mut self,
         group: &ShardGroupInfo,
         requested: Vec<FieldDefinition>,
-    ) -> Vec<FieldDefinition> {
+    ) -> Result<Vec<FieldDefinition>, Vec<FieldDefinition>> {
         if group.type_authority == NodeId(self.cores.node()) {
-            return self.cores.register_fields(group.id, requested).await.unwrap_or_default();
+            let bytes_max = self.cores.memory().group_names;
+            return self
+                .cores
+                .register_fields_within(group.id, requested, bytes_max)
+                .await
+                .map_err(|_| Vec::new());
         }
-        let Some(types) = self.cores.field_types() else { return Vec::new() };
+        let Some(types) = self.cores.field_types() else { return Err(Vec::new()) };
         let cached = Vec::from_iter(requested.iter().filter_map(|field| {
             let field_type = types.borrow().field_type(group.id, &field.measurement, &field.field)?;
             Some(FieldDefinition { field_type, ..field.clone() })
         }));
-        let Some(nodes) = self.nodes.filter(|_| cached.len() < requested.len()) else { return cached };
+        if cached.len() == requested.len() {
+            return Ok(cached);
+        }
+        let Some(nodes) = self.nodes else { return Err(cached) };
         let fetched = call_peer(self.cores, nodes, group.type_authority, group.id, &requested, false).await;
         self.nodes = self.nodes.filter(|_| fetched.is_some());
-        fetched.into_iter().flatten().chain(cached).collect()
+        match fetched {
+            Some(fetched) => Ok([fetched, cached].concat()),
+            None => Err(cached),
+        }
     }
 }
 
