@@ -8,3 +8,4 @@ mod health;
 mod nodes;
 mod partitions;
 mod rebalancing;
+mod stalled_peer;
