@@ -36,8 +36,7 @@ use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode, sysf
 use crate::error::{Error, Result};
 use crate::task::relayed;
 
-/// The capacity of the cache of directories with polling disabled. It fills only after many shards have been
-/// created and dropped, and is then cleared.
+/// The capacity of the cache of directories with polling disabled. It is cleared when it is full.
 const UNPOLLED_DIRS_MAX: usize = 16 * 1024;
 
 thread_local! {
@@ -261,6 +260,8 @@ impl Disk for UringDisk {
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
+        // Other cores also remove directories that this one has used, so forget them all.
+        self.unpolled.borrow_mut().dirs.clear();
         let remove = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
         self.run_blocking("remove directory", &self.path(path), remove).await
     }
