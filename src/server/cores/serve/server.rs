@@ -33,8 +33,8 @@ use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanB
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The approximate memory of a read for each shard: its view, and a position in each file.
-const SHARD_READ_BYTES: u64 = 512;
+/// The memory of a read for each shard: its reference and its view. The engine charges for the files.
+const SHARD_READ_BYTES: u64 = 80;
 
 /// One core's record of the shards that have left this node since it started.
 #[derive(Default)]
