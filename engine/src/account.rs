@@ -79,6 +79,16 @@ impl Charge {
         bytes.min(room.max(SLACK_BYTES))
     }
 
+    /// Charges for a large chunk of `bytes` and for one copy, while they are being worked on. This limits how
+    /// many queries do so at once. The charge is capped, so that every core of a node can hold one.
+    #[inline]
+    pub fn for_working_copies(&self, bytes: u64) -> Result<Option<Self>> {
+        let Some(account) = self.account.as_ref().filter(|_| bytes > SLACK_BYTES) else { return Ok(None) };
+        let mut charge = self.sibling();
+        charge.resize(charge.chunk_share((2 * bytes).min(account.scan_target() / 2)))?;
+        Ok(Some(charge))
+    }
+
     /// Moves all but `kept_bytes` to a new charge.
     pub fn split_off(&mut self, kept_bytes: u64) -> Self {
         let bytes = self.bytes.saturating_sub(kept_bytes);

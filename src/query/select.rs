@@ -17,7 +17,7 @@ use super::plan::pushdown::ScanSupport;
 use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
-use super::rows::{RowBatch, SeriesId};
+use super::rows::{RowBatch, SeriesId, column_bytes};
 use super::source::DataSource;
 
 /// Estimated cost of encoding one cell, in nanoseconds.
@@ -130,7 +130,9 @@ async fn execute<D: DataSource>(
     if !source.validate_cached_schema().await {
         return Ok(false);
     }
+    let charge = context.query.charge();
     while let Some(batch) = next? {
+        let _charge = charge.for_working_copies(batch.columns.iter().map(column_bytes).sum())?;
         let cells = batch.times.len() * columns.len();
         // The stream shares the tags until the series ends. After that, they can be moved instead of copied.
         let reads_ahead = batch.times.len() <= SHORT_BATCH_ROWS

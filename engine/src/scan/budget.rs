@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 
 use crate::account::Charge;
 use crate::error::{Error, Result};
+use crate::limits::CHUNK_BYTES_MAX;
 
 /// Tracks a scan's memory, and charges it to the query. Dropping the budget releases everything.
 pub(crate) struct Budget {
@@ -42,6 +43,16 @@ impl Budget {
     pub(crate) fn sibling(&self) -> Option<Self> {
         let charge = Charge::new(self.charge.borrow().account()?.clone());
         Some(Self { max: self.max, ..Self::new(self.limit, Some(charge)) })
+    }
+
+    /// Returns an empty charge to the same account.
+    pub(crate) fn charge(&self) -> Charge {
+        self.charge.borrow().sibling()
+    }
+
+    /// Returns the size at which a chunk of long rows ends.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        (self.target as usize / 8).clamp(CHUNK_BYTES_MAX / 8, CHUNK_BYTES_MAX)
     }
 
     /// Reserves `bytes`. Fails like a [`Charge`].

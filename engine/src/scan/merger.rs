@@ -47,6 +47,8 @@ struct MergeInput {
     /// Buffered rows. Those from index `at` onward have not been returned yet.
     chunk: Option<Rc<OutputRows>>,
     at: usize,
+    /// The average size of a row of `chunk`. It includes the key, from which tag columns are built later.
+    row_bytes: usize,
     reserved_bytes: u64,
     cursor_bytes: u64,
     /// The indexes that the series' key and `chunk` had when they were last added to a [`PendingChunk`].
@@ -141,6 +143,7 @@ impl SeriesMerger {
                         reader,
                         chunk: None,
                         at: 0,
+                        row_bytes: 0,
                         reserved_bytes: 0,
                         cursor_bytes: 0,
                         key_index: 0,
@@ -163,7 +166,7 @@ impl SeriesMerger {
         self.lookahead
     }
 
-    /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or `None` at the end.
+    /// Returns the next chunk of about [`CHUNK_ROWS`] rows, or fewer if they are long, or `None` at the end.
     pub(crate) async fn next<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
@@ -175,6 +178,7 @@ impl SeriesMerger {
         let mut pending = PendingChunk::default();
         // The blocks of a single series are passed on as they are, unless they are small.
         let min_rows = if self.series.len() == 1 { max_rows.div_ceil(4) } else { max_rows };
+        let (mut bytes, bytes_max) = (0, context.budget.chunk_bytes());
         while pending.order.len() < min_rows {
             let Some((bound, series_index)) = self.queue.pop() else { break };
             if self.cutoff.is_some_and(|last| bound > last) {
@@ -195,7 +199,10 @@ impl SeriesMerger {
             );
             let next = self.queue.peek();
             let start = input.at;
-            let max_rows = max_rows - pending.order.len();
+            let mut max_rows = max_rows - pending.order.len();
+            if max_rows * input.row_bytes > bytes_max {
+                max_rows = bytes_max.div_ceil(input.row_bytes);
+            }
             let end = end_of_run(
                 &chunk.times,
                 start,
@@ -210,6 +217,7 @@ impl SeriesMerger {
             pending.order.extend((start..end).map(|row| (chunk_index, row as u32)));
             pending.series.resize(pending.order.len(), key_index);
             input.at = end;
+            bytes += (end - start) * input.row_bytes;
             let last_row_time = directed_time(chunk.times[end - 1], context.descending);
             if self.lookahead {
                 // The first row of a series does not count toward the limit.
@@ -236,6 +244,10 @@ impl SeriesMerger {
                     Some(bound) => self.queue.push((bound, series_index)),
                     None => self.finish_series(context, series_index),
                 }
+            }
+            // Ties stay together, because the coordinator orders them within a chunk.
+            if bytes >= bytes_max && (self.lookahead || next.is_none_or(|(time, _)| time > last_row_time)) {
+                break;
             }
         }
         if !self.lookahead {
@@ -264,7 +276,9 @@ impl SeriesMerger {
         };
         input.charge_cursor(self.cursors.as_ref())?;
         let rest = input.reader.buffered_rows.as_ref().map_or(0, Rows::bytes) as u64;
-        context.budget.resize(&mut input.reserved_bytes, rows.bytes() + rest)?;
+        let bytes = rows.bytes();
+        context.budget.resize(&mut input.reserved_bytes, bytes + rest)?;
+        input.row_bytes = bytes as usize / rows.len() + input.reader.key.len();
         let time = directed_time(rows.times[0], context.descending);
         input.chunk = Some(Rc::new(rows));
         input.at = 0;

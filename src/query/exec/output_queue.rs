@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use tidemark_engine::account::Charge;
 
-use super::project::{chunk_rows, project};
+use super::project::{chunk_rows_with_tags, project};
 use super::regroup::RegroupedRows;
 use crate::context::QueryContext;
 use crate::error::Result;
@@ -37,6 +37,8 @@ impl OutputQueue {
 
     /// Returns the next chunk, whose columns are the plan's outputs.
     pub(super) async fn pop(&mut self, plan: &Plan, context: &QueryContext) -> Result<Option<RowBatch>> {
+        let chunk_rows =
+            |batch: &RowBatch| chunk_rows_with_tags(plan, batch.series.tags.iter().map(Vec::len).sum());
         let RowBatch { series, times, columns } = loop {
             match self.0.pop_front() {
                 None => return Ok(None),
@@ -46,13 +48,13 @@ impl OutputQueue {
                         return Ok(Some(chunk));
                     }
                 }
-                Some(Pending::Rows { batch, .. }) if batch.times.len() <= chunk_rows(plan) => break batch,
+                Some(Pending::Rows { batch, .. }) if batch.times.len() <= chunk_rows(&batch) => break batch,
                 Some(Pending::Rows { batch, next_row, mut charge }) => {
                     if charge.is_none() {
                         let bytes = batch.columns.iter().map(column_bytes).sum::<u64>();
                         charge.insert(context.charge()).cover(bytes + 8 * batch.times.len() as u64)?;
                     }
-                    let end = batch.times.len().min(next_row + chunk_rows(plan));
+                    let end = batch.times.len().min(next_row + chunk_rows(&batch));
                     let chunk = batch.slice(next_row..end);
                     if end < batch.times.len() {
                         self.0.push_front(Pending::Rows { batch, next_row: end, charge });

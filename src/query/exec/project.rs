@@ -12,9 +12,17 @@ use crate::rows;
 const CHUNK_ROWS: usize = 8192;
 const CHUNK_CELLS: usize = 64 << 10;
 
+/// As much as the cells of a chunk take if they are numbers.
+const CHUNK_TAG_BYTES: usize = 8 * CHUNK_CELLS;
+
 /// Returns the most rows that may be passed to [`project`], which does not yield.
 pub(crate) fn chunk_rows(plan: &Plan) -> usize {
     (CHUNK_CELLS / (plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS)
+}
+
+/// Like [`chunk_rows`], for rows that may each repeat `tag_bytes` of tag values, as columns or in CSV.
+pub(crate) fn chunk_rows_with_tags(plan: &Plan, tag_bytes: usize) -> usize {
+    chunk_rows(plan).min(CHUNK_TAG_BYTES.div_ceil(tag_bytes.max(1)))
 }
 
 /// Returns a column without nulls that holds `text(row)` for each of `length` rows.

@@ -20,7 +20,7 @@ use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_engine::scan::merge_queue::MergeQueue;
 use tidemark_influxql::ast::Fill;
 
-use super::project::{chunk_rows, project};
+use super::project::{chunk_rows_with_tags, project};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::functions::fill::{StringCopies, fill_value_or_zero, interpolate};
@@ -49,6 +49,8 @@ pub(crate) struct Regrouper {
     batches: Vec<RowBatch>,
     /// The total size of `batches`.
     bytes: u64,
+    /// The size of the longest tag set of `batches`.
+    tag_bytes: usize,
     /// Covers the batches apart from their rows, and everything once they are merged.
     charge: Charge,
 }
@@ -82,7 +84,7 @@ pub(crate) struct RegroupedRows {
 impl RegroupedRows {
     /// Charges the rows to the query until they are dropped.
     pub(crate) fn charge(&mut self) -> Result<()> {
-        let Regrouper { batches, bytes, charge } = &mut self.buffered;
+        let Regrouper { batches, bytes, charge, .. } = &mut self.buffered;
         let sequence_bytes = size_of_val(self.sequence.as_slice()) as u64;
         Ok(charge.cover(*bytes + BATCH_BYTES * batches.len() as u64 + sequence_bytes)?)
     }
@@ -98,7 +100,8 @@ impl RegroupedRows {
             drop_in_steps(std::mem::take(&mut self.buffered.batches), BATCH_NS, context).await?;
             return Ok(None);
         }
-        let end = self.sequence.len().min(self.next_row + chunk_rows(plan));
+        let end =
+            self.sequence.len().min(self.next_row + chunk_rows_with_tags(plan, self.buffered.tag_bytes));
         let rows = &self.sequence[std::mem::replace(&mut self.next_row, end)..end];
         let (times, columns) = self.buffered.materialize(rows, &self.types, context).await?;
         let tag = |dimension: usize, row: usize| {
@@ -129,6 +132,7 @@ impl Regrouper {
         self.charge.cover(BATCH_BYTES * self.batches.len() as u64)?;
         let bytes = batch.times.len() as u64 * 8 + batch.columns.iter().map(rows::column_bytes).sum::<u64>();
         self.bytes += bytes;
+        self.tag_bytes = self.tag_bytes.max(batch.series.tags.iter().map(Vec::len).sum());
         self.batches.push(batch);
         Ok(bytes)
     }

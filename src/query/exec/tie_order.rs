@@ -31,8 +31,9 @@ use crate::rows;
 /// is not worth the cost, and ties are ordered by series key.
 pub(crate) const TIED_SERIES_MAX: u64 = 1000;
 
-/// Maximum rows per output chunk.
+/// An output chunk ends at this many rows or bytes.
 const CHUNK_ROWS: usize = 1024;
+const CHUNK_BYTES: u64 = 512 << 10;
 
 /// The parameters that determine the order of ties.
 #[derive(Debug, Clone, Default)]
@@ -52,6 +53,8 @@ pub(crate) struct TieOrder {
 struct RowChunk {
     /// The index that `take_rows` last gave to this chunk.
     index: Cell<usize>,
+    /// The average size of a row.
+    row_bytes: u64,
     times: Vec<i64>,
     columns: Vec<Column>,
 }
@@ -168,6 +171,7 @@ pub(crate) struct TieMerger {
     has_begun: bool,
     /// Merged rows that `take_rows` has not yet returned.
     output: Vec<Row>,
+    output_bytes: u64,
 }
 
 /// The action that the caller must take next.
@@ -202,8 +206,9 @@ impl TieMerger {
             indexes.push(*index);
         }
         let series: Vec<usize> = series.iter().map(|at| indexes[*at as usize]).collect();
+        let row_bytes = columns.iter().map(rows::column_bytes).sum::<u64>() / times.len().max(1) as u64;
         self.cursors[stream] = Some(ChunkCursor {
-            chunk: Rc::new(RowChunk { index: Cell::new(0), times, columns }),
+            chunk: Rc::new(RowChunk { index: Cell::new(0), row_bytes, times, columns }),
             series,
             at: 0,
         });
@@ -231,7 +236,7 @@ impl TieMerger {
                 self.output.extend(entries.map(|entry| self.heap_rows.rows[entry.slot as usize].clone()));
             }
         }
-        while !self.order.is_first_last && self.output.len() < CHUNK_ROWS {
+        while !self.order.is_first_last && self.output.len() < CHUNK_ROWS && self.output_bytes < CHUNK_BYTES {
             if self.heap.is_empty() && !self.begin_shard_group() {
                 break;
             }
@@ -245,6 +250,7 @@ impl TieMerger {
             go_heap::pop(&mut self.heap, &|a, b| self.heap_rows.precedes(&self.order, a, b));
             let row = &mut self.heap_rows.rows[entry.slot as usize];
             self.output.push(row.clone());
+            self.output_bytes += row.chunk.row_bytes;
             let Some(next) = self.series[series].next.take() else { continue };
             match shard_group_index(&self.order, &next) {
                 group if group == self.shard_group => {
@@ -263,6 +269,7 @@ impl TieMerger {
         if self.output.is_empty() {
             return None;
         }
+        self.output_bytes = 0;
         let mut chunks: Vec<&RowChunk> = Vec::new();
         let mut order: Vec<RowRef> = Vec::with_capacity(self.output.len());
         for Row { chunk, at, .. } in &self.output {

@@ -107,6 +107,25 @@ fn limit_of_a_query_does_not_shrink_with_more_cores() {
 }
 
 #[test]
+fn long_rows_are_sent_in_small_chunks() {
+    let node = Node::start(SMALLEST);
+    let client = node.client();
+    load(&client, 1, 1);
+    let tag = "t".repeat(3_000);
+    let lines: String = (0..800).map(|at| format!("long,t={tag}{} v=1 {at}\n", at % 2)).collect();
+    assert_eq!(client.write("db=db&precision=s", &lines).status, 204);
+    for statement in ["SELECT * FROM long", "SELECT v, t FROM (SELECT v FROM long GROUP BY t)"] {
+        let mut stream = TcpStream::connect(&client.address).expect("failed to connect");
+        let query = encode(statement);
+        let request = format!("GET /query?db=db&q={query} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("failed to send");
+        let body = receive(stream).1;
+        assert_eq!(body.matches(&tag).count(), 800, "{statement}");
+        assert!(body.lines().all(|chunk| chunk.len() < 1_200_000), "{statement}");
+    }
+}
+
+#[test]
 fn large_queries_wait_and_are_then_refused_while_others_pass() {
     let node = Node::start(SMALLEST);
     let client = node.client();

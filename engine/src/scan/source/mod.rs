@@ -21,6 +21,7 @@ use smallvec::SmallVec;
 use self::series::{MirrorFile, SeriesInput};
 use super::request::ScanCost;
 use super::select::matching_positions;
+use crate::account::Charge;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
@@ -233,6 +234,8 @@ pub(crate) struct Sources<D: Disk> {
     page_share: Option<usize>,
     /// What opening the sources has reserved from the budget.
     pub reserved_bytes: u64,
+    /// The account for blocks that have just been decoded.
+    charge: Charge,
     /// Never borrowed across an await.
     chunk_table: RefCell<ChunkTable>,
     pub yield_budget: YieldBudget,

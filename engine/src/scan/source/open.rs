@@ -125,6 +125,7 @@ impl<D: Disk> Sources<D> {
             scanned_fields,
             page_share: share.filter(|share| *share < PAGE_BYTES),
             reserved_bytes: 0,
+            charge: budget.charge(),
             chunk_table: RefCell::default(),
             yield_budget: YieldBudget::new(),
         };

@@ -98,6 +98,7 @@ impl<D: Disk> Sources<D> {
             Some(rows) => rows,
             None => Box::pin(self.read_block(block, field_names)).await?,
         };
+        let _charge = self.charge.for_working_copies(rows.bytes() as u64)?;
         self.yield_budget
             .consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1))
             .await;
