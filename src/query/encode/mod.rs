@@ -74,10 +74,13 @@ impl Encoder {
         }
     }
 
-    /// Removes the rows of the current statement. Returns false unless they are unsent, unchunked JSON.
+    /// Removes the rows of the current statement. Returns false if they are partly sent, chunked or CSV.
     pub fn discard_rows(&mut self) -> bool {
-        let Writer::Json(encoder) = &mut self.writer else { return false };
-        let is_discarded = encoder.discard_rows(self.statement.0);
+        let is_discarded = match &mut self.writer {
+            Writer::Json(encoder) => encoder.discard_rows(self.statement.0),
+            Writer::Csv(_) => false,
+            Writer::MessagePack(encoder) => encoder.discard_rows(),
+        };
         if is_discarded {
             self.rows_left = self.statement.1;
         }

@@ -25,6 +25,8 @@ pub struct MessagePackEncoder {
     messages: Vec<(String, String)>,
     /// Approximate size of the incomplete document.
     pub(super) pending_bytes: u64,
+    /// The part of that which belongs to earlier statements.
+    earlier_bytes: u64,
 }
 
 /// A buffered series of the current result, with its encoded rows.
@@ -42,7 +44,16 @@ impl MessagePackEncoder {
     }
 
     pub(crate) fn begin_statement(&mut self, id: u64) {
-        self.statement_id = id;
+        (self.statement_id, self.earlier_bytes) = (id, self.pending_bytes);
+    }
+
+    /// Removes the rows of the current statement. Returns false if the response is chunked.
+    pub(super) fn discard_rows(&mut self) -> bool {
+        if self.options.chunk_size.is_some() {
+            return false;
+        }
+        (self.series, self.pending_bytes) = (Vec::new(), self.earlier_bytes);
+        true
     }
 
     pub(crate) fn message(&mut self, level: &str, text: &str) {

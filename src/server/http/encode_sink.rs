@@ -214,8 +214,12 @@ impl ResultSink for EncodeSink {
         Box::pin(async move {
             let is_large = self.cells >= SINGLE_CORE_CELLS && EncodeQueue::is_worthwhile(&series);
             self.cells += series.rows() * series.values.len();
-            if self.options.chunk_size.is_some() || !matches!(self.options.format, Format::Json { .. }) {
-                // The encoder cannot discard these rows.
+            let holds_earlier = !self.has_series && self.encoder.pending_bytes() > BUFFER_BYTES as u64;
+            if self.options.chunk_size.is_some()
+                || matches!(self.options.format, Format::Csv)
+                || holds_earlier
+            {
+                // `rewind` would fail.
                 self.commit(CELL_BYTES * self.cells)?;
             }
             self.has_series = true;

@@ -107,6 +107,31 @@ fn limit_of_a_query_does_not_shrink_with_more_cores() {
 }
 
 #[test]
+fn buffered_responses_wait_their_turn() {
+    let node = Node::start(SMALLEST);
+    let client = node.client();
+    load(&client, 100, 1);
+    let query = encode("SELECT count(v) FROM m WHERE time >= 0s AND time < 600s GROUP BY time(1s), host");
+    let request = format!("GET /query?db=db&q={query} HTTP/1.0\r\nAccept: application/x-msgpack\r\n\r\n");
+    let address = &client.address;
+    let fetch = || {
+        let mut stream = TcpStream::connect(address).expect("failed to connect");
+        stream.write_all(request.as_bytes()).expect("failed to send");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).expect("failed to read");
+        let head = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("incomplete response");
+        response.split_off(head)
+    };
+    let expected = fetch();
+    assert!(expected.len() > 1_000_000);
+    std::thread::scope(|scope| {
+        for _ in 0..12 {
+            scope.spawn(|| assert!(fetch() == expected));
+        }
+    });
+}
+
+#[test]
 fn long_rows_are_sent_in_small_chunks() {
     let node = Node::start(SMALLEST);
     let client = node.client();
