@@ -142,8 +142,20 @@ impl QueryPool {
     fn grant(&self, holding: Holding, urgency: Urgency) -> Grant {
         let (used, needed, is_committed, has_ended) = Default::default();
         let (held, is_initial) = (holding.bytes.into(), (holding.class == Class::Initial).into());
+        // A query of another node has one unqueued grant per scan and core, and they must fit together.
+        let room_max = if holding.bytes == 0 { self.0.scan_target / 4 } else { u64::MAX };
         let pool = self.clone();
-        Grant(Arc::new(Balance { pool, urgency, used, needed, held, is_initial, is_committed, has_ended }))
+        Grant(Arc::new(Balance {
+            pool,
+            urgency,
+            room_max,
+            used,
+            needed,
+            held,
+            is_initial,
+            is_committed,
+            has_ended,
+        }))
     }
 }
 
@@ -189,6 +201,8 @@ impl Drop for Grant {
 struct Balance {
     pool: QueryPool,
     urgency: Urgency,
+    /// The most that committing sets aside for growth.
+    room_max: u64,
     /// The sum of the charges.
     used: AtomicU64,
     needed: AtomicU64,
@@ -280,7 +294,8 @@ impl QueryAccount for Balance {
     fn commit(&self, buffer_bytes: u64) -> Result<()> {
         if !self.is_committed() && !self.has_ended.load(SeqCst) {
             let needed = self.needed.load(SeqCst);
-            self.hold((needed + needed / 2 + buffer_bytes).min(self.pool.size() / 2))?;
+            let room = (needed / 2 + buffer_bytes).min(self.room_max);
+            self.hold((needed + room).min(self.pool.size() / 2))?;
             self.is_committed.store(true, SeqCst);
         }
         Ok(())
@@ -325,6 +340,16 @@ mod tests {
         assert_eq!(pool.held(), 16 * MIB, "the late one is admitted");
         drop(late);
         assert_eq!(pool.held(), 0);
+    }
+
+    #[test]
+    fn remote_scans_of_one_query_fit_on_all_cores() {
+        let pool = QueryPool::new(8, 10 * MIB);
+        for grant in &[(); 8].map(|()| pool.open(Urgency::Admitted)) {
+            let mut charge = Charge::new(grant.account());
+            assert_eq!(charge.cover(pool.scan_target() + 2 * MIB), Ok(()));
+            assert_eq!(charge.commit(4 * MIB), Ok(()));
+        }
     }
 
     #[test]
