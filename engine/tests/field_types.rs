@@ -73,6 +73,21 @@ fn conflict_is_found_although_types_are_evicted_during_the_lookup() {
 }
 
 #[test]
+fn groups_that_are_written_in_turn_stay_cached_until_they_are_idle() {
+    with_store(async |store, _| {
+        let (groups, floats) = ([1, 2, 3].map(ShardGroupId), fields(80, FieldType::Float));
+        for group in groups.repeat(3) {
+            store.register_fields(group, floats.clone()).await.expect("failed to register");
+        }
+        let types = store.field_types();
+        let is_cached = |group| types.borrow().field_type(group, b"x", &floats[0].field).is_some();
+        assert_eq!(groups.map(is_cached), [true; 3]);
+        use_other_groups(store).await;
+        assert_eq!(groups.map(is_cached), [false; 3]);
+    });
+}
+
+#[test]
 fn types_larger_than_the_pool_do_not_stop_writes() {
     with_store(async |store, _| {
         store.register_fields(GROUP, fields(300, FieldType::Float)).await.expect("failed to register");

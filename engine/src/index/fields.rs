@@ -18,6 +18,7 @@
 //! A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 
 use hashbrown::{HashMap, HashSet};
 
@@ -27,8 +28,12 @@ use crate::model::{Batch, FieldSet, FieldType, IdSet, ShardGroupId};
 use crate::pool::{MemoryCharge, Pool};
 
 /// The cache keeps this fraction of the index pool, which leaves most of it to the active series. Its largest
-/// group does not count, so that one above the limit is not read again for every write.
+/// group does not count, so that one above the limit is not read again for every write. For the same reason,
+/// *active* groups, which were needed again soon after an eviction, may fill the whole pool.
 const POOL_DIVISOR: u64 = 4;
+
+/// The number of evictions that are remembered. It exceeds the retention policies that most nodes write to.
+const EVICTIONS_MAX: usize = 1024;
 
 /// A field written with a type other than its existing one. Holds the details for InfluxDB's error message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +52,8 @@ pub struct FieldTypes {
     groups: HashMap<ShardGroupId, CachedGroup>,
     /// The groups that were deleted since startup. Late requests must not bring their types back.
     dropped_groups: IdSet<ShardGroupId>,
+    /// The most recently evicted groups and their sizes, newest first.
+    evictions: VecDeque<(ShardGroupId, u64)>,
     /// The total size of `groups`.
     bytes: u64,
     charge: Option<MemoryCharge>,
@@ -64,6 +71,8 @@ struct CachedGroup {
     /// This group's part of [`FieldTypes::bytes`].
     bytes: u64,
     is_loaded: bool,
+    /// See [`POOL_DIVISOR`].
+    is_active: bool,
     pins: usize,
     last_used: Cell<u64>,
 }
@@ -346,7 +355,14 @@ impl FieldTypes {
 
     /// Changes a group and accounts for its new size. Every change goes through here.
     fn update(&mut self, group: ShardGroupId, change: impl FnOnce(&mut CachedGroup)) {
-        let cached = self.groups.entry(group).or_default();
+        let pool_bytes = self.charge.as_ref().map_or(u64::MAX, |charge| charge.pool().max());
+        let cached = self.groups.entry(group).or_insert_with(|| {
+            // The group is active if the pool would have had room to keep it.
+            let age = self.evictions.iter().position(|(id, _)| *id == group);
+            let evicted_since = age.map(|age| self.evictions.iter().take(age).map(|it| it.1).sum::<u64>());
+            let is_active = evicted_since.is_some_and(|bytes| bytes <= pool_bytes);
+            CachedGroup { is_active, ..CachedGroup::default() }
+        });
         change(cached);
         cached.last_used.set(self.clock.replace(self.clock.get() + 1));
         self.bytes -= cached.bytes;
@@ -358,20 +374,24 @@ impl FieldTypes {
             cached.bytes = (cached.types.bytes() + 2 * size_of::<CachedGroup>()) as u64;
             self.bytes += cached.bytes;
         }
-        if let Some(mut charge) = self.charge.take() {
-            self.evict_to(charge.pool().max() / POOL_DIVISOR, group);
+        self.evict(pool_bytes, group);
+        if let Some(charge) = &mut self.charge {
             charge.set(self.bytes);
-            self.charge = Some(charge);
         }
     }
 
-    /// Evicts groups other than `in_use` while all but the largest together exceed `bytes_max`.
-    fn evict_to(&mut self, bytes_max: u64, in_use: ShardGroupId) {
-        while self.bytes > bytes_max {
-            let largest = self.groups.values().map(|cached| cached.bytes).max().unwrap_or(0);
-            if self.bytes - largest <= bytes_max {
-                return;
-            }
+    /// Returns whether the selected groups, except for the largest, together exceed `bytes_max`.
+    fn exceeds(&self, bytes_max: u64, is_selected: fn(&CachedGroup) -> bool) -> bool {
+        let sizes =
+            || self.groups.values().filter(move |cached| is_selected(cached)).map(|cached| cached.bytes);
+        self.bytes > bytes_max && sizes().sum::<u64>() - sizes().max().unwrap_or(0) > bytes_max
+    }
+
+    /// Evicts the least recently used groups other than `in_use` until the cache is within its limits.
+    fn evict(&mut self, pool_bytes: u64, in_use: ShardGroupId) {
+        while self.exceeds(pool_bytes / POOL_DIVISOR, |it| !it.is_active)
+            || self.exceeds(pool_bytes, |_| true)
+        {
             let unused = self.groups.iter().filter(|(id, cached)| cached.pins == 0 && **id != in_use);
             let mut unused = Vec::from_iter(unused.map(|(id, cached)| (cached.last_used.get(), *id)));
             if unused.is_empty() {
@@ -381,7 +401,10 @@ impl FieldTypes {
             let last = unused.len() / 8;
             unused.select_nth_unstable(last);
             for (_, id) in &unused[..=last] {
-                self.bytes -= self.groups.remove(id).map_or(0, |cached| cached.bytes);
+                let bytes = self.groups.remove(id).map_or(0, |cached| cached.bytes);
+                self.bytes -= bytes;
+                self.evictions.truncate(EVICTIONS_MAX - 1);
+                self.evictions.push_front((*id, bytes));
             }
         }
     }
