@@ -6,6 +6,7 @@ const CONFIGURATION: &str = "[engine]\ncores = 2\nmemory = \"128m\"\n[monitor]\n
 const WRITERS: usize = 8;
 
 #[test]
+#[ignore = "writes 100 MB to three nodes: scripts/test-long overload"]
 fn writes_for_a_stalled_peer_stay_within_the_budget() {
     let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, CONFIGURATION, |_| {});
     let first = start("");

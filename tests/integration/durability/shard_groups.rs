@@ -93,6 +93,11 @@ fn check_name_limit(nodes: &[Node]) {
 #[test]
 fn full_group_refuses_only_new_names() {
     check_name_limit(&[Node::start(CONFIGURATION)]);
+}
+
+#[test]
+#[ignore = "writes 34 MB of names to two nodes: scripts/test-long overload"]
+fn full_group_refuses_only_new_names_in_a_cluster() {
     let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, CONFIGURATION, |_| {});
     let first = start("");
     check_name_limit(&[start(&first.bind_address), first]);
