@@ -31,6 +31,8 @@ const BUSY_ATTEMPTS_MAX: u32 = 100;
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub database: String,
+    /// Closes once startup has found or created the database, or has given up.
+    pub database_creation: flume::Receiver<()>,
     /// Empty selects the default retention policy.
     pub retention_policy: String,
     pub consistency: Consistency,
@@ -42,6 +44,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Waits while startup is creating the database. Call it before writing.
+    pub(crate) async fn wait_for_database(&self) {
+        let _ = self.database_creation.recv_async().await;
+    }
+
     /// Builds the write request for points received at `now`, in nanoseconds.
     pub(crate) fn request(&self, now: i64) -> WriteRequest<'_> {
         WriteRequest {
@@ -108,6 +115,7 @@ impl Batcher {
         let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batcher));
         let settings = batcher.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
+            settings.wait_for_database().await;
             while let Ok((batch, _charge)) = receiver.recv_async().await {
                 write(&settings, &writer, &task_runtime, &counters, batch).await;
                 unwritten.set(unwritten.get() - 1);

@@ -113,6 +113,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         let (done_tx, done_rx) = flume::bounded::<()>(1);
         self.runtime.spawn(Priority::Ingest, async move {
             while let Ok(batch) = receiver.recv_async().await {
+                input.settings.wait_for_database().await;
                 input.write(&batch).await;
             }
             drop(done_tx);

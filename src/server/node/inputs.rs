@@ -7,11 +7,12 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_lite::Future;
 use tidemark_config::Config;
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{Command, Privilege};
+use tidemark_meta::{Command, MetaError, Privilege};
 use tidemark_net::budget::Usage;
 use tidemark_net::socket::system::{SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
@@ -31,9 +32,15 @@ use crate::input::shutdown::Shutdown;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
 
+/// The delay between attempts to create a listener's database, each of which logs a warning.
+const CREATE_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A channel that all cores of a listener share. Nothing is ever sent. See [`ensure_database`].
+type Creation = (flume::Sender<()>, flume::Receiver<()>);
+
 /// One core's bound sockets.
 #[derive(Default)]
-pub(crate) struct InputSockets(Vec<(Section, OwnedFd)>);
+pub(crate) struct InputSockets(Vec<(Section, OwnedFd, Creation)>);
 
 /// A configuration section by its index, such as `Udp(1)` for the second `[[udp]]` section.
 #[derive(Clone)]
@@ -91,10 +98,11 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, S
     let mut core_sockets: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
     let mut bind = |address: &str, transport, section: Section| {
         let (sockets, _) = bind_listener(address, transport, cores)?;
+        let creation: Creation = flume::bounded(0);
         core_sockets
             .iter_mut()
             .zip(sockets)
-            .for_each(|(core, socket)| core.0.push((section.clone(), socket)));
+            .for_each(|(core, socket)| core.0.push((section.clone(), socket, creation.clone())));
         Ok::<(), String>(())
     };
     for (position, section) in config.tcp.iter().enumerate().filter(|(_, section)| section.enabled) {
@@ -197,12 +205,14 @@ pub(crate) struct Context<'a> {
 
 /// Starts every enabled listener on this core.
 pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), String> {
-    sockets.0.into_iter().try_for_each(|(section, socket)| match section {
+    sockets.0.into_iter().try_for_each(|(section, socket, creation)| match section {
         Section::Tcp(position) => start_tcp(context, position, socket),
-        Section::Udp(position) => start_udp(context, position, socket),
-        Section::Graphite(position) => start_graphite(context, position, socket),
-        Section::OpenTsdb(position) => start_opentsdb(context, position, socket),
-        Section::Collectd(position, settings) => start_collectd(context, position, socket, settings),
+        Section::Udp(position) => start_udp(context, position, socket, creation),
+        Section::Graphite(position) => start_graphite(context, position, socket, creation),
+        Section::OpenTsdb(position) => start_opentsdb(context, position, socket, creation),
+        Section::Collectd(position, settings) => {
+            start_collectd(context, position, socket, creation, settings)
+        }
     })
 }
 
@@ -238,18 +248,23 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
     })
 }
 
-fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+fn start_udp(
+    context: Context<'_>,
+    position: usize,
+    socket: OwnedFd,
+    creation: Creation,
+) -> Result<(), String> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.udp[position];
     let settings = batch::Settings {
         database: section.database.clone(),
+        database_creation: ensure_database(services, &section.database, creation),
         retention_policy: section.retention_policy.clone(),
         consistency: Consistency::One,
         batch_size: section.batch_size as usize,
         batch_pending: section.batch_pending as usize,
         batch_timeout: section.batch_timeout.std(),
     };
-    ensure_database(services, &section.database);
     let input = Rc::new(udp::UdpInput {
         budget: services.connections.budget().clone(),
         shutdown: Rc::clone(shutdown),
@@ -278,13 +293,18 @@ fn start_udp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
     Ok(())
 }
 
-fn start_graphite(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+fn start_graphite(
+    context: Context<'_>,
+    position: usize,
+    socket: OwnedFd,
+    creation: Creation,
+) -> Result<(), String> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.graphite[position];
     let runtime = services.cores.runtime();
-    ensure_database(services, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
+        database_creation: ensure_database(services, &section.database, creation),
         retention_policy: section.retention_policy.clone(),
         consistency: consistency(&section.consistency_level)?,
         batch_size: section.batch_size as usize,
@@ -330,14 +350,19 @@ fn start_graphite(context: Context<'_>, position: usize, socket: OwnedFd) -> Res
     Ok(())
 }
 
-fn start_opentsdb(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
+fn start_opentsdb(
+    context: Context<'_>,
+    position: usize,
+    socket: OwnedFd,
+    creation: Creation,
+) -> Result<(), String> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.opentsdb[position];
     let certificates = context.certificates.clone();
     let tls = move || certificates.opentsdb(position);
-    ensure_database(services, &section.database);
     let settings = batch::Settings {
         database: section.database.clone(),
+        database_creation: ensure_database(services, &section.database, creation),
         retention_policy: section.retention_policy.clone(),
         consistency: consistency(&section.consistency_level)?,
         batch_size: section.batch_size as usize,
@@ -390,14 +415,15 @@ fn start_collectd(
     context: Context<'_>,
     position: usize,
     socket: OwnedFd,
+    creation: Creation,
     settings: collectd::Settings,
 ) -> Result<(), String> {
     let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.collectd[position];
     let runtime = services.cores.runtime();
-    ensure_database(services, &section.database);
     let batching = batch::Settings {
         database: section.database.clone(),
+        database_creation: ensure_database(services, &section.database, creation),
         retention_policy: section.retention_policy.clone(),
         consistency: Consistency::Any,
         batch_size: section.batch_size as usize,
@@ -454,18 +480,25 @@ fn consistency(level: &str) -> Result<Consistency, String> {
 }
 
 /// Creates a listener's database in the background if it is missing, because these protocols have no `CREATE
-/// DATABASE`. Does nothing except on core 0.
-fn ensure_database(services: &Rc<Services>, name: &str) {
-    let cores = services.cores.clone();
-    if cores.this() != 0 || cores.view().current().database(name).is_some() {
-        return;
+/// DATABASE`. Core 0 does it, and retries until it has a quorum. The returned channel then closes.
+fn ensure_database(services: &Services, name: &str, (pending, finished): Creation) -> flume::Receiver<()> {
+    let (cores, name) = (services.cores.clone(), name.to_owned());
+    if cores.this() != 0 {
+        return finished;
     }
-    let command = Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true };
     services.cores.runtime().spawn(Priority::Control, async move {
-        if let Err(error) = cores.propose(command).await {
+        while cores.view().current().database(&name).is_none() {
+            let command = Command::CreateDatabase { name: name.clone(), spec: None, autocreate: true };
+            let Err(error) = cores.propose(command).await else { break };
             tracing::warn!(%error, "failed to create the listener's database");
+            if !matches!(error, MetaError::Unavailable(_)) {
+                break;
+            }
+            cores.runtime().sleep(CREATE_RETRY_DELAY).await;
         }
+        drop(pending);
     });
+    finished
 }
 
 /// Returns a login check that uses the HTTP users and requires write privilege on `database`.

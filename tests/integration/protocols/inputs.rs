@@ -19,6 +19,26 @@ fn send(port: u16, text: &str) -> String {
 }
 
 #[test]
+fn points_wait_for_the_database_at_startup() {
+    let (udp, tcp) = (free_port(), free_port());
+    let keys = "enabled = true\ndatabase = \"db\"\nbatch-size = 1\nbind-address = \"127.0.0.1";
+    let mut node = Node::start(&format!("[[udp]]\n{keys}:{udp}\"\n[[graphite]]\n{keys}:{tcp}\"\n"));
+    node.client().query_until("", "SHOW DATABASES", r#"["db"]"#);
+    node.client().query("", "DROP DATABASE db");
+    node.stop();
+    node.spawn();
+    // The sockets are bound before the cores start, and UDP is first.
+    wait_until("the sockets are bound", || TcpStream::connect(("127.0.0.1", tcp)).is_ok());
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
+    socket.send_to(b"m value=1", ("127.0.0.1", udp)).expect("failed to send");
+    send(tcp, "m 2 1500000000\n");
+    wait_until("the node is ready", || {
+        node.client().try_request("GET", "/ready", &[], b"").is_some_and(|reply| reply.status == 200)
+    });
+    node.client().query_until("db", "SELECT sum(value) FROM m", "[[0,3]]");
+}
+
+#[test]
 fn graphite_accepts_tcp_and_udp() {
     let (tcp, udp) = (free_port(), free_port());
     let node = Node::start(&format!(

@@ -3,6 +3,8 @@
 //! Invalid points are reported and do not prevent the others from being written. `?summary` adds counts to
 //! the response, and `?details` also adds the errors.
 
+use std::time::Duration;
+
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
@@ -33,6 +35,9 @@ const ERRORS_MAX: usize = 1_000;
 /// many bytes. This bounds the time to build the response, which does not yield.
 const QUOTED_BYTES_MAX: usize = 256 << 10;
 
+/// How long a request waits for startup to create the database. Equals the default `write-timeout`.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The status and message that reject an entire request.
 type RequestError = (StatusCode, String);
 
@@ -54,6 +59,12 @@ impl<B: Backend> OpenTsdbInput<B> {
         from: Peer,
         request: Request<RequestBody>,
     ) -> Response<ResponseBody> {
+        let settings = &self.batcher.settings;
+        if !settings.database_creation.is_disconnected()
+            && self.runtime.timeout(DATABASE_TIMEOUT, settings.wait_for_database()).await.is_none()
+        {
+            return error_response(&WriteError::DatabaseNotFound(settings.database.clone()));
+        }
         let query = request.uri().query().unwrap_or_default().to_owned();
         let has_param = |name| query.split('&').any(|pair| pair.split('=').next() == Some(name));
         let (body, _reservation) = match self.read_body(request).await {
