@@ -199,7 +199,8 @@ impl<B: Backend + 'static> UdpInput<B> {
         let batch = std::mem::take(current_batch);
         let lines = batch.lines as u64;
         add(&self.counters.lines, lines);
-        let has_room = self.budget.has_room(Usage::Batch);
+        // TCP senders can keep the budget full, which must not starve this listener.
+        let has_room = queue.is_empty() || self.budget.has_room(Usage::Batch);
         let bytes = size_of::<LineBatch>() + batch.bytes.capacity() + batch.senders.bytes();
         let batch = LineBatch { _charge: Some(self.budget.charge(Usage::Batch, bytes)), ..batch };
         if lines > 0 && (!has_room || queue.try_send(batch).is_err()) {
