@@ -42,6 +42,9 @@ const HANDSHAKE_BYTES: usize = 64 << 10;
 /// How often a listener that has no room for a connection checks again.
 const ADMISSION_RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// A wait this long is logged, because a client in the accept queue sees no error.
+const ADMISSION_WARNING_DELAY: Duration = ADMISSION_RETRY_DELAY.saturating_mul(200);
+
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -175,8 +178,15 @@ fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) ->
 /// Waits until this core has room for another connection, and closes idle HTTP connections if that helps.
 /// Further clients wait in the kernel's accept queue.
 pub(crate) async fn make_room(connections: &Connections, usage: Usage, runtime: &Runtime) {
+    let mut waited = Duration::ZERO;
     while !connections.budget().has_room(usage) {
-        if !connections.budget().has_room(Usage::HttpSocket) {
+        waited += ADMISSION_RETRY_DELAY;
+        if waited == ADMISSION_WARNING_DELAY {
+            tracing::warn!("too many connections, so new ones wait; raise [engine] memory or ulimit -n");
+        }
+        // The idle HTTP connections of an OpenTSDB listener count as input sockets, so try once a second.
+        let may_free_inputs = waited.subsec_millis() == 0;
+        if may_free_inputs || !connections.budget().has_room(Usage::HttpSocket) {
             connections.shed();
         }
         runtime.sleep(ADMISSION_RETRY_DELAY).await;
