@@ -20,9 +20,14 @@ impl MemoryBudget {
         Self { bytes_max, name_bytes, tree_bytes: 0, regex_bytes: 0, regex_bytes_peak: 0 }
     }
 
-    /// Returns the memory that the query holds while `cores` cores run it, each with its own regexes.
-    pub fn held_bytes(&self, cores: usize) -> usize {
-        self.tree_bytes.saturating_add(self.regex_bytes_peak.saturating_mul(cores))
+    /// Returns the memory that the query holds on the core that received it.
+    pub fn held_bytes(&self) -> usize {
+        self.tree_bytes.saturating_add(self.regex_bytes_peak)
+    }
+
+    /// Returns the most memory that one statement's regexes take on each core that runs it.
+    pub fn regex_bytes(&self) -> u64 {
+        self.regex_bytes_peak as u64
     }
 
     #[inline]

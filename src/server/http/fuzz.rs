@@ -23,5 +23,5 @@ pub fn query(text: &str, json: &str, allowance: usize) -> Option<(Vec<ResolvedSt
     let (query, budget) =
         super::query_text::parse(text, json, MemoryBudget::new(allowance, 2 * name.len())).ok()?;
     let resolve = |statement| ResolvedStatement::new(statement, &name, &name);
-    Some((query.statements.into_iter().map(resolve).collect(), budget.held_bytes(1)))
+    Some((query.statements.into_iter().map(resolve).collect(), budget.held_bytes()))
 }

@@ -25,7 +25,7 @@ use tidemark_runtime::{Priority, Runtime};
 
 use super::encode_sink::{EncodeSink, ResponseChunk};
 use super::parameters::{SafetyParameter, trim_query};
-use super::query_text::TOO_MANY_LARGE_QUERIES;
+use super::query_text::{ParsedQuery, TOO_MANY_LARGE_QUERIES};
 use super::reply::HttpResult;
 use super::{Head, Http, Parameters, reply};
 use crate::auth::privilege;
@@ -68,7 +68,8 @@ impl Http {
         if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
         }
-        let (query, is_large) = self.parse_statements(head, text, &parameters, &mut memory).await?;
+        let ParsedQuery { query, is_large, regex_bytes } =
+            self.parse_statements(head, text, &parameters, &mut memory).await?;
         let database = parameters.get("db").to_owned();
         self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
         let context = RequestContext {
@@ -79,6 +80,7 @@ impl Http {
             received_ns: Some(self.cores.runtime().monotonic_ns()),
             needs_current_replicas: false,
             is_detached: parameters.is_true("async"),
+            regex_bytes,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;
         if self.config.http.auth_enabled {

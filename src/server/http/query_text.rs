@@ -31,16 +31,23 @@ pub(super) enum Failure {
     Syntax(ParseError),
 }
 
+pub(super) struct ParsedQuery {
+    pub query: Query,
+    /// Whether the query was parsed on the helper thread.
+    pub is_large: bool,
+    /// See [`MemoryBudget::regex_bytes`].
+    pub regex_bytes: u64,
+}
+
 impl Http {
-    /// Parses `text`, and grows `memory` by what the statements hold once they are resolved. Also returns
-    /// whether they were parsed on the helper thread.
+    /// Parses `text`, and grows `memory` by what the statements hold once they are resolved.
     pub(super) async fn parse_statements(
         &self,
         head: &Head,
         text: &str,
         parameters: &Parameters,
         memory: &mut Reservation,
-    ) -> Result<(Query, bool), ApiError> {
+    ) -> Result<ParsedQuery, ApiError> {
         let json = parameters.get("params");
         let name_bytes = bounded_name(parameters.get("db")).len() + bounded_name(parameters.get("rp")).len();
         let budget = |bytes_max: u64| MemoryBudget::new(bytes_max as usize, name_bytes);
@@ -58,9 +65,9 @@ impl Http {
             let total = match parsed {
                 Ok((query, budget)) => {
                     let _ = head.valid_query_bytes.set(text.len());
-                    let total = base_bytes + budget.held_bytes(self.cores.count()) as u64;
+                    let total = base_bytes + budget.held_bytes() as u64;
                     if memory.try_grow_to(total, query_claim(memory, total)) {
-                        return Ok((query, is_large));
+                        return Ok(ParsedQuery { query, is_large, regex_bytes: budget.regex_bytes() });
                     }
                     total
                 }

@@ -74,6 +74,9 @@ pub struct RequestContext {
     pub needs_current_replicas: bool,
     /// Set if no client awaits the result. A statement then waits for memory as long as it takes.
     pub is_detached: bool,
+    /// The size of a statement's compiled regexes. The request holds one copy, and the statement is charged
+    /// for those of the other cores.
+    pub regex_bytes: u64,
 }
 
 impl RequestContext {
@@ -426,7 +429,7 @@ impl Executor {
             return Err(QueryError::statement(reason.to_owned()));
         }
         let mut charge = cores.charge();
-        charge.cover(STATEMENT_BYTES)?;
+        charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
         let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
         if lists_schema(statement) {
             source.keep_replies();

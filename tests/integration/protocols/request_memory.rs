@@ -108,3 +108,13 @@ fn write_that_outgrows_its_buffers_keeps_every_point() {
     assert!(client.query("db", "SELECT count(a99), count(b5) FROM m").contains("[0,100,100]"));
     assert!(metric(&client, "batch_pool_bytes") <= 4 << 20);
 }
+
+#[test]
+fn limit_on_regexes_does_not_shrink_as_cores_are_added() {
+    let node = Node::start("[engine]\ncores = 4\nmemory = \"256m\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    assert_eq!(client.write("db=db", "m,h=aa v=7 1").status, 204);
+    let query = format!("SELECT v FROM m WHERE {}", ["h =~ /a{2}/"; 14].join(" OR "));
+    assert!(client.query("db", &query).contains(",7]]"));
+}

@@ -10,7 +10,7 @@ use tidemark_net::http1::RequestBody;
 use tidemark_query::plan::condition::{self, Bounds, TimeContext};
 
 use super::super::parameters::trim_query;
-use super::super::query_text::TOO_MANY_LARGE_QUERIES;
+use super::super::query_text::{ParsedQuery, TOO_MANY_LARGE_QUERIES};
 use super::super::{Head, Http};
 use crate::error::ApiError;
 use crate::statement::executor::{has_secret, is_mutation};
@@ -52,7 +52,7 @@ impl Http {
         let form = self.read_form(head, body, &mut memory).await?.unwrap_or_default();
         // The access log must not take a query in the URL for the one that is parsed here.
         let _ = head.valid_query_bytes.set(0);
-        let (query, is_large) =
+        let ParsedQuery { query, is_large, .. } =
             self.parse_statements(head, trim_query(form.get("q")), &form, &mut memory).await?;
         let runtime = self.cores.runtime();
         let now = runtime.wall_ns();

@@ -96,7 +96,7 @@ impl Http {
         let user = self.authenticate(head).await?;
         let (database, policy) =
             (bounded_name(head.parameters.get("db")), bounded_name(head.parameters.get("rp")));
-        let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
+        let mut context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
         if self.config.http.auth_enabled {
             // The body cannot name a database, so every query needs the same privilege as an empty one.
             let (statement, _) =
@@ -119,8 +119,9 @@ impl Http {
             let translated = translate(&message, database, policy, &mut budget);
             let translated = translated
                 .map_err(|error| if budget.is_exceeded() { query_too_large(&memory) } else { error })?;
-            let total = (message.len() + budget.held_bytes(self.cores.count())) as u64;
+            let total = (message.len() + budget.held_bytes()) as u64;
             if memory.try_grow_to(total, query_claim(&memory, total)) {
+                context.regex_bytes = budget.regex_bytes();
                 break translated;
             }
             drop(translated);
@@ -204,7 +205,7 @@ pub fn fuzz_write(message: &[u8]) -> u64 {
 #[cfg(feature = "sim")]
 pub fn fuzz_read(message: &[u8], allowance: usize) -> Option<(impl Sized + use<>, usize)> {
     let mut budget = MemoryBudget::new(allowance, 0);
-    Some((translate(message, "d", "", &mut budget).ok()?, budget.held_bytes(1)))
+    Some((translate(message, "d", "", &mut budget).ok()?, budget.held_bytes()))
 }
 
 /// The combined outcome of a request's batches.
