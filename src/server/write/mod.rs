@@ -50,7 +50,7 @@ use buffers::{BufferPool, Input, WriteBuffers};
 use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
 use stream_queue::StreamQueue;
-use subscription_tap::LineCollector;
+use subscription_tap::{LineCollector, Lines};
 
 pub use consistency::Consistency;
 pub use error::WriteError;
@@ -306,8 +306,12 @@ impl<B: Backend> Writer<B> {
                 .await;
         }
         if is_subscribed {
-            let publish =
-                |lines| self.taps.publish(policy, &subscription_tap::Lines { path: path.clone(), ..lines });
+            let published = Cell::new(0);
+            let publish = |lines: Lines| {
+                let earlier_bytes = self.buffers.bodies.allowance().min(published.get());
+                published.set(published.get() + lines.bytes.len() as u64);
+                self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
+            };
             let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
             self.reparse(request, body, buffers, collector, LineCollector::allocated_bytes).await;
         }

@@ -59,14 +59,16 @@ impl SubscriberQueues {
         self.queues.borrow().iter().any(|tap| tap.policy == policy)
     }
 
-    /// Queues lines for every matching subscriber.
-    pub(crate) fn publish(&self, policy: RetentionPolicyId, lines: &Lines) {
+    /// Queues lines for every matching subscriber. The `earlier_bytes` of the same body do not count against
+    /// a queue's share, because no subscriber can take them as fast as they are parsed.
+    pub(crate) fn publish(&self, policy: RetentionPolicyId, lines: &Lines, earlier_bytes: u64) {
         for tap in self.queues.borrow().iter() {
             if tap.policy != policy {
                 continue;
             }
             let bytes = tap.queued_bytes.get() + lines.bytes.len() as u64;
-            let has_room = self.share_bytes.get().is_none_or(|share| tap.queued_bytes.get() < share);
+            let backlog = tap.queued_bytes.get().saturating_sub(earlier_bytes);
+            let has_room = self.share_bytes.get().is_none_or(|share| backlog < share);
             if has_room && bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
                 tap.queued_bytes.set(bytes);
             } else {
@@ -189,16 +191,18 @@ mod tests {
         taps.replace(vec![tap.clone()]);
         let lines =
             |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3, path: ForwardPath::default() };
-        taps.publish(tap.policy, &lines(101));
+        taps.publish(tap.policy, &lines(101), 0);
         assert_eq!(tap.points_dropped.get(), 3);
-        taps.publish(RetentionPolicyId(2), &lines(10));
-        taps.publish(tap.policy, &lines(10));
-        taps.publish(tap.policy, &lines(10));
+        taps.publish(RetentionPolicyId(2), &lines(10), 0);
+        taps.publish(tap.policy, &lines(10), 0);
+        taps.publish(tap.policy, &lines(10), 0);
         assert_eq!((tap.points_dropped.get(), tap.queued_bytes.get(), receiver.len()), (6, 10, 1));
         // A body counts until it has been sent.
         assert!(receiver.try_recv().is_ok());
         taps.set_share(10);
-        taps.publish(tap.policy, &lines(10));
+        taps.publish(tap.policy, &lines(10), 0);
         assert_eq!(tap.points_dropped.get(), 9);
+        taps.publish(tap.policy, &lines(10), 10);
+        assert_eq!(receiver.len(), 1, "the rest of a body was dropped");
     }
 }
