@@ -80,6 +80,18 @@ impl BufferPool {
         }
         true
     }
+
+    /// Moves a write's charge to the pool for bodies, if half of that stays free and no request waits for it.
+    /// Sending early would cost a disk sync for each step.
+    #[cold]
+    pub(super) fn move_to_bodies(&self, memory: &mut Reservation) -> Option<Reservation> {
+        let mut loan = self.bodies.empty();
+        if !loan.try_grow_to(memory.bytes(), memory.bytes() + self.bodies.limit() / 2) {
+            return None;
+        }
+        memory.set(0);
+        Some(loan)
+    }
 }
 
 /// The input of a write, and how far it has been read.

@@ -263,7 +263,9 @@ impl<B: Backend> Writer<B> {
         let mut result = Ok(());
         loop {
             let step = input.step(router);
-            let is_short = !self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
+            let fits = self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
+            let loan = if fits || step == Step::Done { None } else { self.buffers.move_to_bodies(memory) };
+            let is_short = !fits && loan.is_none();
             if is_short {
                 input.release_memory();
                 memory.set(input.allocated_bytes() as u64);
