@@ -245,9 +245,13 @@ impl<D: Disk> Wal<D> {
     /// retained.
     pub(crate) async fn reclaim_space(&self) -> Result<()> {
         self.rate.take();
-        self.journal.roll_to_empty().await?;
+        // If not even an empty file can be created, removing the others makes room for the next attempt.
+        let rolled = self.journal.roll_to_empty().await;
+        if !matches!(rolled, Ok(()) | Err(Error::DiskFull { .. })) {
+            return rolled;
+        }
         self.journal.release(self.first_needed_sequence()).await?;
-        self.journal.drop_spares().await
+        self.journal.drop_spares().await.and(rolled)
     }
 
     /// Closes the WAL. If no entry needs replay, the WAL is left empty.

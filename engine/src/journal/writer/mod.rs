@@ -189,9 +189,12 @@ impl<D: Disk> Journal<D> {
     pub async fn roll_to_empty(&self) -> Result<()> {
         let _guard = self.write_lock.lock().await;
         self.check_writable()?;
+        // XFS needs space even for an empty file. A preallocated journal never appends to this segment, so
+        // its records cannot use the claim.
+        let claim = self.options.is_preallocated.then_some(Claim::Rewrite);
         match self.is_newest_segment_empty() {
             true => Ok(()),
-            false => self.start_segment(0, 0, None).await,
+            false => self.start_segment(0, 0, claim).await,
         }
     }
 

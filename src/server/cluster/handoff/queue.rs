@@ -251,7 +251,14 @@ impl<D: Disk> Queue<D> {
         self.next_unacknowledged.set(self.next_unacknowledged.get().max(through + 1));
         if self.unacknowledged_range().is_none() {
             // The queue is empty, so free all of its disk space.
-            self.journal.roll_to_empty().await?;
+            match self.journal.roll_to_empty().await {
+                // Removing the older segments makes room for the empty one.
+                Err(Error::DiskFull { .. }) => {
+                    self.release().await?;
+                    self.journal.roll_to_empty().await?;
+                }
+                rolled => rolled?,
+            }
         }
         self.release().await
     }
