@@ -118,3 +118,18 @@ fn cache_that_does_not_fit_is_rarely_written_and_can_lose_a_field() {
     small.pools.write_bytes = 256 << 10;
     assert!(stored(&block_on(open(&disk.crash(), small)).expect("open failed")) == model(&all));
 }
+
+#[test]
+fn snapshots_resume_soon_after_a_shortage_that_the_free_space_does_not_show() {
+    let all = points(0, 15_000, 0);
+    let disk = full_disk(&all[..1], &all[1..]).crash();
+    // As under a quota, the store measures far more space than a snapshot can use.
+    disk.set_reserve(1 << 40);
+    disk.set_capacity(Some(disk.used_bytes() + (32 << 10)));
+    let store = start(&disk);
+    let failures = (1..5).filter(|at| run(&store, run_until_idle(&store, at * 100 * SECOND)).is_err());
+    assert_eq!(failures.count(), 4);
+    disk.set_capacity(Some(1 << 30));
+    run(&store, run_until_idle(&store, 410 * SECOND)).expect("background work failed");
+    assert!(store.stats().snapshots > 0);
+}

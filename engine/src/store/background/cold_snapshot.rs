@@ -45,8 +45,8 @@ impl<D: Disk> Store<D> {
             && has_enough_rows
             && file_set.tombstones.is_empty()
             && !is_compacting
-// A snapshot needs less space.
-&& inner.space.failures.borrow().is_empty()
+            // A snapshot needs less space.
+            && inner.space.failures.borrow().is_empty()
     }
 
     /// Compacts the shard's cache and files into one file. The caller must hold `shard_files_lock`.

@@ -23,6 +23,9 @@ use crate::store::state::space::{CHECK_INTERVAL_NS, Work};
 /// delay grows by a factor of `RETRY_FACTOR` up to this limit.
 const RETRY_DELAY_MAX_NS: u64 = 3600 * 1_000_000_000;
 const RETRY_FACTOR: u64 = 8;
+/// The limit for a snapshot that should have fit. The free space does not show when a quota is raised or
+/// inodes are freed, and writes depend on snapshots.
+const BLIND_RETRY_DELAY_MAX_NS: u64 = 5 * CHECK_INTERVAL_NS;
 /// Failed work is repeated at once when the available space has grown by 1/N.
 const GROWTH_DIVISOR: u64 = 8;
 /// With less than this left, the snapshots' share of the reserve is too small for even a few rows.
@@ -157,6 +160,10 @@ impl<D: Disk> Store<D> {
             return;
         }
         let available = self.measure_available_space().await.unwrap_or(0);
+        let is_blind = work == Work::Snapshot
+            && available / 2 > self.0.cache_size.get().row_bytes
+            && self.check_disk_space().await.is_ok();
+        let delay_max_ns = if is_blind { BLIND_RETRY_DELAY_MAX_NS } else { RETRY_DELAY_MAX_NS };
         space.next_check_ns.set(0);
         let mut failures = space.failures.borrow_mut();
         let failure = failures.entry(work).or_default();
@@ -164,7 +171,7 @@ impl<D: Disk> Store<D> {
         failure.wanted_bytes = failure.wanted_bytes.max(wanted_bytes);
         // Cores that failed together must not retry together.
         let first_delay_ns = CHECK_INTERVAL_NS + self.0.options.wal_id * CHECK_INTERVAL_NS / RETRY_FACTOR;
-        failure.delay_ns = (failure.delay_ns * RETRY_FACTOR).max(first_delay_ns).min(RETRY_DELAY_MAX_NS);
+        failure.delay_ns = (failure.delay_ns * RETRY_FACTOR).max(first_delay_ns).min(delay_max_ns);
         failure.retry_ns = now_ns.saturating_add(failure.delay_ns);
     }
 
