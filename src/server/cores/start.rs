@@ -260,10 +260,13 @@ pub(crate) async fn open<D: Disk>(
 impl<D: Disk> Core<D> {
     /// Shuts the core down (step 4). All writers must have stopped.
     pub async fn close(self, timeout: Duration) -> Result<()> {
-        let closed = self.runtime.timeout(timeout, self.store.close(true)).await;
+        let Some(closed) = self.runtime.timeout(timeout, self.store.close(true)).await else {
+            // No data is lost. Nothing has stopped the commit loop, so do not wait for it.
+            tracing::info!("ran out of time to flush the caches; the next startup will replay the WAL");
+            return Ok(());
+        };
         let _ = self.runtime.timeout(timeout, self.commit_ended.recv_async()).await;
-        // A timeout loses no data, because the next startup replays the WAL.
-        closed.unwrap_or(Ok(()))
+        closed
     }
 }
 
