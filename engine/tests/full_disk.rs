@@ -86,6 +86,7 @@ fn dropped_measurement_frees_a_full_disk_despite_power_loss_at_any_step() {
         disk.stop_at_change(last_change, StopMode::Fails);
         let result = run(&store, free(&store));
         assert!(!matches!(result, Err(Error::DiskFull { .. })), "change {change}");
+        let used_bytes = disk.used_bytes();
 
         let store = start(&with_reserve(disk.crash()));
         let found = stored(&store);
@@ -94,7 +95,7 @@ fn dropped_measurement_frees_a_full_disk_despite_power_loss_at_any_step() {
         assert_eq!(stored(&store), after, "change {change}");
         run(&store, write(&store, &points(1, 1, 20), 3, SECOND)).expect("writes did not resume");
         if result.is_ok() && disk.changes() < last_change {
-            return assert!(change > 20, "only {change} changes");
+            return assert!(used_bytes < original.used_bytes() / 2, "{used_bytes} bytes are in use");
         }
     }
 }
