@@ -12,6 +12,7 @@ use std::ffi::{c_int, c_long};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,14 @@ const CHECK_INTERVAL_MIN_MS: u64 = 5;
 const WATCH_TIME: Duration = FAST_INTERVAL.saturating_mul(2);
 
 static PURGER: OnceLock<Thread> = OnceLock::new();
+static IS_EXHAUSTED: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether the resident heap has grown by more than 1.5 times the budget, which is 3/4 of the host's
+/// memory by default. That takes several kinds of overload at once, or memory that no pool counts.
+#[inline]
+pub fn is_exhausted() -> bool {
+    IS_EXHAUSTED.load(Ordering::Relaxed)
+}
 
 /// Makes the allocator retain freed memory for [`RETENTION`]. The `MIMALLOC_PURGE_DELAY` environment variable
 /// takes precedence.
@@ -42,10 +51,11 @@ pub fn retain_freed_memory() {
 /// Starts the thread that returns freed memory while the resident heap exceeds `budget_bytes`.
 pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), String> {
     let statm = File::open("/proc/self/statm").ok();
+    // Without `/proc`, nothing shows that there is room to retain memory.
+    let resident_bytes = move || statm.as_ref().and_then(anonymous_bytes).unwrap_or(budget_bytes);
+    let bytes_max = resident_bytes().saturating_add(budget_bytes).saturating_add(budget_bytes / 2);
     let check = move || {
-        // Without `/proc`, nothing shows that there is room to retain memory.
-        let resident_bytes = statm.as_ref().and_then(anonymous_bytes).unwrap_or(budget_bytes);
-        let room_bytes = budget_bytes.saturating_sub(resident_bytes);
+        let room_bytes = budget_bytes.saturating_sub(resident_bytes());
         if room_bytes == 0 {
             // SAFETY: any thread may call these at any time. The second does nothing without the first.
             unsafe {
@@ -53,6 +63,7 @@ pub fn limit_retention(budget_bytes: u64, cores: usize) -> Result<(), String> {
                 libmimalloc_sys::mi_collect(true);
             }
         }
+        IS_EXHAUSTED.store(room_bytes == 0 && resident_bytes() > bytes_max, Ordering::Relaxed);
         Duration::from_millis((room_bytes / GROWTH_BYTES_PER_MS / cores as u64).max(CHECK_INTERVAL_MIN_MS))
     };
     let watch = move || {
@@ -91,6 +102,23 @@ fn anonymous_bytes(statm: &File) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_is_exhausted_only_while_far_above_the_budget() {
+        let wait_for = |expected: bool| {
+            let started = Instant::now();
+            while is_exhausted() != expected {
+                assert!(started.elapsed() < Duration::from_secs(30), "never became {expected}");
+                expect_growth();
+                thread::sleep(Duration::from_millis(CHECK_INTERVAL_MIN_MS));
+            }
+        };
+        limit_retention(64 << 20, 1).expect("failed to start");
+        let ballast = std::hint::black_box(vec![1_u8; 160 << 20]);
+        wait_for(true);
+        drop(ballast);
+        wait_for(false);
+    }
 
     #[test]
     fn option_number_refers_to_the_purge_delay() {

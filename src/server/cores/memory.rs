@@ -1,7 +1,8 @@
 //! Divides a core's part of the memory budget.
 //!
 //! The store and the write requests fill up under ordinary load, and together equal the budget. Every other
-//! limit is overcommitted: it is reached only under one kind of overload or failure.
+//! limit is overcommitted: it is reached only under one kind of overload or failure. If several
+//! coincide, [`tidemark_runtime::allocator::is_exhausted`] sheds requests.
 
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::pool::PoolLimits;
