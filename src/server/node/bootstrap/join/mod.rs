@@ -405,10 +405,9 @@ impl<D: Disk> Startup<'_, D> {
         registration.incarnation = registered.map_or(0, |info| info.incarnation);
         let id = registration.node.id;
         let is_unchanged = current.node(id) == Some(&registration.node)
-            && registered.is_some_and(|info| {
-                (info.member, &info.version) == (registration.member, &registration.version)
-            });
-        let is_upgraded = registered.is_some_and(|info| info.feature_level == FEATURE_LEVEL)
+            && registered.is_some_and(|info| info.member == registration.member);
+        let is_upgraded = registered
+            .is_some_and(|info| info.feature_level == FEATURE_LEVEL && info.version == registration.version)
             && current.feature_level >= current.supported_feature_level();
         if is_unchanged && is_upgraded {
             return Ok(id);
@@ -420,7 +419,7 @@ impl<D: Disk> Startup<'_, D> {
             self.meta.propose(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await.outcome?;
             Ok(node)
         };
-        // The feature level can wait, so that an upgraded server starts on a full disk.
+        // The version and feature level can wait, so that an upgraded server starts on a full disk.
         update.await.or_else(|error| if is_unchanged { Ok(id) } else { Err(error) })
     }
 
