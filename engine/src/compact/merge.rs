@@ -37,10 +37,10 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
-use crate::model::{Rows, TimeRange, Version, split_for_merge};
+use crate::model::{Column, FieldType, Rows, TimeRange, Version, split_for_merge};
 use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
-use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
+use crate::tsm::{BLOCK_ROWS_MAX, BLOCK_STRING_BYTES_MAX, BlockCache, FileMeta, TsmWriter};
 
 /// Bytes of block data read ahead per file.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
@@ -383,7 +383,7 @@ impl<D: Disk> Merge<D> {
     }
 
     /// Writes the buffered rows before `cutoff`, or all of them if `cutoff` is `i64::MAX`. Unless
-    /// `flush_partial` is set, only full blocks are written at the end and the remainder stays buffered.
+    /// `flush_partial` is set, a small remainder after the last full block stays buffered.
     async fn flush_buffered(
         &mut self,
         buffered: &mut RowBuffer,
@@ -397,9 +397,15 @@ impl<D: Disk> Merge<D> {
             let mut rows = merge_rows(group, yield_budget).await;
             let rest = rows.len() % BLOCK_ROWS_MAX;
             if at == last && !flush_partial && rest > 0 {
-                // No later rows overlap these, so they can be attributed to the oldest input.
-                buffered.add_oldest(rows.slice(rows.len() - rest, rows.len()));
-                rows.truncate(rows.len() - rest);
+                let remainder = rows.slice(rows.len() - rest, rows.len());
+                // Long strings fill a block well before it has the maximum row count.
+                let strings =
+                    remainder.columns.iter().filter(|column| column.field_type() == FieldType::String);
+                if strings.map(Column::bytes).sum::<usize>() < BLOCK_STRING_BYTES_MAX {
+                    // No later rows overlap these, so they can be attributed to the oldest input.
+                    buffered.add_oldest(remainder);
+                    rows.truncate(rows.len() - rest);
+                }
             }
             if self.has_versions {
                 self.version_filter.apply(&mut rows);

@@ -76,6 +76,7 @@ pub(crate) mod writer;
 mod tests;
 
 pub(crate) use crate::limits::BLOCK_ROWS_MAX;
+pub(crate) use block::BLOCK_STRING_BYTES_MAX;
 pub use block::BlockRows;
 pub use block_cache::BlockCache;
 pub(crate) use catalog::{Catalog, FileColumn, FileMeasurement};
