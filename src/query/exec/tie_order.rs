@@ -55,8 +55,17 @@ struct RowChunk {
     index: Cell<usize>,
     /// The average size of a row.
     row_bytes: u64,
+    /// The value of `TieMerger::sweeps` when the chunk arrived.
+    sweep: u64,
     times: Vec<i64>,
     columns: Vec<Column>,
+}
+
+impl RowChunk {
+    fn new(times: Vec<i64>, columns: Vec<Column>, sweep: u64) -> Self {
+        let row_bytes = columns.iter().map(rows::column_bytes).sum::<u64>() / times.len().max(1) as u64;
+        Self { index: Cell::new(0), row_bytes, sweep, times, columns }
+    }
 }
 
 /// A reference to one row of a chunk.
@@ -172,6 +181,9 @@ pub(crate) struct TieMerger {
     /// Merged rows that `take_rows` has not yet returned.
     output: Vec<Row>,
     output_bytes: u64,
+    /// The number of calls to `sweep`, and the bytes received since the last one.
+    sweeps: u64,
+    unswept_bytes: u64,
 }
 
 /// The action that the caller must take next.
@@ -206,12 +218,28 @@ impl TieMerger {
             indexes.push(*index);
         }
         let series: Vec<usize> = series.iter().map(|at| indexes[*at as usize]).collect();
-        let row_bytes = columns.iter().map(rows::column_bytes).sum::<u64>() / times.len().max(1) as u64;
-        self.cursors[stream] = Some(ChunkCursor {
-            chunk: Rc::new(RowChunk { index: Cell::new(0), row_bytes, times, columns }),
-            series,
-            at: 0,
-        });
+        if self.unswept_bytes >= CHUNK_BYTES * self.cursors.len() as u64 {
+            self.sweep();
+        }
+        let chunk = Rc::new(RowChunk::new(times, columns, self.sweeps));
+        self.unswept_bytes += (chunk.row_bytes + 8) * chunk.times.len() as u64;
+        self.cursors[stream] = Some(ChunkCursor { chunk, series, at: 0 });
+    }
+
+    /// Copies the buffered rows out of mostly unused chunks that arrived before the previous sweep.
+    /// Otherwise, each sparse or finished series could keep a whole chunk in memory.
+    fn sweep(&mut self) {
+        let next = self.series.iter_mut().filter_map(|series| series.next.as_mut());
+        let later = self.later_shard_groups.values_mut().flatten();
+        for Row { chunk, at, .. } in self.heap_rows.rows.iter_mut().chain(next).chain(later) {
+            if chunk.sweep < self.sweeps && 2 * Rc::strong_count(chunk) < chunk.times.len() {
+                let columns = gather(&[chunk.columns.as_slice()], &[(0, *at as u32)]);
+                *chunk = Rc::new(RowChunk::new(vec![chunk.times[*at]], columns, self.sweeps));
+                *at = 0;
+            }
+        }
+        self.sweeps += 1;
+        self.unswept_bytes = 0;
     }
 
     /// Records that the stream has no more rows for this tag set.
