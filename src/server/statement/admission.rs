@@ -24,6 +24,10 @@ const WAIT_MAX: Duration = Duration::from_secs(120);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// Ends a detached statement whose reads may never fit in another node's pool, after about ten minutes of
+/// [`BACKOFF_MAX`]. Other statements reach [`WAIT_MAX`] first.
+const REMOTE_REFUSALS_MAX: u32 = 600;
+
 /// One statement's progress toward a grant that is large enough.
 pub(super) struct Admission<'a> {
     cores: &'a Cores,
@@ -33,6 +37,7 @@ pub(super) struct Admission<'a> {
     needed_bytes: u64,
     waited: Duration,
     backoff: Duration,
+    remote_refusals: u32,
 }
 
 /// Returns whether a statement lists the schema of stored data.
@@ -71,6 +76,7 @@ impl<'a> Admission<'a> {
             needed_bytes: 0,
             waited: Duration::ZERO,
             backoff: Duration::ZERO,
+            remote_refusals: 0,
         }
     }
 
@@ -87,8 +93,9 @@ impl<'a> Admission<'a> {
         } else {
             // A larger grant would not help, and would take room from the reads of other nodes.
             self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            self.remote_refusals += 1;
         }
-        self.is_queued && !grant.account().is_committed()
+        self.is_queued && self.remote_refusals < REMOTE_REFUSALS_MAX && !grant.account().is_committed()
     }
 
     async fn wait_in_queue(&self) -> Option<Grant> {
