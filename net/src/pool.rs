@@ -39,6 +39,10 @@ struct Inner {
     allowance: u64,
     /// Any claim fits while the other reservations hold at most this much.
     slack: u64,
+    /// The room that is left for others beside a *large* reservation: one that would leave them less.
+    side_room: u64,
+    /// The bytes in large reservations.
+    large: Cell<u64>,
     timer: Option<Timer>,
     used: Cell<u64>,
     next_ticket: Cell<u64>,
@@ -63,9 +67,11 @@ impl Pool {
     }
 
     /// Creates a pool whose waits time out. One request may hold `allowance` bytes. If that exceeds `limit`,
-    /// such a request proceeds while the others hold at most an eighth of the pool.
+    /// such a request proceeds while the others hold at most an eighth of the pool. They can still use a
+    /// third of it, so that a slow upload does not block them.
     pub fn for_requests(limit: u64, allowance: u64, timer: Timer) -> Self {
-        Self(Rc::new(Inner { limit, allowance, slack: limit / 8, timer: Some(timer), ..Inner::default() }))
+        let (slack, side_room) = (limit / 8, if allowance > limit { limit / 3 } else { 0 });
+        Self(Rc::new(Inner { limit, allowance, slack, side_room, timer: Some(timer), ..Inner::default() }))
     }
 
     /// Returns whether requests are waiting, and none has been served for an interval.
@@ -111,6 +117,13 @@ impl Pool {
     /// Returns whether a reservation may grow to `claim` bytes while the others hold `others`.
     fn fits(&self, others: u64, claim: u64) -> bool {
         others <= self.0.limit.saturating_sub(claim).max(self.0.slack)
+            || self.fits_beside_large(others, claim)
+    }
+
+    #[cold]
+    fn fits_beside_large(&self, others: u64, claim: u64) -> bool {
+        let large = self.0.large.get().min(self.0.allowance);
+        others.saturating_sub(large).saturating_add(claim) < self.0.side_room
     }
 
     fn has_waiters(&self) -> bool {
@@ -249,7 +262,13 @@ impl Reservation {
     /// Sets the size regardless of any limit, to release memory or to count what is already allocated.
     #[inline]
     pub fn set(&mut self, bytes: u64) {
-        self.pool.0.used.set(self.others() + bytes);
+        let pool = &*self.pool.0;
+        pool.used.set(self.others() + bytes);
+        let ordinary_max = pool.limit - pool.side_room;
+        if bytes.max(self.bytes) > ordinary_max {
+            let if_large = |size: u64| if size > ordinary_max { size } else { 0 };
+            pool.large.set(pool.large.get() - if_large(self.bytes) + if_large(bytes));
+        }
         if bytes < std::mem::replace(&mut self.bytes, bytes) && self.pool.has_waiters() {
             self.pool.wake_waiters();
         }

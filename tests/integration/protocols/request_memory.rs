@@ -73,6 +73,9 @@ fn stalled_upload_is_disconnected_when_another_write_waits() {
     let _stalled = begin_upload(&client, "/write?db=db", 16 << 20, 15 << 20);
     wait_until("the upload is charged", || metric(&client, "body_pool_bytes") >= 15 << 20);
     assert_eq!(client.write("db=db", "m v=1").status, 204);
+    assert!(metric(&client, "body_pool_bytes") >= 15 << 20, "a small write waited for the upload");
+    let padding = format!("#{}\n", "x".repeat(1_000)).repeat(5_000);
+    assert_eq!(client.write("db=db", &format!("{padding}m v=1")).status, 204);
 }
 
 #[test]
