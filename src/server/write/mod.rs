@@ -260,7 +260,7 @@ impl<B: Backend> Writer<B> {
         memory: &mut Reservation,
         mut input: Input<'_>,
     ) -> Result<(), WriteError> {
-        let mut result = Ok(());
+        let (mut result, mut consistency) = (Ok(()), request.consistency);
         loop {
             let step = input.step(router);
             let fits = self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
@@ -271,7 +271,12 @@ impl<B: Backend> Writer<B> {
                 memory.set(input.allocated_bytes() as u64);
             }
             if is_short || step == Step::Done || router.is_full() {
-                result = result.and(self.send(request, router, is_short.then_some(&*memory)).await);
+                let sent = self.send(request, consistency, router, is_short.then_some(&*memory)).await;
+                if is_short && matches!(sent, Err(WriteError::Timeout)) {
+                    // The write has failed, so its many remaining steps need not wait for a stalled owner.
+                    consistency = Consistency::Any;
+                }
+                result = result.and(sent);
             }
             match step {
                 Step::Paused => {
@@ -402,6 +407,7 @@ impl<B: Backend> Writer<B> {
     async fn send(
         &self,
         request: &WriteRequest<'_>,
+        consistency: Consistency,
         router: &mut Router,
         shortage: Option<&Reservation>,
     ) -> Result<(), WriteError> {
@@ -421,8 +427,7 @@ impl<B: Backend> Writer<B> {
         // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
         let mut first_error = None;
-        for (result, lines) in self.backend.write(batches, request.consistency).await.into_iter().zip(&lines)
-        {
+        for (result, lines) in self.backend.write(batches, consistency).await.into_iter().zip(&lines) {
             router.may_be_stored |= match result {
                 Ok(_) | Err(WriteError::ConsistencyNotMet(_) | WriteError::Timeout) => true,
                 // In a cluster, oversized batches are split, so the rows within the size limit were stored.

@@ -163,7 +163,11 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
         writer.policy(&request)?;
         ticket.set_idle();
         parser.begin_chunk(true);
-        let sent = if is_released { writer.send(&request, &mut router, None).await } else { Ok(()) };
+        let sent = if is_released {
+            writer.send(&request, request.consistency, &mut router, None).await
+        } else {
+            Ok(())
+        };
         let input = Input::Lines(&rest, &mut parser);
         let parsed = sent.and(writer.route_and_send(&request, &mut router, &mut memory, input).await);
         let (errors, scratch) = parser.into_errors();
