@@ -118,9 +118,16 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             true => queues.retry_oversized(&queue, &mut delivered).await,
             false => queues.send(&queue).await,
         };
+        let was_at_limit = queues.0.active_replays.get() >= limits.concurrency_max;
         queues.0.active_replays.set(queues.0.active_replays.get() - 1);
         match outcome {
-            Ok(ReplayOutcome::Accepted) => backoff = limits.retry_interval,
+            Ok(ReplayOutcome::Accepted) => {
+                backoff = limits.retry_interval;
+                // A queue that keeps getting hints must let the waiting queues take a turn.
+                if was_at_limit && queue.unacknowledged_range().is_some() {
+                    runtime.sleep(POLL_INTERVAL).await;
+                }
+            }
             // Do not back off. Queries warn until the node has its hints, so it should get them as soon as it
             // has replayed its WAL or applied the metadata.
             Ok(ReplayOutcome::NoResponse | ReplayOutcome::TargetIsBehind) => {
