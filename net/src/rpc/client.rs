@@ -198,6 +198,7 @@ impl Client {
     /// pinged about every second instead of every minute.
     pub fn tick(&self, keep_alive: bool) {
         self.0.tick(keep_alive);
+        self.0.with(|side| side.mux.wire.trim(self.0.now_ms()));
     }
 
     /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
