@@ -246,6 +246,10 @@ impl Manifest {
         let truncated = file.truncate(length).await;
         let synced = file.sync().await;
         file.close().await?;
+        if matches!(written, Err(Error::DiskFull { .. })) {
+            // A delete can use a spare file only if the name is free.
+            let _ = disk.remove_file(&temp_path).await;
+        }
         written.and(truncated).and(synced)?;
         disk.rename(&temp_path, &format!("{dir}/manifest")).await?;
         disk.sync_dir(dir).await

@@ -112,6 +112,19 @@ pub(super) fn total_bytes(path: &Path) -> io::Result<u64> {
     Ok(statistics(path)?.map_or(UNKNOWN_FREE_BYTES, |stats| stats.f_blocks.saturating_mul(stats.f_frsize)))
 }
 
+/// Returns whether `path` is on an ext4 file system whose reserved blocks this process cannot use.
+pub(super) fn has_blocks_for_root(path: &Path) -> bool {
+    let Ok(path) = std::ffi::CString::new(path.as_os_str().as_bytes()) else { return false };
+    // SAFETY: `statfs` is plain old data, for which all zeros is a valid value.
+    let mut stats: libc::statfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the path is NUL-terminated, and `stats` outlives the call.
+    let is_known = unsafe { libc::statfs(path.as_ptr(), &mut stats) } == 0;
+    // SAFETY: `geteuid` has no preconditions.
+    let is_root = unsafe { libc::geteuid() } == 0;
+    // The integer types differ between C libraries.
+    is_known && !is_root && i128::from(stats.f_type) == i128::from(libc::EXT4_SUPER_MAGIC)
+}
+
 fn statistics(path: &Path) -> io::Result<Option<libc::statvfs>> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.

@@ -17,6 +17,7 @@ mod removal;
 pub mod reserve;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod spares;
 mod sysfs;
 pub mod system;
 pub mod threaded;

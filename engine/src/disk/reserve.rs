@@ -13,11 +13,14 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::file_system::{free_bytes, total_bytes};
+use super::file_system::{free_bytes, has_blocks_for_root, total_bytes};
+use super::spares::{self, SpareKind, Spares};
 use super::{BLOCK_BYTES, Claim};
 
 /// The name of a reserve's file.
 pub const FILE_NAME: &str = "tidemark-reserve";
+/// The name of the directory of spare files, next to a reserve's file.
+pub const SPARES_NAME: &str = "tidemark-spares";
 
 /// Room for the Raft log between two compactions, and for a snapshot of about 10,000 shards.
 const METADATA_BYTES: u64 = 1 << 20;
@@ -31,6 +34,8 @@ const BYTES_MIN: u64 = RECORD_BYTES + (1 << 20);
 const FILE_SYSTEM_DIVISOR: u64 = 16;
 /// Manifests and nearly empty TSM files are at most this long.
 const SMALL_WRITE_BYTES: u64 = 256 << 10;
+/// One spare of each kind per this much of the reserve gives 128 per core, which take 1.5 MiB.
+const BYTES_PER_SPARE: u64 = BYTES_PER_CORE / 128;
 /// A reserve grows in steps of each size in turn, until not even a block is free.
 const STEP_BYTES: [u64; 3] = [1 << 20, 64 << 10, BLOCK_BYTES as u64];
 
@@ -45,6 +50,8 @@ struct Reserve {
     device: u64,
     /// The file's length when none of it is in use.
     bytes: u64,
+    /// Present where released space may go to root instead.
+    spares: Option<Spares>,
 }
 
 impl Reserves {
@@ -93,6 +100,18 @@ impl Reserves {
         Ok(remaining < length)
     }
 
+    /// Creates `path` from a spare if its file system is full and has spares.
+    pub(super) fn use_spare(&self, path: &Path, kind: SpareKind) -> io::Result<()> {
+        if let Some(reserve) = self.find(path)
+            && let Some(spares) = &reserve.spares
+            && free_bytes(&reserve.dir)? < spares::FILE_BYTES
+        {
+            let _lock = reserve.lock()?;
+            spares.move_to(path, kind)?;
+        }
+        Ok(())
+    }
+
     /// Takes back as much of the released space as is free. The next call retries after a failure.
     pub(super) fn refill(&self) {
         for reserve in self.distinct().filter(|reserve| reserve.missing_bytes() > 0) {
@@ -111,6 +130,7 @@ impl Reserves {
             if missing > 0 && free_bytes(&reserve.dir).is_ok_and(|free| free >= missing + BYTES_MIN) {
                 let _ = reserve.fill();
             }
+            let _ = reserve.fill_spares();
         }
         let Some(reserve) = self.find(dir) else { return free_bytes(dir) };
         let (length, free) = (reserve.length(), free_bytes(dir)?);
@@ -124,12 +144,28 @@ impl Reserves {
 impl Reserve {
     fn create(dir: &Path, device: u64, bytes: u64) -> io::Result<Self> {
         let bytes = bytes.min(total_bytes(dir)? / FILE_SYSTEM_DIVISOR).max(BYTES_MIN);
-        let reserve = Self { dir: dir.to_owned(), device, bytes: bytes.next_multiple_of(BLOCK_BYTES as u64) };
+        let spares = has_blocks_for_root(dir)
+            .then(|| Spares { dir: dir.join(SPARES_NAME), count: bytes / BYTES_PER_SPARE });
+        let reserve =
+            Self { dir: dir.to_owned(), device, bytes: bytes.next_multiple_of(BLOCK_BYTES as u64), spares };
         let filled = reserve.trim().and_then(|()| reserve.fill());
+        let _ = reserve.fill_spares();
         match filled {
             Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => Err(error),
             _ => Ok(reserve),
         }
+    }
+
+    /// Replaces the used spares, unless the disk is still nearly full.
+    fn fill_spares(&self) -> io::Result<()> {
+        if let Some(spares) = &self.spares
+            && !spares.is_complete()
+            && free_bytes(&self.dir)? >= self.missing_bytes() + self.bytes / 2
+        {
+            let _lock = self.lock()?;
+            spares.fill()?;
+        }
+        Ok(())
     }
 
     /// Shortens a file that was made for more cores, or that has holes because it is a copy.
@@ -202,7 +238,7 @@ pub(super) fn allocate_ahead(path: &Path, bytes: u64) -> io::Result<()> {
     allocate(&file, libc::FALLOC_FL_KEEP_SIZE, file.metadata()?.len(), bytes)
 }
 
-fn allocate(file: &File, mode: i32, offset: u64, bytes: u64) -> io::Result<()> {
+pub(super) fn allocate(file: &File, mode: i32, offset: u64, bytes: u64) -> io::Result<()> {
     // SAFETY: `fallocate` takes no pointers.
     match unsafe { libc::fallocate(file.as_raw_fd(), mode, offset as libc::off_t, bytes as libc::off_t) } {
         0 => Ok(()),

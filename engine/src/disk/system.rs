@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::reserve::{Reserves, allocate_ahead};
+use super::spares::SpareKind;
 use super::threaded::{IoThreads, ThreadedDisk, ThreadedFile};
 use super::uring::{UringDisk, UringFile};
 use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
@@ -96,6 +97,14 @@ impl SystemDisk {
         }
     }
 
+    /// Creates `path` from a spare if this is a delete's handle and the disk is full. After a failure, the
+    /// caller creates it as usual.
+    async fn use_spare(&self, path: &str, kind: SpareKind) {
+        if self.claim == Some(Claim::Delete) {
+            let _ = self.run_blocking(path, move |reserves, path| reserves.use_spare(path, kind)).await;
+        }
+    }
+
     /// Allocates space for the next appends if this is the metadata's handle. Not all file systems can.
     async fn allocate_log_ahead(&self, path: &str) {
         if self.claim == Some(Claim::Metadata) {
@@ -108,6 +117,9 @@ impl Disk for SystemDisk {
     type File = SystemFile;
 
     async fn open(&self, path: &str, mode: OpenMode) -> Result<SystemFile> {
+        if mode == OpenMode::WriteDurable {
+            self.use_spare(path, SpareKind::File).await;
+        }
         let open = async || match &self.shared.backend {
             Backend::Uring(disk) => disk.open(path, mode).await.map(Backend::Uring),
             Backend::Threaded(disk) => disk.open(path, mode).await.map(Backend::Threaded),
@@ -132,6 +144,7 @@ impl Disk for SystemDisk {
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
+        self.use_spare(path, SpareKind::Directory).await;
         self.with_space(path, 0, async || forward!(&self.shared.backend, create_dir_all(path))).await
     }
 

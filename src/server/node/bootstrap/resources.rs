@@ -144,7 +144,12 @@ pub(crate) fn restrict_meta(meta: &Path) {
         }
     };
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-    let expected = ["journal", "lost+found", tidemark_engine::disk::reserve::FILE_NAME];
+    let expected = [
+        "journal",
+        "lost+found",
+        tidemark_engine::disk::reserve::FILE_NAME,
+        tidemark_engine::disk::reserve::SPARES_NAME,
+    ];
     if entries(meta).all(|entry| expected.iter().any(|name| entry.file_name() == *name)) {
         restrict(meta, 0o700);
     }
