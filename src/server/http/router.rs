@@ -235,19 +235,14 @@ impl Http {
         reply
     }
 
-    /// While the node's memory is exhausted, a core serves one write and one query at a time. Refusing them
-    /// all could last forever, because it may take a statement to free the memory.
-    fn must_shed(&self, route: Route, head: &Head) -> bool {
-        allocator::is_exhausted()
-            && match route {
-                Route::Query | Route::PrometheusRead => self.cores.counters().queries_active_now.get() > 0,
-                _ => head.is_write() && self.pools.writes.used() > 0,
-            }
-    }
-
     async fn handle(self: &Rc<Self>, route: Route, head: &Head, body: RequestBody) -> HttpResult {
         let is_probe = matches!(route, Route::Ping | Route::Health | Route::Ready);
-        if !head.is_write() && !body.admit_refusable() && !is_probe || self.must_shed(route, head) {
+        let is_refused = match head.is_write() {
+            // One write at a time still passes, because the memory may stay exhausted.
+            true => allocator::is_exhausted() && self.pools.writes.used() > 0,
+            false => !body.admit_refusable() && !is_probe,
+        };
+        if is_refused {
             return Err(ApiError::overload(
                 "too many concurrent requests for the memory budget; retry later",
             ));

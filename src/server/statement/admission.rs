@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tidemark_influxql::ast::Statement;
 use tidemark_query::error::{QueryError, Result};
+use tidemark_runtime::allocator;
 use tidemark_runtime::query_pool::{Grant, Urgency};
 
 use super::executor::RequestContext;
@@ -83,7 +84,16 @@ impl<'a> Admission<'a> {
     /// Returns the first grant, unless the statement must [wait](Self::wait).
     pub(super) fn try_admit(&self) -> Option<Grant> {
         let pool = self.cores.query_pool();
-        if self.is_queued { pool.try_admit() } else { Some(pool.open(Urgency::Essential)) }
+        if self.is_queued {
+            (!self.must_shed()).then(|| pool.try_admit())?
+        } else {
+            Some(pool.open(Urgency::Essential))
+        }
+    }
+
+    /// While the node's memory is exhausted, it runs one query at a time.
+    fn must_shed(&self) -> bool {
+        allocator::is_exhausted() && !self.is_detached && self.cores.query_pool().held() > 0
     }
 
     /// Ends an attempt that failed for overload. Returns whether the statement may start over.
@@ -112,6 +122,9 @@ impl<'a> Admission<'a> {
 
     /// Waits for a grant. Fails if the queue is full, or the statement has waited too long.
     pub(super) async fn wait(&mut self) -> Result<Grant> {
+        if self.must_shed() {
+            return Err(QueryError::Overloaded);
+        }
         let (runtime, counters) = (self.cores.runtime(), self.cores.counters());
         counters::add(&counters.query_waits, 1);
         let _queued = GaugeGuard::new(&counters.queries_queued_now);
