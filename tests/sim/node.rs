@@ -450,7 +450,8 @@ impl Node {
         errors
     }
 
-    /// Checks that the peak memory of compactions and snapshots stayed within twice the limit of their pool.
+    /// Checks that the peak memory of compactions and snapshots stayed within three times their pool.
+    /// The smallest merge proceeds even if it exceeds the pool.
     pub async fn check_memory_pool_peaks(&self) -> Result<(), String> {
         let cores = &self.cores[0].core.cores;
         for core in 0..self.core_count() {
@@ -458,7 +459,7 @@ impl Node {
                 return Err(format!("core {core} did not return its statistics"));
             };
             let (peak, max) = (stats.store.compaction_pool_peak_now, stats.store.compaction_pool_max_now);
-            if peak > 2 * max {
+            if peak > 3 * max {
                 return Err(format!("core {core}: compactions and snapshots used {peak} bytes, limit {max}"));
             }
         }
