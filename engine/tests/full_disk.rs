@@ -82,6 +82,8 @@ fn dropped_measurement_frees_a_full_disk_despite_power_loss_at_any_step() {
         };
         let disk = with_reserve(original.durable_copy());
         let store = start(&disk);
+        // A copy has no limit on its capacity.
+        disk.set_capacity(Some(disk.used_bytes()));
         let last_change = disk.changes() + change;
         disk.stop_at_change(last_change, StopMode::Fails);
         let result = run(&store, free(&store));
