@@ -177,7 +177,7 @@ test(
       Array.from({ length: 2000 }, (_, at) => `text s="${'ab'.repeat(300)}" ${at + 1}`).join('\n'),
     )
     // The response exceeds the socket buffers, so the query runs until it is read on any machine.
-    const q = `SELECT s FROM ${Array(300).fill('text').join(', ')}`
+    const q = `SELECT s FROM ${Array(40).fill('text').join(', ')}`
     const body = new URLSearchParams({ q, db: 'slow', chunked: 'true' })
     const unread = await fetch(server.url + 'query', {
       method: 'POST',
