@@ -7,8 +7,8 @@
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
 use super::data::{
-    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal, Rewind,
-    SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
+    ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
+    RepositoryPlace, Rewind, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
 use super::rename::{ContainerName, RenamePlan};
@@ -315,6 +315,10 @@ pub enum Command {
     /// Records removals on a standalone node. Deletes and drops do that themselves only in a cluster.
     RecordRemovals {
         removals: Vec<Removal>,
+    },
+    /// Remembers where a backup was saved, in place of an earlier entry with the same path.
+    RecordRepository {
+        place: RepositoryPlace,
     },
     /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
     /// `last_delete`.

@@ -52,6 +52,8 @@ pub struct ClusterMeta {
     pub removals: Arc<Vec<Removal>>,
     /// When the last complete backup ended, in nanoseconds, or 0 if there was none. It never decreases.
     pub last_backup: i64,
+    /// The directories that have received backups, least recently used first.
+    pub repositories: Vec<RepositoryPlace>,
     pub topology: Topology,
     /// The recoveries from a lost majority, oldest first.
     pub recoveries: Arc<Vec<Recovery>>,
@@ -172,6 +174,20 @@ impl ContinuousQueryRun {
     pub fn undo_rewind(&mut self) {
         self.last_run = self.rewind.take().map_or(self.last_run, |it| it.last_run.max(self.last_run));
     }
+}
+
+/// Where a backup repository was, so that a later backup can tell that its disk is not mounted. It holds
+/// hashes, which keep the metadata small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepositoryPlace {
+    pub path: u64,
+    /// The mount point of the directory's file system.
+    pub mount_point: u64,
+}
+
+impl RepositoryPlace {
+    /// How many are remembered: enough for a nightly job per database.
+    pub const COUNT_MAX: usize = 256;
 }
 
 /// A delete or drop. It may have removed any matching point with a lower version.

@@ -46,7 +46,7 @@ pub use command::{
 pub use container_id::ContainerId;
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
-    MemberInfo, NodeInfo, OPERATIONS_LEVEL, OwnerState, PendingDelete, Privilege, Removal,
+    MemberInfo, NodeInfo, OPERATIONS_LEVEL, OwnerState, PendingDelete, Privilege, Removal, RepositoryPlace,
     RetentionPolicyInfo, Rewind, SCHEMA_CHANGES_LEVEL, ShardGroupInfo, ShardInfo, ShardOwner,
     SubscriptionInfo, SubscriptionMode, UserInfo,
 };

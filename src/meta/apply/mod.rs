@@ -270,6 +270,12 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         // `apply` records them.
         Command::RecordRemovals { .. } => {}
         Command::RecordBackup { now } => meta.last_backup = meta.last_backup.max(*now),
+        Command::RecordRepository { place } => {
+            meta.repositories.retain(|known| known.path != place.path);
+            meta.repositories.push(*place);
+            meta.repositories
+                .drain(..meta.repositories.len().saturating_sub(crate::RepositoryPlace::COUNT_MAX));
+        }
     }
     Ok(Outcome::default())
 }

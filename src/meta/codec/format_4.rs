@@ -8,7 +8,7 @@ use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange,
 use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::command::{DropTarget, RunProgress};
-use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, Rewind};
+use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, RepositoryPlace, Rewind};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 use crate::topology::Topology;
@@ -41,11 +41,13 @@ struct Tail {
     last_type_resets: Vec<(NodeId, u64)>,
     /// The `rewind` of each continuous query run, in order.
     rewinds: Vec<Option<Rewind>>,
+    repositories: Vec<RepositoryPlace>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_rewinds = self.rewinds.iter().any(Option::is_some);
+        let has_repositories = !self.repositories.is_empty();
+        let has_rewinds = self.rewinds.iter().any(Option::is_some) || has_repositories;
         let has_types =
             !self.unconfirmed_types.is_empty() || !self.last_type_resets.is_empty() || has_rewinds;
         let has_limits = !self.write_limits.is_empty() || has_types;
@@ -70,6 +72,9 @@ impl BinaryCodec for Tail {
         if has_rewinds {
             self.rewinds.put(out);
         }
+        if has_repositories {
+            self.repositories.put(out);
+        }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
@@ -81,6 +86,7 @@ impl BinaryCodec for Tail {
             unconfirmed_types: take_if_present(bytes)?,
             last_type_resets: take_if_present(bytes)?,
             rewinds: take_if_present(bytes)?,
+            repositories: take_if_present(bytes)?,
         })
     }
 }
@@ -102,6 +108,7 @@ binary_struct!(Additions {
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Rewind { last_run, expired_before, released });
+binary_struct!(RepositoryPlace { path, mount_point });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });
@@ -170,6 +177,7 @@ impl Additions {
                 unconfirmed_types: meta.unconfirmed_types.iter().copied().collect(),
                 last_type_resets: meta.last_type_resets.clone().into_iter().collect(),
                 rewinds: meta.continuous_query_runs.iter().map(|run| run.rewind.clone()).collect(),
+                repositories: meta.repositories.clone(),
             },
         }
     }
@@ -177,7 +185,7 @@ impl Additions {
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
-        meta.recoveries = Arc::new(self.tail.recoveries);
+        (meta.recoveries, meta.repositories) = (Arc::new(self.tail.recoveries), self.tail.repositories);
         Arc::make_mut(&mut meta.unconfirmed_types).extend(self.tail.unconfirmed_types);
         meta.last_type_resets.extend(self.tail.last_type_resets);
         for (info, added) in meta.members.iter_mut().zip(self.members) {

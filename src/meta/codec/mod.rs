@@ -145,6 +145,7 @@ format_3_struct!(ClusterMeta {
     losses,
     removals,
     last_backup,
+    repositories,
     topology,
     recoveries,
     unconfirmed_types,
@@ -317,6 +318,7 @@ binary_command! {
     79 => ConfirmTypes { node, groups },
     80 => RecordRewoundQueryProgress { runs },
     81 => RecordRemovals { removals },
+    82 => RecordRepository { place },
 }
 
 #[cfg(test)]

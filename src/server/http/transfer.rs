@@ -128,6 +128,7 @@ impl Http {
             | Command::SetPrivilege { .. }
             | Command::CreateContinuousQuery { .. }
             | Command::RecordContinuousQueryRuns { .. }
+            | Command::RecordRepository { .. }
             | Command::CreateSubscription { .. } => {}
             _ => return Err(ApiError::forbidden("this metadata command is not allowed through /move")),
         }
