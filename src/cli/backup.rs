@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::server::{Login, Selection, path};
 
@@ -45,6 +45,10 @@ pub struct BackupArgs {
     /// Limit the download to this many bytes per second, for example `50m`.
     #[arg(long, value_name = "SIZE", default_value = "")]
     pub rate: String,
+    /// Start a new repository although an earlier one at this path has vanished, as if its disk were not
+    /// mounted.
+    #[arg(long)]
+    pub init: bool,
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -109,12 +113,8 @@ pub struct RestoreArgs {
     pub host: String,
     #[command(flatten)]
     pub login: Login,
-    /// Restore this snapshot, as listed by `tidemarkd backup list`.
-    #[arg(long, value_name = "ID")]
-    pub snapshot: Option<String>,
-    /// Ignore the snapshots or portable backups that were made after this RFC 3339 time.
-    #[arg(long, value_name = "TIME")]
-    pub time: Option<String>,
+    #[command(flatten)]
+    pub choice: SnapshotChoice,
     #[command(flatten)]
     pub selection: Selection,
     /// Include only this measurement.
@@ -130,21 +130,25 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "ID")]
     pub shard: Option<u64>,
     /// Restore the database under this name. Requires `-database` if the backup has several.
-    #[arg(long, value_name = "NAME", default_value = "")]
-    pub newdb: String,
+    #[arg(long, value_name = "NAME")]
+    pub newdb: Option<String>,
     /// Restore the retention policy under this name. Requires `-retention`.
-    #[arg(long, value_name = "NAME", default_value = "")]
-    pub newrp: String,
+    #[arg(long, value_name = "NAME")]
+    pub newrp: Option<String>,
     /// If a point exists in both places, take the backup's value. Points that only the server has are kept.
     #[arg(long)]
     pub replace: bool,
+    /// `create` or `skip` the subscriptions. Without this flag, they are created only in the cluster that was
+    /// backed up. Elsewhere they are printed, and the exit code is 1.
+    #[arg(long, value_name = "CHOICE")]
+    pub subscriptions: Option<SubscriptionChoice>,
     /// Skip the shard groups that their retention policy would delete at once, instead of failing.
     #[arg(long)]
     pub skip_expired: bool,
     /// For backups in InfluxDB's formats: report absent archives only as notes.
     #[arg(long)]
     pub ignore_missing: bool,
-    /// Print what would be restored, and change nothing.
+    /// Print the plan, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
     /// Directory for temporary files. It needs space for about twice the largest shard group. Default:
@@ -158,4 +162,28 @@ pub struct RestoreArgs {
     /// The same as `-portable`.
     #[arg(long)]
     pub online: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum SubscriptionChoice {
+    Create,
+    Skip,
+}
+
+/// Which snapshots of a repository a command reads.
+#[derive(Debug, Default, PartialEq, Args)]
+pub struct SnapshotChoice {
+    /// Read this snapshot, as listed by `tidemarkd backup list`.
+    #[arg(long, value_name = "ID")]
+    pub snapshot: Option<String>,
+    /// Ignore the backups that were made after this RFC 3339 time.
+    #[arg(long, value_name = "TIME")]
+    pub time: Option<String>,
+    /// Read only the snapshots of this cluster, as listed by `tidemarkd backup list`.
+    #[arg(long, value_name = "ID")]
+    pub cluster: Option<u64>,
+    /// If the snapshot lacks a shard or a part of one, add the newest older snapshot that has all of it.
+    /// Points that were deleted in between come back.
+    #[arg(long)]
+    pub fill_gaps: bool,
 }

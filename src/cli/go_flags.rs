@@ -4,14 +4,17 @@
 //! -db x DIR --rate=5m -portable=true -unsafeSsl=false   →   --db=x --rate=5m --portable -- DIR
 //! ```
 //! A flag has one dash or two, and its value may begin with a dash. A switch (a boolean flag) takes a value
-//! only after `=`. The last occurrence of a flag wins. Error messages are Go's, because scripts match on
-//! them, but they never quote an argument that may be a password.
+//! only after `=`. The last occurrence of a flag wins, unless it selects the data of a tool. Error messages
+//! are Go's, because scripts match on them, but they never quote an argument that may be a password.
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
 
 /// Replaces text that may contain a password.
 const REDACTED: &str = "[REDACTED]";
+
+/// The flags that select data. Repeating one looks as if it selected more, so two values are refused.
+const SELECTORS: [&str; 7] = ["database", "db", "retention", "rp", "measurement", "shard", "snapshot"];
 
 /// The reason that a command line does not run a command.
 #[derive(Debug, PartialEq)]
@@ -44,9 +47,10 @@ pub(crate) fn parse(
     extra_false_values: &[&str],
 ) -> Result<ArgMatches, Error> {
     let mut words = Vec::from_iter(command.map(|command| command.get_name().to_owned()));
-    let command = command.unwrap_or(program);
+    let (is_tool, command) = (command.is_some(), command.unwrap_or(program));
     let mut translation = Translation::default();
     let scanned = translation.scan(command, arguments, extra_false_values);
+    let scanned = scanned.and_then(|()| if is_tool { translation.check_selectors() } else { Ok(()) });
     let Translation { flags, mut positionals } = translation;
     words.extend(flags);
     let named_subcommand = positionals.first().and_then(|name| command.find_subcommand(name));
@@ -76,6 +80,18 @@ pub(crate) fn parse(
 }
 
 impl Translation {
+    fn check_selectors(&self) -> Result<(), Error> {
+        for name in SELECTORS {
+            let prefix = format!("--{name}=");
+            let mut values = self.flags.iter().filter(|flag| flag.starts_with(&prefix));
+            if values.next().is_some_and(|first| values.any(|other| other != first)) {
+                let message = format!("flag -{name} takes one value; run the command once for each");
+                return Err(Error::Flag(message));
+            }
+        }
+        Ok(())
+    }
+
     /// Translates arguments until one is invalid or requests help.
     fn scan(
         &mut self,
@@ -160,7 +176,7 @@ fn describe(error: &clap::Error) -> Error {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let argument = context(ContextKind::InvalidArg);
     Error::Flag(match error.kind() {
-        ErrorKind::ValueValidation => {
+        ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
             let name = argument.trim_start_matches('-').split(' ').next().unwrap_or_default();
             let value = context(ContextKind::InvalidValue);
             format!("invalid value \"{}\" for flag -{name}: parse error", redact(&value))

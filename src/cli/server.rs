@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
-pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
+pub use crate::backup::{
+    BackupArgs, ListArgs, PruneArgs, RestoreArgs, SnapshotChoice, SubscriptionChoice, VerifyArgs,
+};
 pub use crate::cluster::{
     ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RecoverArgs, RemoveArgs, RepairArgs,
 };
@@ -103,14 +105,14 @@ pub enum Command {
     BackupPrune(PruneArgs),
     /// Restore a backup into a stopped or running server.
     ///
-    /// Takes the newest snapshot that has the requested data. Existing data is kept. If a point exists in
-    /// both places, the server's value wins unless `-replace` is given. Shards that cannot be restored are
-    /// listed, and the exit code is 1.
+    /// Takes the newest snapshot that has the requested data, and prints its plan first. Existing data is
+    /// kept. If a point exists in both places, the server's value wins unless `-replace` is given. What
+    /// cannot be restored is listed, and the exit code is 1.
     Restore(RestoreArgs),
     /// Examine a backup, or the data directory of a stopped server.
     ///
-    /// Of a repository, `verify` reads all snapshots, and the other commands read the newest. Nothing in the
-    /// directory is modified. Without `DIRECTORY`, the data directory is taken from the
+    /// Of a repository, `verify` reads all snapshots, and the other commands read those that `restore` would.
+    /// Nothing in the directory is modified. Without `DIRECTORY`, the data directory is taken from the
     /// configuration. The exit code is 1 if corruption is found.
     Inspect(InspectArgs),
     /// Import the data of an InfluxDB 1.x server.
@@ -181,6 +183,8 @@ pub struct InspectArgs {
     pub config: Option<PathBuf>,
     #[command(flatten)]
     pub selection: Selection,
+    #[command(flatten)]
+    pub choice: SnapshotChoice,
     /// With `report`: summarize by measurement.
     #[arg(long)]
     pub measurements: bool,
@@ -221,15 +225,15 @@ pub struct InspectedDirectory {
 #[derive(Debug, PartialEq, Args)]
 pub struct ImportArgs {
     /// The directory of a stopped InfluxDB server (with `meta`, `data` and `wal`), its configuration file, or
-    /// a directory of InfluxDB backups.
+    /// a directory of InfluxDB backups. With `-verify`, also the URL of a running InfluxDB.
     #[arg(value_parser = path)]
     pub source: PathBuf,
     /// Configuration file of the Tidemark server to import into, which must be stopped. The default is the
     /// same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub config: Option<PathBuf>,
-    /// Import into the running Tidemark server at this HTTP address instead. Imported points never overwrite
-    /// existing ones. To fail over, list several nodes, separated by commas.
+    /// Import into the running Tidemark server at this HTTP address instead. To fail over, list several
+    /// nodes, separated by commas.
     #[arg(long, value_name = "HOST:PORT", default_value = "")]
     pub host: String,
     #[command(flatten)]
@@ -255,7 +259,19 @@ pub struct ImportArgs {
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.
     #[arg(long)]
     pub reimport: bool,
-    /// Print a summary of the source, and import nothing.
+    /// Compare the source's points with Tidemark's, and list the differences. With `-finish`, finish only if
+    /// Tidemark has every value of the source.
+    #[arg(long)]
+    pub verify: bool,
+    /// If a point exists in both places, take the source's value. Points that only Tidemark has are kept. Use
+    /// it only before clients write to Tidemark.
+    #[arg(long)]
+    pub replace: bool,
+    /// `create` or `skip` the subscriptions. Skip them in a rehearsal, because they change data on other
+    /// servers. Default: `create`.
+    #[arg(long, value_name = "CHOICE")]
+    pub subscriptions: Option<SubscriptionChoice>,
+    /// Print the plan, and change nothing.
     #[arg(long, alias = "plan")]
     pub dry_run: bool,
 }
@@ -269,10 +285,15 @@ pub struct ExportArgs {
     /// Configuration file of the stopped Tidemark server. The default is the same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub config: Option<PathBuf>,
-    /// Export the newest snapshot in this repository instead. Use this for a cluster, because a backup has
-    /// the data of all nodes.
+    /// Export what `restore` would take from this repository instead. Use this for a cluster, because a
+    /// backup has the data of all nodes.
     #[arg(long, value_name = "REPOSITORY", value_parser = path)]
     pub backup: Option<PathBuf>,
+    #[command(flatten)]
+    pub choice: SnapshotChoice,
+    /// Print the plan, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// How to authenticate with a running server. An empty value is the same as an absent flag.

@@ -13,6 +13,7 @@
 //! inspect/     inspect
 //! common/      code that several commands share
 //! repository/  snapshots and their files
+//! select/      chooses the snapshots that a command reads
 //! storage/     local directories and S3 buckets, under a backup repository
 //! tsm1/        InfluxDB's file formats
 //! ```
@@ -28,6 +29,7 @@ mod import;
 mod inspect;
 mod repository;
 mod restore;
+mod select;
 mod storage;
 pub mod tsm1;
 

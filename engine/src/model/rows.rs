@@ -257,7 +257,7 @@ impl Rows {
     }
 
     /// Removes columns without any value, and rows without any value.
-    pub(crate) fn drop_absent(&mut self) {
+    pub fn drop_absent(&mut self) {
         let mut at = 0;
         while at < self.columns.len() {
             if self.columns[at].present.as_ref().is_some_and(|bits| bits.count() == 0) {

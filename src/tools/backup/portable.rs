@@ -92,7 +92,9 @@ impl Staging {
 /// Converts the shards in `native_dir` to a portable backup in `dir`. Returns the prefix of its file names.
 fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
     let (meta, unpacked) = (&snapshot.meta, native_dir.join("influxdb"));
-    write_tsm_files(meta, native_dir, ".", &unpacked)?;
+    if let Some((_, reason)) = write_tsm_files(meta, native_dir, ".", &unpacked)?.left_out.pop() {
+        return Err(reason);
+    }
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
     for Group { database, policy, info: group } in groups(meta) {

@@ -134,13 +134,6 @@ impl AdminClient {
         decode_response(&self.get("room", &[])?)
     }
 
-    /// Executes an InfluxQL statement.
-    pub(crate) fn execute(&self, statement: &str) -> Result<()> {
-        let query = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
-        let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
-        response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
-    }
-
     /// Runs a `SELECT`, with timestamps in nanoseconds. Fails if the result may be incomplete.
     pub(crate) fn select(&self, statement: &str) -> Result<QueryResponse> {
         // `max-row-limit` truncates only responses that are not chunked.
@@ -152,12 +145,6 @@ impl AdminClient {
             return Err(problem.to_owned());
         }
         Ok(response)
-    }
-
-    /// Returns the newest timestamp in the result of [`Self::select`].
-    pub(crate) fn newest_time(&self, statement: &str) -> Result<Option<i64>> {
-        let response = self.select(statement)?;
-        Ok(response.rows().filter_map(|row| row.first()?.as_i64()).max())
     }
 
     /// Returns the timestamp for a backup that starts now, and the nodes that are unreachable.

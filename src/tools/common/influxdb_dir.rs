@@ -6,9 +6,12 @@ use std::path::{Component, Path};
 use futures_lite::future::block_on;
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
 use super::tsm1_files;
+use crate::repository::scope::Group;
 use crate::tsm1::meta as influxdb;
 use crate::{Result, failed_to};
 
@@ -24,17 +27,18 @@ fn directory_name(name: &str) -> Result<&str> {
     }
 }
 
-/// Writes InfluxDB TSM files for each shard group under `dir`. Returns (database, retention policy, number of
-/// values) for each policy. The input, `root`, has the layout of a Tidemark data directory. Temporary files
-/// go in `scratch`, which is absolute or relative to `root`.
-pub(crate) fn write_tsm_files(
-    meta: &ClusterMeta,
-    root: &Path,
-    scratch: &str,
-    dir: &Path,
-) -> Result<Vec<(String, String, u64)>> {
-    let disk = BlockingDisk::new(root);
-    let mut value_counts = Vec::new();
+#[derive(Default)]
+pub(crate) struct Written {
+    /// The database, name and number of values of each retention policy.
+    pub values: Vec<(String, String, u64)>,
+    /// A message for each field of a shard group that lacks the values of one of its types.
+    pub left_out: Vec<(ShardGroupId, String)>,
+}
+
+/// Writes InfluxDB TSM files for each shard group under `dir`. The input, `root`, has the layout of a
+/// Tidemark data directory. Temporary files go in `scratch`, which is absolute or relative to `root`.
+pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, scratch: &str, dir: &Path) -> Result<Written> {
+    let (disk, mut written) = (BlockingDisk::new(root), Written::default());
     for database in &meta.databases {
         for policy in &database.retention_policies {
             let mut value_count = 0;
@@ -53,15 +57,29 @@ pub(crate) fn write_tsm_files(
                     .join(directory_name(&policy.name)?)
                     .join(group.id.0.to_string());
                 fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
-                value_count += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
+                let (count, hidden) = block_on(tsm1_files::write(&disk, &files, &output_dir))?;
+                value_count += count;
+                let name = Group { database, policy, info: group };
+                written
+                    .left_out
+                    .extend(hidden.iter().map(|it| (group.id, format!("{name}: {}", describe_hidden(it)))));
                 for merged in files.iter().filter(|file| !file.starts_with("data/")) {
                     fs::remove_file(root.join(merged)).map_err(failed_to("delete", &root.join(merged)))?;
                 }
             }
-            value_counts.push((database.name.clone(), policy.name.clone(), value_count));
+            written.values.push((database.name.clone(), policy.name.clone(), value_count));
         }
     }
-    Ok(value_counts)
+    Ok(written)
+}
+
+fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDefinition) -> String {
+    let [measurement, field] = [measurement, field].map(|it| String::from_utf8_lossy(it));
+    format!(
+        "the {} values of field {field:?} of {measurement:?}, because InfluxDB allows one type per shard; \
+         `tidemarkd inspect export` has them",
+        field_type.name()
+    )
 }
 
 /// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.

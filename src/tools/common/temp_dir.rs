@@ -50,11 +50,6 @@ impl TempDir {
         Ok(Self { path, _marker: marker })
     }
 
-    /// Returns the directory that contains this one, for files that must outlive the process.
-    pub(crate) fn parent(&self) -> &Path {
-        self.path.parent().unwrap_or(&self.path)
-    }
-
     /// Returns an absolute path.
     pub(crate) fn path(&self) -> &Path {
         &self.path

@@ -5,13 +5,14 @@
 
 use std::path::{Path, PathBuf};
 
-use hashbrown::HashMap;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::{Column, FieldType};
+use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::Column;
 use tidemark_engine::tsm::{
     BlockCache, BlockEntry, ColumnSelection, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader,
 };
 
+use super::field_types::{PREFERENCE, Types};
 use crate::tsm1::key;
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{TimedValues, select_values};
@@ -55,6 +56,12 @@ impl InputFile {
         Ok(())
     }
 
+    fn definition(&self, id: FieldId) -> FieldDefinition {
+        let field = &self.schema.fields[id.0 as usize];
+        let measurement = self.schema.measurements[field.measurement as usize].name.to_vec();
+        FieldDefinition { measurement, field: field.name.to_vec(), field_type: field.field_type }
+    }
+
     /// Returns the fields of the current series, sorted by name.
     fn fields(&self) -> Result<Vec<FieldId>> {
         let mut fields = Vec::new();
@@ -69,31 +76,40 @@ impl InputFile {
     }
 }
 
-/// The types written so far, by measurement and field.
-#[derive(Default)]
-struct WrittenFieldTypes(HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>);
-
-impl WrittenFieldTypes {
-    /// Fails if one of these fields was written with another type, which an InfluxDB shard cannot hold.
-    fn check(&mut self, schema: &Schema, fields: &[FieldId]) -> Result<()> {
-        for field in fields.iter().map(|field| &schema.fields[field.0 as usize]) {
-            let measurement = &schema.measurements[field.measurement as usize].name;
-            let types = self.0.entry_ref(measurement).or_default();
-            let existing = *types.entry_ref(&field.name).or_insert(field.field_type);
-            if existing != field.field_type {
-                return Err(format!(
-                    "field \"{}\" of measurement \"{}\" has {} and {} values in one shard group, and \
-                     InfluxDB allows one type per shard; delete the values of one type, or use \
-                     `inspect export`",
-                    String::from_utf8_lossy(&field.name),
-                    String::from_utf8_lossy(measurement),
-                    existing.name(),
-                    field.field_type.name()
-                ));
-            }
+/// Returns the types that queries do not read, of the fields that have several. An InfluxDB shard can hold
+/// only one.
+async fn hidden_types(disk: &BlockingDisk, files: &[String]) -> Result<Vec<FieldDefinition>> {
+    let (mut inputs, mut types) = (Vec::new(), Types::new());
+    for file in files {
+        let input = InputFile::open(disk, file).await?;
+        for FieldDefinition { measurement, field, field_type } in input.schema.field_definitions() {
+            types.entry((measurement, field)).or_default().insert(field_type);
         }
-        Ok(())
+        inputs.push(input);
     }
+    if types.values().all(|types| types.len() == 1) {
+        return Ok(Vec::new());
+    }
+    // A file also lists the fields whose values are gone.
+    types.clear();
+    for input in &mut inputs {
+        while !input.is_exhausted {
+            for id in input.fields()? {
+                let FieldDefinition { measurement, field, field_type } = input.definition(id);
+                types.entry((measurement, field)).or_default().insert(field_type);
+            }
+            input.advance().await?;
+        }
+    }
+    let hidden = types.iter().flat_map(|((measurement, field), types)| {
+        let hidden = PREFERENCE.into_iter().filter(|it| types.contains(it)).skip(1);
+        hidden.map(|field_type| FieldDefinition {
+            measurement: measurement.clone(),
+            field: field.clone(),
+            field_type,
+        })
+    });
+    Ok(hidden.collect())
 }
 
 /// The open output files, each with the last key written to it.
@@ -158,22 +174,27 @@ impl Tsm1Writers {
     }
 }
 
-/// Converts `files`, one per shard, to InfluxDB TSM files in `dir`. Returns the number of values written.
-pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> Result<u64> {
-    let mut inputs = Vec::new();
+/// Converts `files`, one per shard, to InfluxDB TSM files in `dir`. Returns the number of values written,
+/// and the [types that were left out](hidden_types).
+pub(crate) async fn write(
+    disk: &BlockingDisk,
+    files: &[String],
+    dir: &Path,
+) -> Result<(u64, Vec<FieldDefinition>)> {
+    let (hidden, mut inputs) = (hidden_types(disk, files).await?, Vec::new());
     for file in files {
         inputs.push(InputFile::open(disk, file).await?);
     }
     let mut writers = Tsm1Writers { dir: dir.to_owned(), files_created: 0, open: Vec::new() };
-    let (mut written, mut key, mut types) = (0, Vec::new(), WrittenFieldTypes::default());
+    let (mut written, mut key) = (0, Vec::new());
     loop {
         let next = inputs
             .iter_mut()
             .filter(|input| !input.is_exhausted)
             .min_by(|a, b| a.series.key.cmp(&b.series.key));
         let Some(input) = next else { break };
-        let fields = input.fields()?;
-        types.check(&input.schema, &fields)?;
+        let mut fields = input.fields()?;
+        fields.retain(|id| hidden.is_empty() || !hidden.contains(&input.definition(*id)));
         let rows: u64 = input.series.blocks.iter().map(|block| u64::from(block.rows)).sum();
         let fields_per_pass = usize::try_from((VALUES_MAX / rows.max(1)).max(1)).unwrap_or(usize::MAX);
         let mut writer_index = None;
@@ -199,7 +220,7 @@ pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> 
         input.advance().await?;
     }
     writers.finish()?;
-    Ok(written)
+    Ok((written, hidden))
 }
 
 /// Reads `fields` from `blocks`, and returns the columns and the number of blocks read. With one field,

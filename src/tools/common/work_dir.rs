@@ -139,8 +139,8 @@ const PLANNED: &str = "planned";
 const INCOMPLETE: &str = "import-incomplete";
 /// The file that holds the ids and names of the databases and policies being imported into.
 pub(super) const NAMES: &str = "target-names";
-/// The start of the name of a file that holds a [`Backlog`](super::metadata::Backlog).
-pub(super) const BACKLOG_PREFIX: &str = "tidemark-catch-up-";
+/// The start of the name of a file in which release b23b4cde listed missed windows.
+const BACKLOG_PREFIX: &str = "tidemark-catch-up-";
 
 /// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
 /// listed here.

@@ -7,34 +7,71 @@ use std::path::Path;
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_cli::server::{ExportArgs, config_file};
+use tidemark_cli::server::{ExportArgs, SnapshotChoice, config_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
 
 use super::common::admin_client::{AdminClient, RetryPolicy};
 use super::common::file_owner::{Owner, create_owned_dir};
-use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
+use super::common::influxdb_dir::{Written, to_influxdb_meta, write_tsm_files};
 use super::common::offline_server::{OfflineServer, load_config};
 use super::common::owned_dir::{create_private_directory, write_private};
+use super::common::plan::{Line, Plan};
 use super::common::temp_dir::TempDir;
 use super::common::work_dir::WorkDir;
 use super::repository::Repository;
 use super::repository::checkout::{Checkout, Verification};
+use super::repository::scope::{Scope, policies};
+use super::select::{Request, Selected, combine};
 use super::storage::Access;
 use super::{Result, failed_to};
 
 /// Runs the export and returns whether it is complete.
 pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
+    require_empty(&args.dir)?;
     match &args.backup {
-        Some(backup) => export_backup(backup, &args.dir),
-        None => export_server(&args.dir, config_file(args.config.as_ref()).as_deref()),
+        Some(_) if args.config.is_some() => {
+            Err("-backup and -config both name a source; give only one".to_owned())
+        }
+        Some(backup) => export_backup(backup, args),
+        None if args.choice != SnapshotChoice::default() => {
+            Err("the flags that choose a snapshot require -backup".to_owned())
+        }
+        None => export_server(config_file(args.config.as_ref()).as_deref(), args),
     }
 }
 
-/// Exports a stopped single-node server. Returns whether the export is complete.
-fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
-    require_empty(dir)?;
+/// Completes `plan` with what is exported, and prints it. Returns whether nothing is missing.
+fn print_plan(mut plan: Plan, meta: &ClusterMeta, args: &ExportArgs) -> Result<bool> {
+    plan.push(Line::Target, format!("a new InfluxDB directory, {}", args.dir.display()));
+    for (database, policy) in policies(meta) {
+        let groups = policy.live_groups().count();
+        plan.push(
+            Line::Create,
+            format!("retention policy {}.{}, with {groups} shard groups", database.name, policy.name),
+        );
+        for it in &policy.subscriptions {
+            plan.push(Line::Create, format!("subscription {} of {}.{}", it.name, database.name, policy.name));
+        }
+    }
+    for database in &meta.databases {
+        let queries = database.continuous_queries.iter();
+        plan.extend(
+            Line::Create,
+            queries.map(|it| format!("continuous query {} of {}", it.name, database.name)),
+        );
+    }
+    plan.extend(Line::Create, meta.users.iter().map(|user| format!("user {}", user.name)));
+    let is_complete = plan.print()?;
+    if args.dry_run {
+        outln!("nothing was changed, because this is a dry run");
+    }
+    Ok(is_complete)
+}
+
+/// Exports a stopped single-node server.
+fn export_server(config_path: Option<&Path>, args: &ExportArgs) -> Result<bool> {
     let config = load_config(config_path)?;
     let stored_meta = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
     if stored_meta.meta.nodes.len() > 1 {
@@ -43,6 +80,21 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
              BACKUP_DIR`, then `tidemarkd export-influxdb -backup BACKUP_DIR DIR`"
                 .to_owned(),
         );
+    }
+    if !config.meta.dir.join("journal").is_dir() {
+        return Err(format!(
+            "{} has no server's metadata; name the source with -config or -backup",
+            config.meta.dir.display()
+        ));
+    }
+    let mut plan = Plan::default();
+    plan.push(
+        Line::Source,
+        format!("cluster {}, stopped, in {}", stored_meta.meta.cluster_id, config.data.dir.display()),
+    );
+    print_plan(plan, &stored_meta.meta, args)?;
+    if args.dry_run {
+        return Ok(true);
     }
     let work = WorkDir::open(&config.data.dir.join("move-out"))?;
     // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
@@ -54,21 +106,37 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
         client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff)?;
     }
     server.stop()?;
-    write(&meta, &config.data.dir, work.path(), dir)?;
-    work.remove().map(|()| true)
+    let is_complete = write(&meta, &config.data.dir, work.path(), &args.dir)?;
+    work.remove().map(|()| is_complete)
 }
 
-fn export_backup(backup: &Path, dir: &Path) -> Result<bool> {
-    require_empty(dir)?;
-    let repository = Repository::open(backup, Access::Read)?;
-    let snapshot = repository.load_newest()?;
-    outln!("using {}", snapshot.describe());
+fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
+    let (repository, mut plan) = (Repository::open(backup, Access::Read)?, Plan::default());
+    let request = Request { scope: Scope::ALL, measurement: None, shard: None };
+    let selected = Selected::new(repository, &args.choice, &request, &|_| false, TempDir::new()?.path())?;
+    let meta = combine::with_groups(&selected)?;
+    selected.describe(&mut plan);
+    for (group, snapshot, shard) in selected.shards(&meta) {
+        plan.extend(
+            Line::Missing,
+            selected.known_gap(snapshot, shard.shard).map(|gap| format!("{group}: {gap}")),
+        );
+    }
+    let mut is_complete = print_plan(plan, &meta, args)?;
+    if args.dry_run {
+        return Ok(is_complete);
+    }
     // Put temporary files in the output directory, so that the backup is not modified.
-    create_output(dir)?;
-    let checkout = Checkout::new(TempDir::new_in(dir)?);
-    let problems = checkout.add_all(&repository, &snapshot, Verification::Required);
-    problems.iter().for_each(|problem| outln!("MISSING: {problem}"));
-    write(&snapshot.meta, checkout.path(), checkout.path(), dir).map(|()| problems.is_empty())
+    create_output(&args.dir)?;
+    let checkout = Checkout::new(TempDir::new_in(&args.dir)?);
+    for (group, snapshot, shard) in selected.shards(&meta) {
+        let read = selected.read_shard(&checkout, (snapshot, shard), Verification::Required);
+        for problem in read.map_or_else(|error| vec![error], |read| read.problems) {
+            outln!("MISSING: {group}: {problem}");
+            is_complete = false;
+        }
+    }
+    Ok(write(&meta, checkout.path(), checkout.path(), &args.dir)? && is_complete)
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
@@ -92,11 +160,12 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
 }
 
 /// Converts the data directory or backup at `root` to an InfluxDB directory at `dir`. Temporary files go in
-/// `scratch`.
-fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
+/// `scratch`. Returns whether it has all values.
+fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<bool> {
     let owner = create_output(dir)?;
     let scratch = std::path::absolute(scratch).map_err(failed_to("resolve", scratch))?;
-    let written = write_tsm_files(meta, root, &scratch.to_string_lossy(), dir)?;
+    let Written { values: written, left_out } = write_tsm_files(meta, root, &scratch.to_string_lossy(), dir)?;
+    left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }
@@ -115,5 +184,8 @@ fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<
         meta.users.len(),
         written.iter().map(|(_, _, values)| values).sum::<u64>()
     );
-    owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(failed_to("change the owner of", dir))
+    owner
+        .map_or(Ok(()), |owner| owner.chown_recursive(dir))
+        .map_err(failed_to("change the owner of", dir))?;
+    Ok(left_out.is_empty())
 }

@@ -12,7 +12,6 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
     let to_query = |query: &influxdb::ContinuousQuery| ContinuousQuery {
         name: query.name.clone(),
         query: query.query.clone(),
-        was_broken: false,
         run: last_run.map(|last_run| ContinuousQueryRun {
             database: DatabaseId(0),
             name: query.name.clone(),
@@ -29,14 +28,8 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         policies: database.policies.iter().map(to_policy).collect(),
         continuous_queries: database.continuous_queries.iter().map(to_query).collect(),
     });
-    let mut schema = Schema {
-        databases: databases.collect(),
-        users: metadata.users.iter().map(to_user).collect(),
-        ..Schema::default()
-    };
-    // InfluxDB's metadata lists all retention policies.
-    schema.mark_broken_queries(|_| true);
-    schema
+    let users = metadata.users.iter().map(to_user).collect();
+    Schema { databases: databases.collect(), users, ..Schema::default() }
 }
 
 fn to_policy(policy: &influxdb::Policy) -> Policy {

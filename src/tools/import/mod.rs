@@ -53,22 +53,21 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
-use tidemark_cli::server::{ImportArgs, config_file};
+use tidemark_cli::server::{ImportArgs, SubscriptionChoice, config_file};
 use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::ClusterMeta;
 
 use super::Result;
 use super::common::admin_client::AdminClient;
 use super::common::login::connect;
-use super::common::metadata::{Backlog, Outcome, QUERY_DELAY_NS, Schema};
+use super::common::metadata::{ExistingResults, Outcome, QUERY_DELAY_NS, Queries, Subscriptions};
 use super::common::offline_server::{OfflineServer, load_config};
 use super::common::pinned_names::PinnedNames;
-use super::common::shard_groups::RequiredRange;
+use super::common::plan::Plan;
+use super::common::target::Target;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
-use finish_check::{
-    check_containers, check_imported, note_absent_groups, note_no_queries, note_running_queries,
-};
+use finish_check::{check_containers, note_absent_groups, note_no_queries, note_running_queries};
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
@@ -110,6 +109,10 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         (None, "") => config.data.dir.join(OFFLINE_WORK_DIR),
         (None, _) => PathBuf::from(ONLINE_WORK_DIR),
     };
+    let place = match args.host.is_empty() {
+        true => Target::stopped(args.config.as_ref())?,
+        false => Target::running(&args.host, &args.login)?,
+    };
     let work = WorkDir::open(&dir)?;
     let (server, connection) = match args.host.is_empty() {
         true => {
@@ -136,9 +139,6 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     if args.finish {
         check_containers(&source, &before, &work, args.ignore_missing)?;
     }
-    if args.finish && !args.ignore_missing {
-        check_imported(&source, &target, &before, &work, &incomplete_groups)?;
-    }
     retention.record_new_policies()?;
     work.begin(before.cluster_id)?;
     legacy_records::adopt_records(&source, &work)?;
@@ -162,19 +162,21 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
             None => incomplete.map(SourceGroup::required_range).collect(),
         };
         PinnedNames::new(&source.schema, &before).check(&target.metadata()?)?;
-        let mut schema = source.schema.clone();
-        let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
-        let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
-        outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
-        let needed = match outcome.failures.is_empty() {
-            true => BTreeSet::new(),
-            false => backlog.pending_inputs(&source.schema, &target.metadata()?),
-        };
-        outcome.merge(retention.resume(&needed)?);
+        let (mut plan, choice) = (Plan::default(), args.subscriptions.or(Some(SubscriptionChoice::Create)));
+        let queries = Queries::plan(&source.schema, &place, ExistingResults::Recompute, &missing, &mut plan);
+        let subscriptions = Subscriptions::plan(&source.schema, &place, choice, &mut plan);
+        let has_all = plan.print()?;
+        let mut outcome = queries.create(&target, &[])?;
+        outcome.merge(subscriptions.create(&target)?);
+        is_complete &= has_all;
+        if has_all && outcome.failures.is_empty() {
+            outcome.merge(retention.resume()?);
+        }
         let meta = target.metadata()?;
-        outcome.notes.extend(retention::expiry_notes(&source, &meta, target.now_ns()));
-        outcome.notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());
-        outcome.notes.extend(args.finish.then(|| note_no_queries(&source)).flatten());
+        let mut notes = retention::expiry_notes(&source, &meta, target.now_ns());
+        notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());
+        notes.extend(args.finish.then(|| note_no_queries(&source)).flatten());
+        notes.iter().for_each(|note| outln!("note: {note}"));
         is_complete &= outcome.print();
         metadata.merge(outcome);
     } else if is_online {
@@ -243,23 +245,6 @@ fn open_source(path: &Path) -> Result<Source> {
         false => directory::list(path)?,
     };
     Ok(inventory.into_source())
-}
-
-/// Creates the continuous queries and subscriptions, except for queries that need `missing` points.
-fn create_services(
-    mut schema: Schema,
-    target: &AdminClient,
-    backlog: &mut Backlog,
-    missing: &[RequiredRange],
-) -> Result<Outcome> {
-    let before = target.metadata()?;
-    let postponed = schema.postpone_queries(&before, missing);
-    let notes = schema.skip_source_results(target, backlog, QUERY_DELAY_NS)?;
-    let mut outcome = schema.create_services(target, backlog)?;
-    PinnedNames::new(&schema, &before).check(&target.metadata()?)?;
-    outcome.failures.extend(postponed);
-    outcome.notes.extend(notes);
-    Ok(outcome)
 }
 
 /// Imports the databases, retention policies and users, and then the values. With `pause_retention`, new

@@ -28,15 +28,15 @@ pub(super) fn check(
     }
     for group in selected {
         let Some((database, policy)) = current_names(group, target) else { continue };
-        if args.newdb.is_empty() && database != group.database {
+        if args.newdb.is_none() && database != group.database {
             return Err(format!(
                 "database {0} seems to have been renamed to {database} after the backup; choose the target \
                  with -db {0} and either -newdb {0} or -newdb {database}",
                 group.database
             ));
         }
-        let is_same_database = args.newdb.is_empty() || args.newdb == database;
-        if is_same_database && args.newrp.is_empty() && policy != group.policy {
+        let is_same_database = args.newdb.as_ref().is_none_or(|it| it == database);
+        if is_same_database && args.newrp.is_none() && policy != group.policy {
             return Err(format!(
                 "retention policy {0}.{1} seems to have been renamed to {policy} after the backup; choose \
                  the target with -db {0} -rp {1} and either -newrp {1} or -newrp {policy}",
@@ -47,17 +47,16 @@ pub(super) fn check(
     let selected = BTreeSet::from_iter(selected.iter().map(|it| (it.database.as_str(), it.policy.as_str())));
     for group in all {
         let Some((database, policy)) = current_names(group, target) else { continue };
-        if args.newdb.is_empty() && database != group.database && selected.iter().any(|it| it.0 == database) {
+        if args.newdb.is_none() && database != group.database && selected.iter().any(|it| it.0 == database) {
             return Err(format!(
                 "database {} seems to have been renamed to {database} after the backup; restore the former \
                  {database} with -db {database} -newdb NAME",
                 group.database
             ));
         }
-        let is_destination =
-            database == if args.newdb.is_empty() { group.database.as_str() } else { args.newdb.as_str() };
+        let is_destination = database == args.newdb.as_ref().unwrap_or(&group.database);
         if is_destination
-            && args.newrp.is_empty()
+            && args.newrp.is_none()
             && policy != group.policy
             && selected.contains(&(group.database.as_str(), policy))
         {

@@ -12,12 +12,14 @@ use super::importer::Importer;
 use super::inventory::location;
 use super::retention::{expired_groups, is_expired};
 use super::source::{Source, SourceGroup};
-use super::{backups, create_services, progress, renamed_target};
+use super::{backups, progress, renamed_target};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::Backlog;
 use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
-use crate::common::restore_target::{peek_target, retention_time, with_target};
+use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
+use crate::common::plan::{Line, Plan};
+use crate::common::restore_target::{retention_time, subscription_choice, with_client};
+use crate::common::target::Target;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_time, parse_time};
 use crate::common::work_dir::WorkDir;
@@ -30,9 +32,11 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores the backup in `args.dir`. Returns whether everything that was selected has been restored.
-pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
+pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Result<bool> {
     let unsupported = [
-        ("snapshot", args.snapshot.is_some()),
+        ("snapshot", args.choice.snapshot.is_some()),
+        ("cluster", args.choice.cluster.is_some()),
+        ("fill-gaps", args.choice.fill_gaps),
         ("measurement", args.measurement.is_some()),
         ("start", args.start.is_some()),
         ("end", args.end.is_some()),
@@ -41,7 +45,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     if let Some((name, _)) = unsupported.into_iter().find(|(_, is_given)| *is_given) {
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
     }
-    let until = args.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
+    let until = args.choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
     let inventory = backups::list(&args.dir, non_empty(args.selection.database()), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();
@@ -51,19 +55,23 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
         source.ignore_missing();
     }
     let selected_groups = source.groups.clone();
-    rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
+    let mut plan = Plan::default();
+    plan.push(Line::Source, format!("the backups of server {cluster_id} in {}", args.dir.display()));
+    plan.push(Line::Target, target.to_string());
+    let check = renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &target.meta);
+    plan.extend(Line::Conflict, check.err());
+    plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
+    check_retention(&mut source, &target.meta, retention_time(target, args)?, args, &mut plan);
+    let containers = Containers::plan(&source.schema, &target.meta, &mut plan);
+    let queries = Queries::plan(&source.schema, target, ExistingResults::Keep, &[], &mut plan);
+    let choice = subscription_choice(target, cluster_id, args);
+    let subscriptions = Subscriptions::plan(&source.schema, target, choice, &mut plan);
+    let is_useful = plan.print()?;
     if args.dry_run {
-        let (meta, now) = peek_target(args)?;
-        renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &meta)?;
-        let is_useful = check_retention(&mut source, &meta, now, args)?;
         return Ok(progress::print_dry_run(&source) && is_useful);
     }
-    with_target(args, |target, temp| {
-        let before = target.metadata()?;
-        renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &before)?;
-        let is_useful = check_retention(&mut source, &before, retention_time(target, args)?, args)?;
-        source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
-        restore(&source, target, temp, is_useful)
+    with_client(target, args, |client, temp| {
+        restore(&source, (containers, queries, subscriptions), client, temp, is_useful)
     })
 }
 
@@ -71,18 +79,22 @@ fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
 }
 
-fn restore(source: &Source, target: &AdminClient, temp: &TempDir, is_useful: bool) -> Result<bool> {
+fn restore(
+    source: &Source,
+    (containers, queries, subscriptions): (Containers, Queries, Subscriptions),
+    target: &AdminClient,
+    temp: &TempDir,
+    is_useful: bool,
+) -> Result<bool> {
     let work = &WorkDir::open(&temp.path().join("work"))?;
     let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
     wait_for_deletes(source, target)?;
-    let mut schema = source.schema.clone();
-    let mut backlog = Backlog::open(temp.parent(), &schema, target.metadata()?.cluster_id)?;
-    let mut metadata = schema.plan_catch_up(target, &mut backlog, None)?;
-    metadata.merge(schema.create_containers(target)?);
+    let mut metadata = containers.create(target)?;
     metadata.print();
     let totals = Importer { source, target, work, skipped_path, ignore_missing: false }.import_values()?;
-    let services = create_services(schema, target, &mut backlog, &totals.missing_groups)?;
+    let mut services = queries.create(target, &totals.missing_groups)?;
+    services.merge(subscriptions.create(target)?);
     services.print();
     metadata.merge(services);
     totals.print();
@@ -146,7 +158,7 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
             source.groups.first().ok_or(format!("the selected part of the backup has no shard {id}"))?;
         (database, policy) = (Some(group.database.clone()), Some(group.policy.clone()));
     }
-    if database.is_none() && !args.newdb.is_empty() {
+    if database.is_none() && args.newdb.is_some() {
         database = Some(only_database(source)?);
         source.groups.retain(|group| matches(&database, &group.database));
     }
@@ -198,37 +210,29 @@ fn only_database(source: &Source) -> Result<String> {
     }
 }
 
-fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<()> {
+fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<Vec<String>> {
     if policy.is_some() && source.schema.databases.iter().any(|database| database.policies.len() > 1) {
         return Err("-newrp requires -rp, because the backup has several retention policies".to_owned());
     }
-    let notes = source.schema.rename(database, policy);
-    source.notes.extend(notes);
     for group in &mut source.groups {
         database.inspect(|name| (*name).clone_into(&mut group.database));
         policy.inspect(|name| (*name).clone_into(&mut group.policy));
     }
-    Ok(())
+    Ok(source.schema.rename(database, policy))
 }
 
-/// Leaves out the groups that retention would delete at once. Returns the result of [`Expiry::check`].
-fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs) -> Result<bool> {
+/// Leaves out the groups that retention would delete at once.
+fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs, plan: &mut Plan) {
     let expired = expired_groups(source, target, now);
     let remaining =
         source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
     let remaining = remaining.map(|group| (&*group.database, &*group.policy)).collect();
     let expiry = Expiry { now, expired: expired.keys().copied().collect(), remaining };
-    let is_useful =
-        expiry.check(args.skip_expired, non_empty(args.selection.database()), &source.schema, target)?;
+    expiry.check(args.skip_expired, non_empty(args.selection.database()), (&source.schema, target), plan);
     let notes = expired.iter().map(|((database, policy), count)| {
-        format!(
-            "skipped {count} shard groups of {database}.{policy}, which have expired as of {}",
-            format_time(now)
-        )
+        format!("{count} shard groups of {database}.{policy}, which have expired as of {}", format_time(now))
     });
-    let notes: Vec<String> = notes.collect();
-    source.notes.extend(notes);
+    plan.extend(Line::LeftOut, notes);
     let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target, now));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
-    Ok(is_useful)
 }

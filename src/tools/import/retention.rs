@@ -2,8 +2,9 @@
 //! duration until `-finish` runs. Any other policy stays unchanged, because a shorter duration would delete
 //! the target's own data. Also finds the shard groups that retention would delete at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange, RetentionPolicyInfo};
@@ -11,8 +12,9 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange, RetentionPolicy
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::{Outcome, Policy, Schema};
+use crate::common::metadata::{Containers, Outcome, Policy, Schema};
 use crate::common::pinned_names::PinnedNames;
+use crate::common::plan::Plan;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 use crate::repository::scope::policies;
 
@@ -40,7 +42,11 @@ impl Retention<'_> {
             }
         }
         self.work.set_planned_policies(meta.cluster_id, planned)?;
-        let outcome = schema.create_containers(self.target)?;
+        let mut plan = Plan::default();
+        let containers = Containers::plan(&schema, &meta, &mut plan);
+        let is_complete = plan.print()?;
+        let mut outcome = containers.create(self.target)?;
+        outcome.failures.extend((!is_complete).then(|| "see the lines above".to_owned()));
         PinnedNames::new(&schema, &self.target.metadata()?).save(self.work)?;
         self.record_new_policies()?;
         Ok(outcome)
@@ -83,28 +89,14 @@ impl Retention<'_> {
         })
     }
 
-    /// Gives the paused policies the source's durations, except for the `needed` ones, whose points a
-    /// continuous query has yet to read.
-    pub(super) fn resume(&self, needed: &BTreeSet<(String, String)>) -> Result<Outcome> {
-        let (meta, mut outcome, mut held) = (self.target.metadata()?, Outcome::default(), Vec::new());
+    /// Gives the paused policies the source's durations.
+    pub(super) fn resume(&self) -> Result<Outcome> {
+        let (meta, mut outcome) = (self.target.metadata()?, Outcome::default());
         for (database, policy) in finite_policies(&self.source.schema) {
             let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
             let id = paused_id(&meta, current);
             let is_paused = self.work.paused_policies()?.contains(&id);
-            let is_needed = needed.contains(&(database.to_owned(), policy.name.clone()));
-            if current.duration == 0 && is_paused && is_needed {
-                outcome.notes.push(format!(
-                    "retention policy {database}.{} keeps an infinite duration, because a continuous query \
-                     that was not applied reads it. Fix that query and run -finish again. To give up its \
-                     missed windows instead, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
-                    policy.name,
-                    quote_ident(&policy.name),
-                    quote_ident(database),
-                    format_duration_go(policy.duration)
-                ));
-                held.push(id);
-                continue;
-            } else if current.duration == 0 && is_paused {
+            if current.duration == 0 && is_paused {
                 let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
                 let (database_name, name) = (database.to_owned(), policy.name.clone());
                 let command = Command::AlterRetentionPolicy { database: database_name, name, change };
@@ -114,35 +106,29 @@ impl Retention<'_> {
                     continue;
                 }
             } else if current.duration == 0 {
-                let condition = if is_needed {
-                    ", first fix the continuous queries that read it and run -finish again. Then"
-                } else {
-                    ","
-                };
-                outcome.notes.push(format!(
-                    "retention policy {database}.{} keeps an infinite duration, because the work directory \
+                outln!(
+                    "note: retention policy {database}.{} keeps an infinite duration, because the work directory \
                      {} does not list it as created by this import. To delete old data as the source \
-                     does{condition} run: ALTER RETENTION POLICY {} ON {} DURATION {}",
+                     does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
                     policy.name,
                     self.work.path().display(),
                     quote_ident(&policy.name),
                     quote_ident(database),
                     format_duration_go(policy.duration)
-                ));
+                );
             }
             if is_paused {
                 self.work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
             }
         }
-        outcome.notes.extend(self.note_still_paused(&meta, &held)?);
+        self.note_still_paused(&meta)?.iter().for_each(|note| outln!("note: {note}"));
         Ok(outcome)
     }
 
     /// Returns a note for each policy that remains paused, for example because it was renamed or belongs to
-    /// another source, unless it is `held` on purpose. Forgets those that have been given a duration.
-    fn note_still_paused(&self, meta: &ClusterMeta, held: &[PausedPolicy]) -> Result<Vec<String>> {
-        let (mut paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
-        paused.retain(|id| !held.contains(id));
+    /// another source. Forgets those that have been given a duration.
+    fn note_still_paused(&self, meta: &ClusterMeta) -> Result<Vec<String>> {
+        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
         let mut notes = Vec::new();
         for (database, policy) in policies(meta).filter(|(_, it)| paused.contains(&paused_id(meta, it))) {
             let id = paused_id(meta, policy);

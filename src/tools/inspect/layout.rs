@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
+use tidemark_cli::errln;
+use tidemark_cli::server::{InspectArgs, SnapshotChoice, config_file};
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -17,7 +19,9 @@ use crate::common::offline_server::load_config;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::METADATA_KEY;
-use crate::repository::{Repository, has_history};
+use crate::repository::scope::Scope;
+use crate::repository::{Entry, Repository, has_history};
+use crate::select::{Request, Selected, combine};
 use crate::storage::Access;
 use crate::{Result, failed_to};
 
@@ -36,8 +40,8 @@ pub(crate) struct DataLayout {
     shortfalls: BTreeMap<u64, String>,
     /// Prevents a server from starting during the inspection.
     _lock: Option<File>,
-    /// The snapshot that `root` presents, and its locked repository.
-    _checkout: Option<(Checkout, Repository)>,
+    /// The snapshots that `root` presents, and their locked repository.
+    _checkout: Option<(Checkout, Selected)>,
 }
 
 /// A shard to inspect.
@@ -72,12 +76,15 @@ impl Shard {
 }
 
 impl DataLayout {
-    /// Opens the backup or data directory `dir` or, if it is `None`, the directories of the configuration
-    /// file `config`.
-    pub(crate) fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
+    /// Opens the backup or data directory `dir` or, if it is `None`, the directories of the configuration.
+    pub(crate) fn open(dir: Option<&Path>, args: &InspectArgs) -> Result<Self> {
+        let has_choice = args.choice != SnapshotChoice::default();
+        if has_choice && dir.is_none() {
+            return Err("the flags that choose a snapshot require a repository".to_owned());
+        }
         if let Some(dir) = dir {
-            if has_history(dir)? {
-                return Self::open_newest_snapshot(dir);
+            if has_choice || has_history(dir)? {
+                return Self::open_snapshots(dir, args);
             }
             if dir.join(METADATA_KEY).is_file() {
                 return Ok(Self::open_legacy_backup(dir));
@@ -92,7 +99,7 @@ impl DataLayout {
                 None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
             };
         }
-        let config = load_config(config)?;
+        let config = load_config(config_file(args.config.as_ref()).as_deref())?;
         if !config.meta.dir.join("journal").is_dir() {
             return Err(format!(
                 "{}: no metadata found; use -config to select another server",
@@ -102,18 +109,33 @@ impl DataLayout {
         Self::open_server(&config.data.dir, &config.meta.dir)
     }
 
-    fn open_newest_snapshot(location: &Path) -> Result<Self> {
-        let repository = Repository::open(location, Access::Read)?;
-        let (snapshot, checkout) = (repository.load_newest()?, Checkout::new(TempDir::new()?));
-        checkout.add_all(&repository, &snapshot, Verification::Skipped);
-        let layout = Self::of_backup(checkout.path(), snapshot.meta.clone(), Vec::new());
-        let shortfalls =
-            snapshot.shards.keys().filter_map(|id| Some((id.0, snapshot.shortfall(*id)?))).collect();
-        Ok(Self { shortfalls, _checkout: Some((checkout, repository)), ..layout })
+    fn open_snapshots(location: &Path, args: &InspectArgs) -> Result<Self> {
+        let (repository, checkout) =
+            (Repository::open(location, Access::Read)?, Checkout::new(TempDir::new()?));
+        let request = Request {
+            scope: Scope::from_flags(&args.selection, None, None)?,
+            measurement: None,
+            shard: None,
+        };
+        let selected = Selected::new(repository, &args.choice, &request, &|_| false, checkout.path())?;
+        // Standard output may be the exported points.
+        selected
+            .snapshots
+            .iter()
+            .for_each(|it| errln!("source: cluster {}, {}", it.meta.cluster_id, it.describe()));
+        let (meta, mut shortfalls) = (combine::with_groups(&selected)?, BTreeMap::new());
+        let verification = if args.choice.fill_gaps { Verification::Required } else { Verification::Skipped };
+        for (_, snapshot, shard) in selected.shards(&meta) {
+            let mut problems = Vec::from_iter(selected.known_gap(snapshot, shard.shard));
+            problems.extend(selected.read_shard(&checkout, (snapshot, shard), verification)?.problems);
+            shortfalls.extend((!problems.is_empty()).then(|| (shard.shard.0, problems.join("; "))));
+        }
+        let layout = Self::of_backup(checkout.path(), meta, Vec::new());
+        Ok(Self { shortfalls, _checkout: Some((checkout, selected)), ..layout })
     }
 
     fn open_legacy_backup(dir: &Path) -> Self {
-        match Repository::open(dir, Access::Read).and_then(|repository| repository.load_newest()) {
+        match Repository::open(dir, Access::Read).and_then(|it| Ok(it.load(&Entry::legacy())?)) {
             Ok(snapshot) => Self::of_backup(dir, snapshot.meta, Vec::new()),
             Err(corruption) => Self::of_backup(dir, ClusterMeta::default(), vec![corruption]),
         }

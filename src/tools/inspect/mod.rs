@@ -21,7 +21,7 @@ mod rows;
 mod verify;
 mod wal;
 
-use tidemark_cli::server::{InspectArgs, InspectCommand, InspectedDirectory, config_file};
+use tidemark_cli::server::{InspectArgs, InspectCommand, InspectedDirectory, SnapshotChoice};
 
 use crate::{Result, repository};
 use layout::DataLayout;
@@ -29,8 +29,7 @@ use layout::DataLayout;
 /// Runs a subcommand and returns whether the data is free of corruption.
 pub fn inspect(args: &InspectArgs) -> Result<bool> {
     let open = |inspected: &InspectedDirectory| -> Result<DataLayout> {
-        let config = config_file(args.config.as_ref());
-        let mut layout = DataLayout::open(inspected.dir.as_deref(), config.as_deref())?;
+        let mut layout = DataLayout::open(inspected.dir.as_deref(), args)?;
         layout.filter(args.selection.database(), args.selection.retention_policy())?;
         Ok(layout)
     };
@@ -46,6 +45,7 @@ pub fn inspect(args: &InspectArgs) -> Result<bool> {
         InspectCommand::Verify(InspectedDirectory { dir: Some(dir) })
             if args.selection.database().is_empty()
                 && args.selection.retention_policy().is_empty()
+                && args.choice == SnapshotChoice::default()
                 && repository::has_history(dir)? =>
         {
             repository::verify::verify(dir, None)

@@ -6,13 +6,14 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::ShardRef;
 
 use super::Repository;
 use super::files::{StoredFile, read_file};
 use super::legacy::shard_dir;
-use super::scope::groups;
-use super::snapshot::{Snapshot, StoredShard};
+use super::problem::Problem;
+use super::snapshot::{StoredShard, describe_lost_file};
 use crate::common::temp_dir::TempDir;
 use crate::{Result, failed_to};
 
@@ -23,7 +24,7 @@ pub(crate) struct Checkout {
 /// What to do about the files of a shard that is checked out.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verification {
-    /// Leave the shard out if a file is missing or corrupt.
+    /// Leave out the files that are missing or corrupt.
     Required,
     /// Provide what there is, for a reader that reports corruption itself.
     Skipped,
@@ -39,46 +40,37 @@ impl Checkout {
         self.dir.path()
     }
 
-    /// Adds a shard. Returns its directory, relative to the root.
+    /// Adds a shard in [`shard_dir`]. Returns what was added, and a message for each file that was left out.
+    /// Fails if a file may be intact but cannot be read now.
     pub(crate) fn add_shard(
         &self,
         repository: &Repository,
         (shard, stored): (ShardRef, &StoredShard),
         verification: Verification,
-    ) -> Result<String> {
-        let path = self.path().join(shard_dir(shard));
+    ) -> Result<(StoredShard, Vec<String>)> {
+        let (path, mut lost) = (self.path().join(shard_dir(shard)), Vec::new());
         fs::create_dir_all(&path).map_err(failed_to("create directory", &path))?;
         for (entry, file) in stored.manifest.files.iter().zip(&stored.files) {
-            let added = add_file(repository, file, &path.join(file_name(entry.id)), verification);
-            if verification == Verification::Required {
-                added?;
+            match add_file(repository, file, &path.join(file_name(entry.id)), verification) {
+                Err(_) if verification == Verification::Skipped => {}
+                Err(problem) if problem.may_be_intact() => return Err(problem.into()),
+                added => lost.extend(added.err().map(|problem| (entry, problem))),
             }
         }
-        let manifest = path.join("manifest");
-        fs::write(&manifest, stored.manifest.to_bytes()).map_err(failed_to("write", &manifest))?;
-        Ok(shard_dir(shard))
+        let mut added = stored.clone();
+        added.retain_files(|entry, _| lost.iter().all(|it| it.0.id != entry.id));
+        self.write_manifest(shard, &added.manifest)?;
+        let describe =
+            |(entry, problem)| format!("{problem}, so {}", describe_lost_file(entry, &added.manifest.files));
+        let problems = lost.into_iter().map(describe).collect();
+        Ok((added, problems))
     }
 
-    /// Adds all shards. Returns a message for each that fails or is stale.
-    pub(crate) fn add_all(
-        &self,
-        repository: &Repository,
-        snapshot: &Snapshot,
-        verification: Verification,
-    ) -> Vec<String> {
-        let mut problems = Vec::new();
-        for group in groups(&snapshot.meta) {
-            for shard in
-                group.info.shards.iter().map(|shard| ShardRef { group: group.info.id, shard: shard.id })
-            {
-                let stored = snapshot.shard(shard.shard);
-                let added =
-                    stored.and_then(|stored| self.add_shard(repository, (shard, stored), verification));
-                let problem = added.err().or_else(|| snapshot.shortfall(shard.shard));
-                problems.extend(problem.map(|problem| format!("{group}: {problem}")));
-            }
-        }
-        problems
+    pub(crate) fn write_manifest(&self, shard: ShardRef, manifest: &Manifest) -> Result<()> {
+        let dir = self.path().join(shard_dir(shard));
+        let written =
+            fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join("manifest"), manifest.to_bytes()));
+        written.map_err(failed_to("write a manifest in", &dir))
     }
 }
 
@@ -87,13 +79,13 @@ fn add_file(
     file: &StoredFile,
     path: &Path,
     verification: Verification,
-) -> Result<()> {
+) -> Result<(), Problem> {
     let Some(original) = repository.storage.local_path(&file.key) else {
-        return Ok(read_file(&*repository.storage, file, Some(path)).map(drop)?);
+        return read_file(&*repository.storage, file, Some(path)).map(drop);
     };
     if verification == Verification::Required {
         read_file(&*repository.storage, file, None)?;
     }
     let original = std::path::absolute(&original).map_err(failed_to("resolve", &original))?;
-    symlink(original, path).map_err(failed_to("create", path))
+    Ok(symlink(original, path).map_err(failed_to("create", path))?)
 }

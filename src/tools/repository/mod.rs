@@ -166,11 +166,6 @@ impl Repository {
             .or_else(|problem| self.load_copy(entry, &second).map_err(|other| problem.and(other)))
     }
 
-    pub(crate) fn load_newest(&self) -> Result<Snapshot> {
-        let newest = self.entries()?.pop();
-        Ok(self.load(&newest.ok_or_else(|| format!("{} has no snapshots", self.storage.location("")))?)?)
-    }
-
     fn load_copy(&self, entry: &Entry, key: &str) -> Result<Snapshot, Problem> {
         let corrupt = |reason| Problem::corrupt(&self.storage.location(key), reason);
         let snapshot =

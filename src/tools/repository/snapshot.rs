@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::model::ShardId;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
 use tidemark_meta::ClusterMeta;
@@ -63,6 +63,29 @@ pub(crate) struct FileCheck {
 }
 
 binary_struct!(FileCheck { key, stamp, time });
+
+impl StoredShard {
+    /// Removes files from the shard and from its manifest.
+    pub(crate) fn retain_files(&mut self, mut keep: impl FnMut(&FileEntry, &StoredFile) -> bool) {
+        let files = self.manifest.files.drain(..).zip(self.files.drain(..));
+        (self.manifest.files, self.files) = files.filter(|(entry, file)| keep(entry, file)).unzip();
+        self.manifest.tombstones.retain_mut(|(_, ids)| {
+            ids.retain(|id| self.manifest.files.iter().any(|file| file.id == *id));
+            !ids.is_empty()
+        });
+    }
+}
+
+/// Says what a shard with the `intact` files lacks without the file `lost`.
+pub(crate) fn describe_lost_file(lost: &FileEntry, intact: &[FileEntry]) -> String {
+    let is_overwritten = |it: &FileEntry| it.time_min <= lost.time_max && lost.time_min <= it.time_max;
+    let caution = match intact.iter().any(is_overwritten) {
+        true => ", and values that they overwrote may take their place until a restore with -replace",
+        false => "",
+    };
+    let [start, end] = [lost.time_min, lost.time_max].map(format_time);
+    format!("{} rows from {start} to {end} are missing{caution}", lost.rows)
+}
 
 impl BinaryCodec for StoredShard {
     fn put(&self, out: &mut Vec<u8>) {

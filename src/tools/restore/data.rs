@@ -11,31 +11,30 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange, series_key};
+use tidemark_engine::model::{Column, FieldType, NodeId, Rows, ShardRef, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
-use super::field_types::{conflict_error, print_several_types};
-use super::select::{Part, Request};
+use super::field_types::{conflict_error, several_types};
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::field_types::hides;
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
-use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
+use crate::repository::legacy::shard_dir;
+use crate::select::{Part, Selected};
 use crate::{Result, to_message};
 
 /// The pauses before a shard is sent again to a replica that is corrupt, and that the cluster is repairing.
 const REPAIR_WAIT_SECONDS: [u64; 6] = [1, 2, 4, 8, 15, 30];
 
 pub(super) struct GroupRestore<'a> {
-    pub repository: &'a Repository,
+    pub selected: &'a Selected,
     pub target: &'a AdminClient,
     /// The ID of the target's cluster.
     pub cluster_id: u64,
-    pub request: &'a Request,
     pub replace: bool,
     pub temp_parent: &'a Path,
 }
@@ -45,102 +44,149 @@ pub(super) struct GroupRestore<'a> {
 pub(super) struct GroupOutcome {
     /// The values that all replicas have accepted.
     pub values: u64,
-    /// The shards of the source that could not be read in full.
+    /// Whether the source had everything, and nothing was left out.
+    pub is_exact: bool,
+    /// What the source lacks or what was left out, unless the plan has said so.
     pub source_problems: Vec<String>,
     /// The shards of the target that could not be written.
     pub target_problems: Vec<String>,
 }
 
-impl GroupOutcome {
-    fn add_target_problem(&mut self, shard: &ShardInfo, problem: &str) {
-        self.target_problems.push(format!("shard {}: {problem}", shard.id));
-    }
+/// The files for the shards of a target group.
+#[derive(Default)]
+struct Converted {
+    /// By the shard's position in the group.
+    shards: Vec<ShardFiles>,
+    problems: Vec<String>,
+    is_exact: bool,
+    /// Whether it has a complete copy of each source shard, and may therefore repair the target's.
+    is_whole: bool,
+    /// They hold the files.
+    checkouts: Vec<Checkout>,
+}
+
+#[derive(Default, Clone)]
+struct ShardFiles {
+    paths: Vec<PathBuf>,
+    /// Whether they may have values that had been overwritten at the time of the snapshot.
+    may_be_outdated: bool,
+    /// The files of this same shard whose points they have.
+    backed_up: Vec<FileIdentity>,
 }
 
 impl GroupRestore<'_> {
-    /// Restores the rows of `parts` that are within the time range of `group`. An error is one that would
-    /// affect the other groups too, such as a full disk.
-    pub(super) fn run(&self, parts: &[Part<'_>], group: &ShardGroupInfo) -> Result<GroupOutcome> {
-        let (work, mut outcome) = (TempDir::new_in(self.temp_parent)?, GroupOutcome::default());
-        let (mut files, mut checkouts) = (vec![Vec::new(); group.shards.len()], Vec::new());
-        for part in parts {
-            let is_same_layout = self.request.measurement.is_none()
-                && [part.time, part.group.info.range()] == [group.range(); 2]
-                && part.group.info.shards.len() == group.shards.len();
-            for (position, source) in part.group.info.shards.iter().enumerate() {
-                let checkout = Checkout::new(TempDir::new_in(work.path())?);
-                let source = ShardRef { group: part.group.info.id, shard: source.id };
-                let converted =
-                    self.check_out(&checkout, part, source).and_then(|dir| match is_same_layout {
-                        true => merge(&checkout, &dir)
-                            .map(|file| Vec::from_iter(file.map(|file| (position, file)))),
-                        false => block_on(self.repartition(
-                            &checkout,
-                            &dir,
-                            part.time.intersect(&group.range()),
-                            group,
-                        )),
-                    });
-                match converted {
-                    Ok(converted) => {
-                        converted.into_iter().for_each(|(position, file)| files[position].push(file));
-                        outcome.source_problems.extend(part.snapshot.shortfall(source.shard));
-                    }
-                    Err(problem) => outcome.source_problems.push(problem),
+    /// Restores the rows of `parts` that are within the time range of `group`, without the `excluded` fields.
+    /// An error is one that would affect the other groups too, such as a full disk.
+    pub(super) fn run(
+        &self,
+        parts: &[Part<'_>],
+        group: &ShardGroupInfo,
+        mut excluded: Vec<FieldDefinition>,
+    ) -> Result<GroupOutcome> {
+        let mut outcome = GroupOutcome::default();
+        let converted = loop {
+            let converted = self.convert(parts, group, &excluded)?;
+            match self.register_fields(group, &converted) {
+                Ok(conflicts) if conflicts.is_empty() => break converted,
+                Ok(conflicts) => {
+                    outcome
+                        .source_problems
+                        .extend(conflicts.iter().map(|(it, live)| conflict_error(it, *live)));
+                    excluded.extend(conflicts.into_iter().map(|(field, _)| field));
                 }
-                checkouts.push(checkout);
+                Err(problem) => return Ok(GroupOutcome { target_problems: vec![problem], ..outcome }),
             }
-        }
-        let is_whole = self.request.measurement.is_none()
-            && self.request.scope.time.intersect(&group.range()) == group.range()
-            && outcome.source_problems.is_empty();
-        let (mut positions, mut values, group_files) = (Vec::new(), Vec::new(), files.concat());
-        for (position, files) in files.iter().enumerate().filter(|(_, files)| !files.is_empty()) {
-            match self.register_fields(group, files, &group_files) {
-                Ok(count) => {
-                    positions.push(position);
-                    values.push(count);
-                }
-                Err(problem) => outcome.add_target_problem(&group.shards[position], &problem),
-            }
-        }
+        };
+        let positions =
+            Vec::from_iter((0..group.shards.len()).filter(|at| !converted.shards[*at].paths.is_empty()));
         let mut install = |position: usize, shard: &ShardInfo, owner, import: &Import| {
+            let files = &converted.shards[position];
             let request = RestoreRequest {
                 uploads: Vec::new(),
                 import_id: import.id,
                 position: import.position.clone(),
-                replace: self.replace,
-                repair: is_whole,
-                backed_up: self.backed_up_files(parts, shard),
+                replace: self.replace && !files.may_be_outdated,
+                repair: converted.is_whole,
+                backed_up: files.backed_up.clone(),
             };
-            self.send(group, shard, owner, &files[position], &request)
+            self.send(group, shard, owner, &files.paths, &request)
         };
-        let results = deliver(self.target, group, &positions, &mut install);
-        for ((position, values), result) in positions.into_iter().zip(values).zip(results) {
+        for (position, result) in positions.iter().zip(deliver(self.target, group, &positions, &mut install))
+        {
             match result {
-                Ok(()) => outcome.values += values,
-                Err(problem) => outcome.add_target_problem(&group.shards[position], &problem),
+                Ok(()) => {
+                    outcome.values +=
+                        block_on(summarize(&converted.shards[*position].paths)).map_err(to_message)?.0
+                }
+                Err(problem) => {
+                    outcome.target_problems.push(format!("shard {}: {problem}", group.shards[*position].id))
+                }
             }
         }
-        Ok(outcome)
+        outcome.source_problems.extend(converted.problems);
+        if self.replace && converted.shards.iter().any(|it| it.may_be_outdated) {
+            outcome
+                .source_problems
+                .push("an incomplete shard only adds points, and replaces none".to_owned());
+        }
+        Ok(GroupOutcome { is_exact: converted.is_exact, ..outcome })
     }
 
-    /// Returns the files that `shard` had in the backup, if all of it comes from one snapshot of it.
-    fn backed_up_files(&self, parts: &[Part<'_>], shard: &ShardInfo) -> Vec<FileIdentity> {
-        let [Part { snapshot, group, time }] = parts else { return Vec::new() };
-        let is_same = snapshot.meta.cluster_id == self.cluster_id
-            && group.info.shard(shard.id).is_some()
-            && *time == group.info.range();
-        let stored = snapshot.shard(shard.id).ok().filter(|_| is_same);
-        stored.iter().flat_map(|stored| &stored.manifest.files).map(FileIdentity::from).collect()
-    }
-
-    fn check_out(&self, checkout: &Checkout, part: &Part<'_>, shard: ShardRef) -> Result<String> {
-        checkout.add_shard(
-            self.repository,
-            (shard, part.snapshot.shard(shard.shard)?),
-            Verification::Required,
-        )
+    fn convert(
+        &self,
+        parts: &[Part<'_>],
+        group: &ShardGroupInfo,
+        excluded: &[FieldDefinition],
+    ) -> Result<Converted> {
+        let request = &self.selected.request;
+        let has_all_fields = request.measurement.is_none() && excluded.is_empty();
+        let mut converted = Converted {
+            shards: vec![ShardFiles::default(); group.shards.len()],
+            is_exact: true,
+            is_whole: has_all_fields && request.scope.time.intersect(&group.range()) == group.range(),
+            ..Converted::default()
+        };
+        for part in parts {
+            let is_same_layout = has_all_fields
+                && [part.time, part.group.info.range()] == [group.range(); 2]
+                && part.group.info.shards.len() == group.shards.len();
+            for (position, source) in part.group.info.shards.iter().enumerate() {
+                let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
+                let source = ShardRef { group: part.group.info.id, shard: source.id };
+                let read =
+                    self.selected.read_shard(&checkout, (part.snapshot, source), Verification::Required);
+                let result = read.and_then(|read| {
+                    let (dir, time) = (shard_dir(source), part.time.intersect(&group.range()));
+                    let files = match read.files {
+                        None => Vec::new(),
+                        _ if is_same_layout => {
+                            Vec::from_iter(merge(&checkout, &dir)?.map(|file| (position, file)))
+                        }
+                        _ => block_on(self.repartition(&checkout, &dir, time, group, excluded))?,
+                    };
+                    Ok((read, files))
+                });
+                let (read, files) = result.unwrap_or_else(|problem| {
+                    converted.problems.push(problem);
+                    Default::default()
+                });
+                for (position, path) in files {
+                    converted.shards[position].paths.push(path);
+                    converted.shards[position].may_be_outdated |= !read.is_exact;
+                }
+                let is_same_shard = self.selected.cluster_id() == self.cluster_id
+                    && group.shards.get(position).is_some_and(|it| it.id == source.shard);
+                if is_same_shard && is_same_layout && parts.len() == 1 {
+                    converted.shards[position].backed_up =
+                        read.files.iter().flatten().map(FileIdentity::from).collect();
+                }
+                converted.is_exact &= read.is_exact;
+                converted.is_whole &= read.is_whole;
+                converted.problems.extend(read.problems);
+                converted.checkouts.push(checkout);
+            }
+        }
+        Ok(converted)
     }
 
     /// Writes the requested rows of the shard in `dir` to new files. Returns each with the position of its
@@ -151,12 +197,19 @@ impl GroupRestore<'_> {
         dir: &str,
         time: TimeRange,
         group: &ShardGroupInfo,
+        excluded: &[FieldDefinition],
     ) -> Result<Vec<(usize, PathBuf)>> {
-        let (disk, measurement) = (BlockingDisk::new(checkout.path()), self.request.measurement.as_ref());
+        let (disk, measurement) =
+            (BlockingDisk::new(checkout.path()), self.selected.request.measurement.as_ref());
         let reader = RowReader::open(&disk, dir, measurement.map(String::as_bytes), time).await;
         let (mut reader, mut current_key) = (reader.map_err(to_message)?, Vec::new());
         let mut writers = ShardWriters::new(disk.clone(), "part", group.shards.len());
-        while let Some((key, rows)) = reader.next().await.map_err(to_message)? {
+        while let Some((key, mut rows)) = reader.next().await.map_err(to_message)? {
+            let measurement = series_key::measurement(key);
+            remove_fields(&mut rows, excluded.iter().filter(|it| it.measurement == *measurement));
+            if rows.is_empty() {
+                continue;
+            }
             if key != current_key {
                 writers.begin(key, series_key::hash(key)).await?;
                 key.clone_into(&mut current_key);
@@ -166,36 +219,27 @@ impl GroupRestore<'_> {
                 columns.map(|(field, column)| (&field.name[..], field.field_type, column)).collect();
             writers.write(&rows.times, &columns).await?;
         }
-        Ok(writers
-            .finish()
-            .await?
-            .into_iter()
-            .map(|file| (file.shard, checkout.path().join(file.name)))
-            .collect())
+        let files = writers.finish().await?.into_iter();
+        Ok(files.map(|file| (file.shard, checkout.path().join(file.name))).collect())
     }
 
-    /// Registers the fields of a shard's files. Returns their number of values. Fails if they would hide
-    /// values of a type that is not in `group_files`, the files for all shards of the group.
+    /// Registers the fields of a group. Returns those that would hide values of a type that the files lack,
+    /// each with that type.
     fn register_fields(
         &self,
         group: &ShardGroupInfo,
-        files: &[PathBuf],
-        group_files: &[PathBuf],
-    ) -> Result<u64> {
-        let (values, fields) = block_on(summarize(files)).map_err(to_message)?;
+        converted: &Converted,
+    ) -> Result<Vec<(FieldDefinition, FieldType)>> {
+        let paths = Vec::from_iter(converted.shards.iter().flat_map(|it| &it.paths).cloned());
+        let (fields, mut conflicts) = (block_on(summarize(&paths)).map_err(to_message)?.1, Vec::new());
         let in_effect = self.target.register_fields(group, &fields)?;
-        if fields == in_effect {
-            return Ok(values);
-        }
-        let (_, restored) = block_on(summarize(group_files)).map_err(to_message)?;
         for (field, live) in fields.iter().zip(&in_effect).filter(|(field, live)| field != live) {
-            let is_preferred = hides(field.field_type, live.field_type);
-            if is_preferred && !restored.contains(live) {
-                return Err(conflict_error(field, live.field_type));
+            match hides(field.field_type, live.field_type) {
+                true if !fields.contains(live) => conflicts.push((field.clone(), live.field_type)),
+                is_preferred => outln!("note: {}", several_types(if is_preferred { field } else { live })),
             }
-            print_several_types(if is_preferred { field } else { live });
         }
-        Ok(values)
+        Ok(conflicts)
     }
 
     /// Adds files to one replica.
@@ -248,6 +292,18 @@ fn print_repair(shard: &ShardInfo, owner: NodeId) {
          see quarantine/ in the data directory of node {owner}",
         shard.id
     );
+}
+
+/// Removes the columns of `fields`, and the rows that have no other value.
+fn remove_fields<'a>(rows: &mut Rows, fields: impl Iterator<Item = &'a FieldDefinition>) {
+    for FieldDefinition { field, field_type, .. } in fields {
+        if let Some(at) =
+            rows.fields.iter().position(|it| *it.name == **field && it.field_type == *field_type)
+        {
+            rows.columns[at] = Column::absent(*field_type, rows.len());
+            rows.drop_absent();
+        }
+    }
 }
 
 /// Returns a file with all rows of the shard in `dir`, if it has any.

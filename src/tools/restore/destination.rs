@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tidemark_meta::ClusterMeta;
 
-use super::plan::NewNames;
+use super::tasks::NewNames;
 use crate::Result;
 use crate::common::metadata::Schema;
 use crate::repository::snapshot::Snapshot;

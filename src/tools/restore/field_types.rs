@@ -2,15 +2,17 @@
 //!
 //! A query reads only the preferred one of a field's types, even across shard groups. Restoring the floats of
 //! a field that was dropped and now has strings would therefore hide the strings. A type that the restored
-//! data has too is no conflict, because an interrupted run may have written it.
+//! data has too is no conflict, because an interrupted run may have written it. A conflict leaves out
+//! only the values of that field and type.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures_lite::future::block_on;
-use tidemark_cli::outln;
 use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::compact::offline::RowReader;
+use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{FieldType, ShardRef, TimeRange};
@@ -18,98 +20,114 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
-use super::plan::Task;
+use super::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::field_types::{PREFERENCE, Types, live_types, preferred, print_fields};
+use crate::common::field_types::{PREFERENCE, Types, hides, live_types, preferred};
+use crate::common::plan::{Line, Plan};
 use crate::common::shard_groups::RequiredRange;
 use crate::common::temp_dir::TempDir;
-use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
-use crate::repository::snapshot::StoredShard;
+use crate::repository::legacy::shard_dir;
+use crate::select::Selected;
 
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
     let [measurement, field] =
         [&restored.measurement, &restored.field].map(|it| quote_ident(&String::from_utf8_lossy(it)));
     format!(
-        "field {field} of {measurement} is {} on the server, but queries would read it as {} after the \
-         restore; restore a copy with -newdb or -newrp, or first run DROP FIELD {field} FROM {measurement}, \
+        "field {field} of {measurement} is {} on the server, so its {} values, which would hide those, are \
+         left out; restore a copy with -newdb or -newrp, or first run DROP FIELD {field} FROM {measurement}, \
          which deletes the field in every retention policy of the database",
         live.name(),
         restored.field_type.name()
     )
 }
 
+/// The fields and types to leave out, by database and retention policy.
+#[derive(Default)]
+pub(super) struct Conflicts(BTreeMap<(String, String), Vec<FieldDefinition>>);
+
+impl Conflicts {
+    pub(super) fn of(&self, range: &RequiredRange) -> Vec<FieldDefinition> {
+        self.0.get(&(range.database.clone(), range.policy.clone())).cloned().unwrap_or_default()
+    }
+}
+
 pub(super) struct TypeCheck<'a> {
-    pub repository: &'a Repository,
-    pub measurement: Option<&'a str>,
+    pub selected: &'a Selected,
     pub temp_parent: &'a Path,
 }
 
 impl TypeCheck<'_> {
-    /// Reports each policy in which `tasks` would change the type that queries read a field as, and returns
-    /// the database and name of each. Changes nothing.
+    /// Finds the fields that `tasks` would make queries read as another type. Changes nothing.
     pub(super) fn run(
         &self,
         tasks: &[Task<'_>],
         target: &AdminClient,
         meta: &ClusterMeta,
-    ) -> Result<Vec<(String, String)>> {
-        let mut refused = Vec::new();
-        for tasks in tasks
-            .chunk_by(|a, b| a.target.database == b.target.database && a.target.policy == b.target.policy)
-        {
-            let RequiredRange { database, policy, .. } = &tasks[0].target;
+        plan: &mut Plan,
+    ) -> Result<Conflicts> {
+        let mut conflicts = Conflicts::default();
+        for tasks in tasks.chunk_by(|a, b| a.policy() == b.policy()) {
+            let (database, policy) = tasks[0].policy();
             if meta.retention_policy(database, policy).is_none() {
                 continue;
             }
             match live_types(target, database, policy) {
                 Ok(live) => {
-                    let conflicts = self
-                        .conflicts(tasks, live)
-                        .map_err(|error| format!("{database}.{policy}: {error}"))?;
-                    print_fields(&format!("MISSING: {database}.{policy}"), &conflicts);
-                    if !conflicts.is_empty() {
-                        refused.push((database.clone(), policy.clone()));
-                    }
+                    let found = self.conflicts(tasks, live, plan);
+                    let found = found.map_err(|error| format!("{database}.{policy}: {error}"))?;
+                    conflicts.0.insert((database.to_owned(), policy.to_owned()), found);
                 }
                 // The restore may be what repairs the target.
-                Err(error) => outln!(
-                    "note: failed to list the fields of {database}.{policy}, so their types are compared \
-                     only within each shard group: {error}"
+                Err(error) => plan.push(
+                    Line::Note,
+                    format!(
+                        "failed to list the fields of {database}.{policy}, so their types are compared only \
+                         within each shard group: {error}"
+                    ),
                 ),
             }
         }
-        Ok(refused)
+        Ok(conflicts)
     }
 
-    /// Returns a message for each field whose `live` values the tasks of one policy would hide.
-    fn conflicts(&self, tasks: &[Task<'_>], mut live: Types) -> Result<Vec<String>> {
+    /// Returns the fields and types with which the tasks of one policy would hide `live` values.
+    fn conflicts(
+        &self,
+        tasks: &[Task<'_>],
+        mut live: Types,
+        plan: &mut Plan,
+    ) -> Result<Vec<FieldDefinition>> {
+        let measurement = self.selected.request.measurement.as_ref();
         live.retain(|(name, _), types| {
-            !types.contains(&PREFERENCE[0])
-                && self.measurement.is_none_or(|it| it.as_bytes() == name.as_slice())
+            !types.contains(&PREFERENCE[0]) && measurement.is_none_or(|it| it.as_bytes() == name.as_slice())
         });
         if live.is_empty() {
             return Ok(Vec::new());
         }
         // A file also lists fields that were dropped or are outside the time range, so only rows are proof.
         let mut listed = Types::new();
-        self.read_shards(tasks, |disk, dir, stored, _| block_on(add_listed(disk, dir, stored, &mut listed)))?;
+        self.read_shards(tasks, |disk, dir, _| block_on(add_listed(disk, dir, &mut listed)))?;
         let suspects = BTreeSet::from_iter(preferred(&listed, &live).into_iter().map(|it| it.measurement));
         if suspects.is_empty() {
             return Ok(Vec::new());
         }
         let mut restored = Types::new();
-        self.read_shards(tasks, |disk, dir, _, time| {
+        self.read_shards(tasks, |disk, dir, time| {
             suspects.iter().try_for_each(|name| block_on(add_stored(disk, dir, name, time, &mut restored)))
         })?;
         let mut conflicts = Vec::new();
         for field in preferred(&restored, &live) {
             let key = (field.measurement.clone(), field.field.clone());
-            match live[&key].difference(&restored[&key]).next() {
-                Some(hidden) => conflicts.push(conflict_error(&field, *hidden)),
-                None => print_several_types(&field),
-            }
+            let Some(hidden) = live[&key].difference(&restored[&key]).next() else {
+                plan.push(Line::Note, several_types(&field));
+                continue;
+            };
+            let (database, policy) = tasks[0].policy();
+            plan.push(Line::Missing, format!("{database}.{policy}: {}", conflict_error(&field, *hidden)));
+            let types = restored[&key].iter().filter(|it| hides(**it, *hidden));
+            conflicts.extend(types.map(|it| FieldDefinition { field_type: *it, ..field.clone() }));
         }
         Ok(conflicts)
     }
@@ -118,46 +136,48 @@ impl TypeCheck<'_> {
     fn read_shards(
         &self,
         tasks: &[Task<'_>],
-        mut read: impl FnMut(&BlockingDisk, &str, &StoredShard, TimeRange) -> tidemark_engine::Result<()>,
+        mut read: impl FnMut(&BlockingDisk, &str, TimeRange) -> tidemark_engine::Result<()>,
     ) -> Result<()> {
         for part in tasks.iter().flat_map(|task| &task.parts) {
             for shard in &part.group.info.shards {
-                let Ok(stored) = part.snapshot.shard(shard.id) else { continue };
-                let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
                 let shard = ShardRef { group: part.group.info.id, shard: shard.id };
-                let dir = checkout.add_shard(self.repository, (shard, stored), Verification::Skipped)?;
-                if let Err(error) = read(&BlockingDisk::new(checkout.path()), &dir, stored, part.time) {
-                    // A damaged shard hides nothing, because the restore reports it and leaves it out.
-                    let verified = Checkout::new(TempDir::new_in(self.temp_parent)?);
-                    if verified.add_shard(self.repository, (shard, stored), Verification::Required).is_ok() {
-                        return Err(format!("failed to read the fields of shard {}: {error}", shard.shard));
+                let mut attempt = |verification| {
+                    let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
+                    if self
+                        .selected
+                        .read_shard(&checkout, (part.snapshot, shard), verification)?
+                        .files
+                        .is_none()
+                    {
+                        return Ok(());
                     }
-                }
+                    let result = read(&BlockingDisk::new(checkout.path()), &shard_dir(shard), part.time);
+                    result.map_err(|error| {
+                        format!("failed to read the fields of shard {}: {error}", shard.shard)
+                    })
+                };
+                // Verification leaves out the damaged files, as the restore does.
+                attempt(Verification::Skipped).or_else(|_: String| attempt(Verification::Required))?;
             }
         }
         Ok(())
     }
 }
 
-/// Prints that a field has several types after the restore, of which queries read `preferred`.
-pub(super) fn print_several_types(preferred: &FieldDefinition) {
+/// Says that a field has several types after the restore, of which queries read `preferred`.
+pub(super) fn several_types(preferred: &FieldDefinition) -> String {
     let [measurement, field] =
         [&preferred.measurement, &preferred.field].map(|it| String::from_utf8_lossy(it));
-    outln!(
-        "note: field {field} of {measurement} has several types, and queries prefer {}; select another with \
+    format!(
+        "field {field} of {measurement} has several types, and queries prefer {}; select another with \
          {field}::TYPE",
         preferred.field_type.name()
-    );
+    )
 }
 
 /// Adds the types that the files of a shard list.
-async fn add_listed(
-    disk: &BlockingDisk,
-    dir: &str,
-    shard: &StoredShard,
-    types: &mut Types,
-) -> tidemark_engine::Result<()> {
-    for file in &shard.manifest.files {
+async fn add_listed(disk: &BlockingDisk, dir: &str, types: &mut Types) -> tidemark_engine::Result<()> {
+    for file in Manifest::read(disk, dir, &disk.list(dir).await?).await?.files {
         let reader =
             TsmReader::open(disk, &format!("{dir}/{}", file_name(file.id)), BlockCache::new(0)).await?;
         let fields = reader.schema().await?.field_definitions();

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
-use super::select::Part;
 use crate::common::metadata::Schema;
 use crate::common::shard_groups::{RequiredRange, subtract};
 use crate::common::units::format_time;
+use crate::select::Part;
 
 /// The new names of the database and the retention policy, if they change.
 #[derive(Clone, Copy)]
@@ -29,6 +29,11 @@ impl Task<'_> {
         format!("{database}.{policy} from {}", format_time(time.start))
     }
 
+    /// Returns the names of its database and retention policy.
+    pub(super) fn policy(&self) -> (&str, &str) {
+        (&self.target.database, &self.target.policy)
+    }
+
     /// Returns the size of the source files.
     pub(super) fn bytes(&self) -> u64 {
         let shards = self.parts.iter().flat_map(|part| {
@@ -47,6 +52,12 @@ impl Task<'_> {
         let duration = target.retention_policy(database, policy).map(|it| it.duration).or_else(restored);
         duration.is_some_and(|duration| duration > 0 && time.end.saturating_add(duration) < now)
     }
+}
+
+/// Describes the tasks of one retention policy, of which there is at least one.
+pub(super) fn describe(tasks: &[Task<'_>]) -> String {
+    let end = format_time(tasks[tasks.len() - 1].target.time.end);
+    format!("{} shard groups of {} to {end}", tasks.len(), tasks[0].describe())
 }
 
 /// Returns the tasks in order of database, policy and time. Where the target has no shard group, it gets one

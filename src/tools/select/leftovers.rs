@@ -1,14 +1,14 @@
 //! Points out requested data that only older snapshots have, and that a restore leaves out.
 //!
 //! The newest snapshot may be from after the accident. It still has some of the requested points if, for
-//! example, Telegraf has created the database again, or a new cluster has taken its first backup.
+//! example, Telegraf has created the database again. All snapshots are from one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::ShardId;
 use tidemark_meta::ShardGroupInfo;
 
-use super::select::{Request, has_files};
+use super::snapshots::{Request, has_files};
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::repository::scope::{Group, Scope, policies};
 use crate::repository::snapshot::Snapshot;
@@ -23,23 +23,20 @@ pub(super) fn notes(
     let (mut notes, mut reported) = (Vec::new(), BTreeSet::new());
     let mut lost_shards: BTreeSet<_> = selected.iter().flat_map(shards_with_lost_files).collect();
     let any_name = Scope { time: request.scope.time, ..Scope::ALL };
-    let latest_loss = |it: &Snapshot| Some((it.meta.cluster_id, it.latest_loss()?.clone()));
-    let mut losses = BTreeMap::from_iter(selected.first().and_then(latest_loss));
+    let mut later_loss = selected.first().and_then(Snapshot::latest_loss).cloned();
     for other in older {
-        if request.scope.groups(&other.meta).next().is_some() {
-            if let Some(loss) = losses.remove(&other.meta.cluster_id)
-                && other.latest_loss() != Some(&loss)
-            {
-                let (id, cause) = (&other.id, loss.cause);
-                notes.push(format!(
-                    "a possible loss ({cause}) follows snapshot {id}; to restore that one, add -snapshot {id}"
-                ));
-            }
-            losses.extend(latest_loss(&other));
+        if request.scope.groups(&other.meta).next().is_some()
+            && let Some(loss) = std::mem::replace(&mut later_loss, other.latest_loss().cloned())
+            && other.latest_loss() != Some(&loss)
+        {
+            let (id, cause) = (&other.id, loss.cause);
+            notes.push(format!(
+                "a possible loss ({cause}) follows snapshot {id}; to restore that one, add -snapshot {id}"
+            ));
         }
         let mut names = Vec::new();
         for group in any_name.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
-            let (database, policy) = later_names(group, &other, selected);
+            let (database, policy) = later_names(group, selected);
             if !request.scope.has_policy(database, policy)
                 && !request.scope.has_policy(&group.database.name, &group.policy.name)
             {
@@ -49,11 +46,11 @@ pub(super) fn notes(
                 other.shard(*id).is_ok_and(|shard| !shard.files.is_empty() && !shard.has_lost_files)
             };
             let shards: Vec<_> = group.info.shards.iter().map(|shard| shard.id).filter(has_points).collect();
-            let is_lost = shards.iter().any(|id| lost_shards.contains(&(other.meta.cluster_id, *id)));
+            let is_lost = shards.iter().any(|id| lost_shards.contains(id));
             let (own, later) =
                 (format!("{}.{}", group.database.name, group.policy.name), format!("{database}.{policy}"));
             let name = if own == later { own } else { format!("{later} (select it there as {own})") };
-            if (is_lost || !shards.is_empty() && !is_restored(group, &other, selected))
+            if (is_lost || !shards.is_empty() && !is_restored(group, selected))
                 && reported.insert((later, is_lost))
                 && !names.contains(&name)
             {
@@ -92,9 +89,7 @@ pub(super) fn renamed(snapshots: impl Iterator<Item = Snapshot>, scope: &Scope) 
         for (database, policy) in policies(&snapshot.meta) {
             let is_requested = scope.has_policy(&database.name, &policy.name);
             let name = || format!("{}.{} in snapshot {}", database.name, policy.name, snapshot.id);
-            let later = newest
-                .entry((snapshot.meta.cluster_id, policy.id))
-                .or_insert_with(|| (!is_requested).then(name));
+            let later = newest.entry(policy.id).or_insert_with(|| (!is_requested).then(name));
             if is_requested && let Some(later) = later.take() {
                 notes.push(format!("{} is named {later}; select that name for its newest data", name()));
             }
@@ -104,28 +99,27 @@ pub(super) fn renamed(snapshots: impl Iterator<Item = Snapshot>, scope: &Scope) 
 }
 
 /// Returns the names that the group's database and retention policy have in the selected snapshots.
-fn later_names<'a>(group: Group<'a>, source: &Snapshot, selected: &'a [Snapshot]) -> (&'a str, &'a str) {
-    let same_cluster = selected.iter().filter(|used| used.meta.cluster_id == source.meta.cluster_id);
-    let mut databases = same_cluster.filter_map(|used| used.meta.database_by_id(group.database.id));
+fn later_names<'a>(group: Group<'a>, selected: &'a [Snapshot]) -> (&'a str, &'a str) {
+    let mut databases = selected.iter().filter_map(|used| used.meta.database_by_id(group.database.id));
     let policy = databases.clone().flat_map(|it| &it.retention_policies).find(|it| it.id == group.policy.id);
     let database = databases.next().map_or(group.database.name.as_str(), |it| it.name.as_str());
     (database, policy.map_or(group.policy.name.as_str(), |it| it.name.as_str()))
 }
 
-/// Returns the cluster and the ID of each shard of which the server had lost files.
-fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, ShardId)> {
+/// Returns each shard of which the server had lost files.
+fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = ShardId> {
     let shards = snapshot.shards.iter().filter(|(_, it)| it.as_ref().is_ok_and(|shard| shard.has_lost_files));
-    shards.map(|(id, _)| (snapshot.meta.cluster_id, *id))
+    shards.map(|(id, _)| *id)
 }
 
 /// Returns whether a selected snapshot has a later state of the shard group, or is from after it expired.
-fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bool {
-    let (database, policy) = later_names(group, source, selected);
+fn is_restored(group: Group<'_>, selected: &[Snapshot]) -> bool {
+    let (database, policy) = later_names(group, selected);
     // `DROP SHARD` replaces a shard with an empty one.
     let ids = |info: &ShardGroupInfo| Vec::from_iter(info.shards.iter().map(|shard| shard.id));
     for used in selected.iter().filter(|used| used.scope.has_policy(database, policy)) {
-        let is_same = |id| used.meta.cluster_id == source.meta.cluster_id && id == group.policy.id;
-        let Some(later) = used.meta.retention_policy(database, policy).filter(|it| is_same(it.id)) else {
+        let Some(later) = used.meta.retention_policy(database, policy).filter(|it| it.id == group.policy.id)
+        else {
             return false;
         };
         let mut groups = later.groups_in(group.info.range());

@@ -1,7 +1,7 @@
-//! Chooses the snapshots that a restore reads.
+//! Chooses the snapshots of one cluster that a command reads.
 //!
 //! The newest snapshot that has any of the requested points is the *primary* one. If it was limited to less
-//! than the request, older snapshots of the same cluster supply the rest.
+//! than the request, older snapshots supply the rest.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -20,15 +20,16 @@ use crate::common::shard_groups::subtract;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::format_time;
 use crate::repository::checkout::{Checkout, Verification};
+use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, Scope};
 use crate::repository::snapshot::{Snapshot, StoredShard};
 use crate::repository::{Entry, Repository};
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-/// The data to restore.
+/// The data to read.
 #[derive(Clone)]
-pub(super) struct Request {
+pub(crate) struct Request {
     pub scope: Scope,
     pub measurement: Option<String>,
     /// A shard that the primary snapshot must have.
@@ -37,11 +38,11 @@ pub(super) struct Request {
 
 impl Request {
     /// Returns whether the request is for some points, and not for a whole database or policy.
-    pub(super) fn selects_points(&self) -> bool {
+    pub(crate) fn selects_points(&self) -> bool {
         self.measurement.is_some() || self.scope.time != TimeRange::ALL
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match &self.measurement {
             Some(name) => format!("measurement {name} in {}", self.scope),
             None => self.scope.to_string(),
@@ -51,10 +52,29 @@ impl Request {
 
 /// A time range of a shard group in a snapshot.
 #[derive(Clone, Copy)]
-pub(super) struct Part<'s> {
+pub(crate) struct Part<'s> {
     pub snapshot: &'s Snapshot,
     pub group: Group<'s>,
     pub time: TimeRange,
+}
+
+/// What the snapshots of a cluster have of a request. The request has its `-shard` resolved.
+pub(super) enum Found {
+    /// Holds the reason.
+    Nothing(String),
+    /// The database or retention policy, without points.
+    Metadata(Request, Vec<Snapshot>),
+    Points(Request, Vec<Snapshot>),
+}
+
+impl Found {
+    pub(super) fn rank(&self) -> u8 {
+        match self {
+            Self::Nothing(_) => 0,
+            Self::Metadata(..) => 1,
+            Self::Points(..) => 2,
+        }
+    }
 }
 
 pub(super) struct Selector<'a> {
@@ -88,18 +108,18 @@ impl Selector<'_> {
         self.newest_first().flatten().skip_while(|snapshot| snapshot.id != primary.id).skip(1)
     }
 
-    /// Narrows `scope` to the shard group that has `shard`.
-    pub(super) fn scope_of_shard(&self, scope: &Scope, shard: ShardId) -> Result<Scope> {
+    /// Returns the snapshots that the request needs, newest first.
+    pub(super) fn search(&self, request: &Request) -> Result<Found> {
+        let Some(shard) = request.shard else { return self.select(request) };
         for snapshot in self.newest_first() {
-            if let Some(narrowed) = scope.narrow_to_shard(&snapshot?.meta, shard) {
-                return Ok(narrowed);
+            if let Some(scope) = request.scope.narrow_to_shard(&snapshot?.meta, shard) {
+                return self.select(&Request { scope, ..request.clone() });
             }
         }
-        Err(format!("the backup has no shard {shard} in {scope}"))
+        Ok(Found::Nothing(format!("the backup has no shard {shard} in {}", request.scope)))
     }
 
-    /// Returns the snapshots that the request needs, newest first.
-    pub(super) fn select(&self, request: &Request) -> Result<Vec<Snapshot>> {
+    fn select(&self, request: &Request) -> Result<Found> {
         let (mut snapshots, mut empty_shards) = (self.newest_first(), HashSet::new());
         // The first of `without_points` determines which objects the requested names stand for.
         let (mut without_points, mut other_names) = (Vec::<Snapshot>::new(), OtherNames::default());
@@ -108,8 +128,8 @@ impl Selector<'_> {
             let Some(snapshot) = snapshots.next().transpose()? else {
                 // A database without points is still worth restoring.
                 return match without_points.is_empty() || request.selects_points() {
-                    true => Err(self.not_found(request)),
-                    false => Ok(without_points),
+                    true => Ok(Found::Nothing(self.not_found(request))),
+                    false => Ok(Found::Metadata(request.clone(), without_points)),
                 };
             };
             other_names.record(scope, &snapshot.meta);
@@ -135,7 +155,6 @@ impl Selector<'_> {
         let mut selected = without_points;
         selected.retain(|it: &Snapshot| {
             !request.selects_points()
-                && it.meta.cluster_id == primary.meta.cluster_id
                 && it.scope.time == TimeRange::ALL
                 && !it.scope.covers(&request.scope)
                 && !it.scope.covers(&primary.scope)
@@ -144,14 +163,11 @@ impl Selector<'_> {
         while !selected.iter().any(|snapshot| snapshot.scope.covers(&request.scope)) {
             let Some(older) = snapshots.next().transpose()? else { break };
             let older = renames::follow(older, &selected)?;
-            if older.meta.cluster_id == selected[0].meta.cluster_id
-                && !is_covered(&selected, &older)
-                && !renames::is_displaced(&older, &selected)
-            {
+            if !is_covered(&selected, &older) && !renames::is_displaced(&older, &selected) {
                 selected.push(older);
             }
         }
-        Ok(selected)
+        Ok(Found::Points(request.clone(), selected))
     }
 
     fn not_found(&self, request: &Request) -> String {
@@ -213,7 +229,8 @@ impl Selector<'_> {
     /// Returns whether a shard is readable and has none of the requested points.
     fn is_empty(&self, shard: (ShardRef, &StoredShard), request: &Request) -> Result<bool> {
         let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
-        let dir = checkout.add_shard(self.repository, shard, Verification::Skipped)?;
+        checkout.add_shard(self.repository, shard, Verification::Skipped)?;
+        let dir = shard_dir(shard.0);
         let (disk, measurement) = (BlockingDisk::new(checkout.path()), request.measurement.as_ref());
         let first = block_on(async {
             let mut reader =

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
 use super::{Policy, Schema};
-use crate::Result;
+use crate::common::plan::{Line, Plan};
 use crate::common::units::format_time;
 
 /// The database in which a server stores its own statistics. Its expired points never stop a restore that has
@@ -25,38 +24,37 @@ pub(crate) struct Expiry<'a> {
 }
 
 impl Expiry<'_> {
-    /// Fails unless the expired groups may be left out. Returns false if they are all that there is.
-    /// `database` is the one that was selected, if any.
+    /// Adds a conflict unless the expired groups may be left out. `database` is the selected one, if any.
     pub(crate) fn check(
         mut self,
         may_skip: bool,
         database: Option<&str>,
-        schema: &Schema,
-        target: &ClusterMeta,
-    ) -> Result<bool> {
+        (schema, target): (&Schema, &ClusterMeta),
+        plan: &mut Plan,
+    ) {
         if database.is_none() {
             self.expired.retain(|(database, _)| *database != MONITOR_DATABASE);
             self.remaining.retain(|(database, _)| *database != MONITOR_DATABASE);
         }
         let names = self.expired.iter().map(|(database, policy)| format!("{database}.{policy}"));
         if !may_skip && !self.expired.is_empty() {
-            return Err(format!(
-                "nothing was restored, because retention would delete the older points of {} at once\n\
+            let conflict = format!(
+                "retention would delete the older points of {} at once\n\
                  add -skip-expired to restore only the newer points, or first run: {}",
                 Vec::from_iter(names).join(", "),
                 extending_statements(schema, &self.expired, target).join("; ")
-            ));
+            );
+            return plan.push(Line::Conflict, conflict);
         }
         // A new server has nothing to compare its clock with, so one that is far ahead shows only here.
-        let is_useful = self.expired.is_empty() || !self.remaining.is_empty();
+        let (kind, now) =
+            (if self.remaining.is_empty() { Line::Missing } else { Line::Note }, format_time(self.now));
         for (database, policy) in self.expired.difference(&self.remaining) {
-            outln!(
-                "{}: all points of {database}.{policy} have expired; correct the clock if the time is not {}",
-                if is_useful { "note" } else { "MISSING" },
-                format_time(self.now)
+            let text = format!(
+                "all points of {database}.{policy} have expired; correct the clock if the time is not {now}"
             );
+            plan.push(kind, text);
         }
-        Ok(is_useful)
     }
 }
 

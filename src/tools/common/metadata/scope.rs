@@ -1,10 +1,8 @@
 //! Reduces a [`Schema`] to one database or retention policy, and gives it another name.
 
-use std::collections::HashSet;
-
 use tidemark_influxql::ast::Statement;
 
-use super::{ContinuousQuery, Database, OmissionCause, OmittedQuery, Schema, location, measurements};
+use super::{ContinuousQuery, Database, Schema, location, measurements};
 use crate::Result;
 
 impl Schema {
@@ -14,15 +12,11 @@ impl Schema {
         if database.is_none() && policy.is_none() {
             return;
         }
-        (self.is_whole, self.is_selection) = (false, true);
-        let is_selected = |candidate: &&Database| {
+        self.is_selection = true;
+        self.databases.retain(|candidate| {
             database.is_none_or(|name| candidate.name == name)
                 && policy.is_none_or(|name| candidate.has_policy(name))
-        };
-        let selected =
-            HashSet::<_>::from_iter(self.databases.iter().filter(is_selected).map(|it| it.name.clone()));
-        self.omit_queries(OmissionCause::Skipped, |database, _| !selected.contains(database));
-        self.databases.retain(|database| selected.contains(&database.name));
+        });
         for database in &mut self.databases {
             database.policies.retain(|candidate| policy.is_none_or(|name| candidate.name == name));
         }
@@ -34,11 +28,12 @@ impl Schema {
     }
 
     /// Renames the only database, and the only policy of each database. A name is ignored if there are
-    /// several to rename. Returns notes about the continuous queries and subscriptions that are left out,
+    /// several to rename. Describes the continuous queries and subscriptions that are left out,
     /// because they would make the copy write to the same places as the original.
     pub(crate) fn rename(&mut self, new_database: Option<&str>, new_policy: Option<&str>) -> Vec<String> {
         let new_database = new_database.filter(|_| self.databases.len() == 1);
-        let mut notes = Vec::new();
+        let mut left_out = Vec::new();
+        self.is_copy = new_database.is_some();
         for database in &mut self.databases {
             let old = database.clone();
             if let Some(name) = new_database {
@@ -53,50 +48,31 @@ impl Schema {
                 name.clone_into(&mut policy.name);
             }
             if *database != old {
-                self.omitted_queries.extend(detach_copy(&old, database, &mut notes));
-                self.omitted_queries.iter_mut().for_each(|query| redirect_target(query, &old, database));
+                detach_copy(&old, database, &mut left_out);
             }
         }
-        notes
+        left_out
     }
 }
 
 /// Removes the subscriptions of `copy`, and makes its continuous queries use it instead of `original`.
-/// Returns the queries for which that is impossible.
-fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>) -> Vec<OmittedQuery> {
+fn detach_copy(original: &Database, copy: &mut Database, left_out: &mut Vec<String>) {
     for (policy, copied) in original.policies.iter().zip(&mut copy.policies) {
-        notes.extend(copied.subscriptions.drain(..).map(|subscription| {
+        left_out.extend(copied.subscriptions.drain(..).map(|subscription| {
             format!(
-                "skipped subscription {} of {}.{}, because a renamed copy does not forward writes",
+                "subscription {} of {}.{}, because a renamed copy does not forward writes",
                 subscription.name, original.name, policy.name
             )
         }));
     }
     copy.continuous_queries.clear();
-    let mut omitted = Vec::new();
     for query in &original.continuous_queries {
         match rewrite(query, original, copy) {
             Ok(text) => copy.continuous_queries.push(ContinuousQuery { query: text, ..query.clone() }),
             Err(reason) => {
-                notes.push(format!("skipped continuous query {} of {}: {reason}", query.name, original.name));
-                omitted.extend(OmittedQuery::new(original, query, OmissionCause::Skipped));
+                left_out.push(format!("continuous query {} of {}: {reason}", query.name, original.name));
             }
         }
-    }
-    omitted
-}
-
-/// If `query` writes to a policy of `original`, makes it write to the same policy of `copy`.
-fn redirect_target(query: &mut OmittedQuery, original: &Database, copy: &Database) {
-    if query.create.database == original.name {
-        query.copy = Some(copy.name.clone());
-    }
-    let Some(into) = query.create.select.target.as_mut().map(|target| &mut target.measurement) else {
-        return;
-    };
-    let mut policies = original.policies.iter().zip(&copy.policies);
-    if let Some((_, copied)) = policies.find(|(it, _)| location(into) == (&original.name[..], &it.name[..])) {
-        (into.database, into.retention_policy) = (Some(copy.name.clone()), Some(copied.name.clone()));
     }
 }
 
@@ -161,7 +137,7 @@ mod tests {
         };
         let other = Database { name: "other".into(), ..Database::default() };
         let (databases, users) = (vec![database, other], vec![user("d"), user("other")]);
-        Schema { databases, users, is_whole: true, ..Schema::default() }
+        Schema { databases, users, ..Schema::default() }
     }
 
     #[test]

@@ -1,0 +1,174 @@
+//! Plans and creates what must exist before the points: databases, retention policies, users and grants.
+
+use tidemark_influxql::duration::format_duration_go;
+use tidemark_meta::{
+    ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec,
+    WriteLimitsChange,
+};
+
+use super::object::{self, Expected, Object};
+use super::{Database, Outcome, Policy, Schema, User};
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+use crate::common::plan::{Line, Plan};
+
+/// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
+const BCRYPT_COST_MAX: u32 = 14;
+
+pub(crate) struct Containers(Vec<Expected>);
+
+impl Containers {
+    pub(crate) fn plan(schema: &Schema, target: &ClusterMeta, plan: &mut Plan) -> Self {
+        let mut planner = Planner { schema, target, plan, expected: Vec::new() };
+        schema.databases.iter().for_each(|database| planner.add_database(database));
+        schema.users.iter().for_each(|user| planner.add_user(user));
+        Self(planner.expected)
+    }
+
+    pub(crate) fn create(&self, target: &AdminClient) -> Result<Outcome> {
+        object::create(&self.0, target)
+    }
+}
+
+struct Planner<'a> {
+    schema: &'a Schema,
+    target: &'a ClusterMeta,
+    plan: &'a mut Plan,
+    expected: Vec<Expected>,
+}
+
+impl Planner<'_> {
+    /// `detail` ends the line of an object that is created.
+    fn expect(&mut self, object: Object, detail: &str, command: Command) {
+        let is_new = !object.exists(self.target);
+        self.plan.extend(Line::Create, is_new.then(|| format!("{object}{detail}")));
+        self.expected.push((object, is_new.then_some(command)));
+    }
+
+    fn keep(&mut self, object: &Object, difference: &str) {
+        self.plan.push(Line::Keep, format!("{object} already exists with {difference}"));
+    }
+
+    fn add_database(&mut self, database: &Database) {
+        let (name, default) = (&database.name, &database.default_policy);
+        let command = Command::CreateDatabase { name: name.clone(), spec: None, autocreate: false };
+        self.expect(Object::Database(name.clone()), "", command);
+        database.policies.iter().for_each(|policy| self.add_policy(name, policy));
+        let existing = self.target.retention_policy(name, "").map(|policy| &policy.name);
+        if database.has_policy(default) {
+            if let Some(existing) = existing.filter(|existing| *existing != default) {
+                let difference = format!("the default retention policy {existing} instead of {default}");
+                self.keep(&Object::Database(name.clone()), &difference);
+            }
+            let change = RetentionPolicyChange { make_default: true, ..Default::default() };
+            let command =
+                Command::AlterRetentionPolicy { database: name.clone(), name: default.clone(), change };
+            self.expect(Object::DefaultPolicy { database: name.clone() }, &format!(", {default}"), command);
+        } else if existing.is_none() && !default.is_empty() {
+            let text =
+                format!("database {name} has no default retention policy, because {default} is not included");
+            self.plan.push(Line::Note, text);
+        }
+    }
+
+    fn add_policy(&mut self, database: &str, policy: &Policy) {
+        let object = Object::Policy { database: database.to_owned(), name: policy.name.clone() };
+        let existing = self.target.retention_policy(database, &policy.name);
+        if let Some(differences) = existing.map(|it| differences(it, policy)).filter(|it| !it.is_empty()) {
+            self.keep(&object, &differences.join(", "));
+        }
+        let spec = RetentionPolicySpec {
+            name: policy.name.clone(),
+            duration: Some(policy.duration),
+            replica_n: policy.replica_n,
+            shard_group_duration: Some(policy.shard_group_duration),
+        };
+        let (database, limits) = (database.to_owned(), policy.write_limits);
+        let command = if limits.is_set() {
+            let limits = WriteLimitsChange { future: Some(limits.future), past: Some(limits.past) };
+            Command::CreatePolicyWithLimits { database, spec, make_default: false, limits }
+        } else {
+            Command::CreateRetentionPolicy { database, spec, make_default: false }
+        };
+        self.expect(object, "", command);
+    }
+
+    fn add_user(&mut self, user: &User) {
+        let (object, existing) = (Object::User(user.name.clone()), self.target.user(&user.name));
+        match (&user.hash, existing) {
+            (None, None) => {
+                return self
+                    .plan
+                    .push(Line::LeftOut, format!("the privileges of {object}, who does not exist"));
+            }
+            (Some(hash), None) => {
+                if let Err(error) = check_hash(hash) {
+                    return self.plan.push(Line::Missing, format!("{object}: {error}"));
+                }
+            }
+            (Some(_), Some(it)) if it.admin != user.admin => {
+                self.keep(&object, "a different administrator status")
+            }
+            (Some(hash), Some(it)) if it.hash != *hash => self.keep(&object, "its own password"),
+            _ => {}
+        }
+        if let Some(hash) = user.hash.clone() {
+            let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
+            self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
+        }
+        for (database, privilege) in &user.privileges {
+            self.add_grant(&user.name, database, *privilege);
+        }
+    }
+
+    fn add_grant(&mut self, user: &str, database: &str, privilege: Privilege) {
+        let object = Object::Grant { user: user.to_owned(), database: database.to_owned() };
+        let reason = if !self.schema.databases.iter().any(|listed| listed.name == database) {
+            Some("is not included")
+        } else {
+            // The grant would also open the data that is already there.
+            (self.schema.is_copy && self.target.database(database).is_some()).then_some("already exists")
+        };
+        if let Some(reason) = reason {
+            return self.plan.push(Line::LeftOut, format!("{object}, because that database {reason}"));
+        }
+        let mut existing = self.target.user(user).into_iter().flat_map(|it| &it.privileges);
+        if existing.any(|it| it.0 == database && it.1 != privilege) {
+            self.plan.push(Line::Keep, format!("{object}, which differs from the source"));
+        }
+        let (user, database) = (user.to_owned(), database.to_owned());
+        self.expect(object, "", Command::SetPrivilege { user, database, privilege });
+    }
+}
+
+fn differences(existing: &RetentionPolicyInfo, wanted: &Policy) -> Vec<String> {
+    let durations = [
+        ("duration", existing.duration, wanted.duration),
+        ("shard duration", existing.shard_group_duration, wanted.shard_group_duration),
+        ("future limit", existing.write_limits.future, wanted.write_limits.future),
+        ("past limit", existing.write_limits.past, wanted.write_limits.past),
+    ];
+    let differing = durations.into_iter().filter(|(_, kept, wanted)| kept != wanted);
+    let durations = differing.map(|(setting, kept, wanted)| {
+        format!("{setting} {} instead of {}", format_duration_go(kept), format_duration_go(wanted))
+    });
+    let replicas = wanted.replica_n.filter(|wanted| *wanted != existing.replica_n);
+    let replicas = replicas.map(|wanted| format!("replication {} instead of {wanted}", existing.replica_n));
+    durations.chain(replicas).collect()
+}
+
+/// Checks that the server can verify passwords against a hash, at an acceptable cost.
+fn check_hash(hash: &str) -> Result<()> {
+    if hash.starts_with("$argon2id$") {
+        return Ok(());
+    }
+    let cost = hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
+    match cost.filter(|_| hash.starts_with("$2")) {
+        None => Err("the password hash is not a bcrypt hash; create the user with a new password".to_owned()),
+        Some(cost) if cost > BCRYPT_COST_MAX => Err(format!(
+            "the password's bcrypt cost of {cost} exceeds the maximum of {BCRYPT_COST_MAX}; create the user \
+             with a new password"
+        )),
+        Some(_) => Ok(()),
+    }
+}

@@ -1,0 +1,81 @@
+//! The metadata objects that a restore or import creates, and how it verifies them.
+
+use std::fmt;
+
+use tidemark_meta::{ClusterMeta, Command};
+
+use super::Outcome;
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+
+/// The name of an object on the target.
+#[derive(Debug, Clone)]
+pub(super) enum Object {
+    Database(String),
+    Policy { database: String, name: String },
+    DefaultPolicy { database: String },
+    User(String),
+    Grant { user: String, database: String },
+    Query { database: String, name: String },
+    Subscription { database: String, policy: String, name: String },
+}
+
+impl Object {
+    pub(super) fn exists(&self, meta: &ClusterMeta) -> bool {
+        match self {
+            Self::Database(name) => meta.database(name).is_some(),
+            Self::Policy { database, name } => meta.retention_policy(database, name).is_some(),
+            Self::DefaultPolicy { database } => meta.retention_policy(database, "").is_some(),
+            Self::User(name) => meta.user(name).is_some(),
+            // `REVOKE` leaves an entry, so it is not undone. `DROP DATABASE` removes the entries.
+            Self::Grant { user, database } => {
+                meta.user(user).is_some_and(|it| it.privileges.iter().any(|(name, _)| name == database))
+            }
+            Self::Query { database, name } => meta
+                .database(database)
+                .is_some_and(|it| it.continuous_queries.iter().any(|it| it.name == *name)),
+            Self::Subscription { database, policy, name } => meta
+                .retention_policy(database, policy)
+                .is_some_and(|it| it.subscriptions.iter().any(|it| it.name == *name)),
+        }
+    }
+}
+
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Database(name) => write!(f, "database {name}"),
+            Self::Policy { database, name } => write!(f, "retention policy {database}.{name}"),
+            Self::DefaultPolicy { database } => write!(f, "the default retention policy of {database}"),
+            Self::User(name) => write!(f, "user {name}"),
+            Self::Grant { user, database } => write!(f, "the privilege of user {user} on {database}"),
+            Self::Query { database, name } => write!(f, "continuous query {name} of {database}"),
+            Self::Subscription { database, policy, name } => {
+                write!(f, "subscription {name} of {database}.{policy}")
+            }
+        }
+    }
+}
+
+/// An object that the target must have in the end, and the command that creates it. There is none if the
+/// plan found the object.
+pub(super) type Expected = (Object, Option<Command>);
+
+/// Creates the objects in order, and reads them back. A failed object does not stop the others.
+pub(super) fn create(objects: &[Expected], target: &AdminClient) -> Result<Outcome> {
+    let (before, mut outcome) = (target.metadata()?, Outcome::default());
+    let results = Vec::from_iter(objects.iter().map(|(object, command)| {
+        command.as_ref().filter(|_| !object.exists(&before)).map(|command| target.propose(command))
+    }));
+    let after = target.metadata()?;
+    for ((object, _), result) in objects.iter().zip(results) {
+        // A command whose response was lost is sent again, and may then be rejected as a duplicate.
+        match (object.exists(&after), result) {
+            (true, Some(_)) => outcome.created += 1,
+            (true, None) => outcome.existing += 1,
+            (false, Some(Err(error))) => outcome.failures.push(format!("{object}: {error}")),
+            (false, _) => outcome.failures.push(format!("{object}: it was dropped meanwhile")),
+        }
+    }
+    Ok(outcome)
+}
