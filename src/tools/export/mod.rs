@@ -119,7 +119,7 @@ fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
     for (group, snapshot, shard) in selected.shards(&meta) {
         plan.extend(
             Line::Missing,
-            selected.known_gap(snapshot, shard.shard).map(|gap| format!("{group}: {gap}")),
+            selected.known_gaps(snapshot, shard).iter().map(|gap| format!("{group}: {gap}")),
         );
     }
     let mut is_complete = print_plan(plan, &meta, args)?;

@@ -126,7 +126,7 @@ impl DataLayout {
         let (meta, mut shortfalls) = (combine::with_groups(&selected)?, BTreeMap::new());
         let verification = if args.choice.fill_gaps { Verification::Required } else { Verification::Skipped };
         for (_, snapshot, shard) in selected.shards(&meta) {
-            let mut problems = Vec::from_iter(selected.known_gap(snapshot, shard.shard));
+            let mut problems = selected.known_gaps(snapshot, shard);
             problems.extend(selected.read_shard(&checkout, (snapshot, shard), verification)?.problems);
             shortfalls.extend((!problems.is_empty()).then(|| (shard.shard.0, problems.join("; "))));
         }

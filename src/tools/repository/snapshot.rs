@@ -42,7 +42,7 @@ pub(crate) struct Snapshot {
     pub loss: Option<LossRecord>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct StoredShard {
     pub manifest: Manifest,
     /// One for each file in the manifest, in the same order.

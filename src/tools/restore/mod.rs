@@ -23,7 +23,7 @@ use std::time::Instant;
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::model::ShardId;
+use tidemark_engine::model::{ShardId, ShardRef};
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::directory_kind::is_backup;
 
@@ -296,9 +296,10 @@ fn plan_points(tasks: &[Task<'_>], selected: &Selected, kind: Line, plan: &mut P
     let mut missing = Vec::new();
     for task in tasks {
         for part in &task.parts {
-            for gap in part.group.info.shards.iter().filter_map(|it| selected.known_gap(part.snapshot, it.id))
-            {
-                plan.push(Line::Missing, format!("{}: {gap}", part.group));
+            let shards =
+                part.group.info.shards.iter().map(|it| ShardRef { group: part.group.info.id, shard: it.id });
+            for gap in shards.flat_map(|shard| selected.known_gaps(part.snapshot, shard)) {
+                plan.push(Line::Missing, format!("{}: {gap}", task.describe()));
                 missing.push(task.target.clone());
             }
         }

@@ -1,5 +1,6 @@
 //! Reads a shard of a snapshot. The unit is the file: one that is lost or corrupt costs only its own points.
-//! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files.
+//! With `-fill-gaps`, the newest older snapshot that has all of the shard goes under the intact files, and
+//! so does a lost shard that this one has replaced.
 
 use std::fs;
 
@@ -24,7 +25,7 @@ use crate::{Result, failed_to, to_message};
 pub(crate) struct ReadShard {
     /// The server's files whose points it has, or `None` if there is nothing to read.
     pub files: Option<Vec<FileEntry>>,
-    /// What it lacks, beyond [`Selected::known_gap`].
+    /// What it lacks, beyond [`Selected::known_gaps`].
     pub problems: Vec<String>,
     /// Whether it is exactly what the server had at the time of the snapshot.
     pub is_exact: bool,
@@ -33,10 +34,13 @@ pub(crate) struct ReadShard {
 }
 
 impl Selected {
-    /// Returns what `snapshot` itself says that a shard lacks.
-    pub(crate) fn known_gap(&self, snapshot: &Snapshot, shard: ShardId) -> Option<String> {
-        let shortfall = snapshot.shortfall(shard)?;
-        Some(format!("{shortfall}; {}", self.describe_fill(self.fallbacks(snapshot, shard).next())))
+    /// Returns what a shard is known to lack without reading its files.
+    pub(crate) fn known_gaps(&self, snapshot: &Snapshot, shard: ShardRef) -> Vec<String> {
+        let replaced =
+            self.lost_predecessor(snapshot, shard).map(|id| (id, format!("the server has lost shard {id}")));
+        let gaps = snapshot.shortfall(shard.shard).map(|it| (shard.shard, it)).into_iter().chain(replaced);
+        gaps.map(|(id, gap)| format!("{gap}; {}", self.describe_fill(self.fallbacks(snapshot, id).next())))
+            .collect()
     }
 
     /// Adds what there is of a shard to `checkout`. Fails if that is not known, as after an I/O error.
@@ -46,33 +50,65 @@ impl Selected {
         (snapshot, shard): (&Snapshot, ShardRef),
         verification: Verification,
     ) -> Result<ReadShard> {
-        let (mut read, mut intact) = (ReadShard::default(), None);
+        let (mut read, mut top) = (ReadShard::default(), StoredShard::default());
         if let Ok(stored) = snapshot.shard(shard.shard) {
-            let (added, problems) = checkout.add_shard(&self.repository, (shard, stored), verification)?;
-            (read.files, read.problems, intact) = (Some(added.manifest.files.clone()), problems, Some(added));
+            (top, read.problems) = checkout.add_shard(&self.repository, (shard, stored), verification)?;
+            read.files = Some(top.manifest.files.clone());
         }
-        read.is_exact = read.problems.is_empty() && snapshot.shortfall(shard.shard).is_none();
-        if read.is_exact {
-            return Ok(ReadShard { is_whole: true, ..read });
-        }
-        let (mut source, mut is_expected) = (None, snapshot.shortfall(shard.shard).is_some());
-        for (older, stored) in self.fallbacks(snapshot, shard.shard) {
-            let below = Checkout::new(TempDir::new_in(checkout.path())?);
-            if !below.add_shard(&self.repository, (shard, stored), Verification::Required)?.1.is_empty() {
-                is_expected = false;
-                continue;
+        read.is_whole = read.problems.is_empty() && snapshot.shortfall(shard.shard).is_none();
+        let gaps =
+            (!read.is_whole).then_some(shard.shard).into_iter().chain(self.lost_predecessor(snapshot, shard));
+        let gaps = Vec::from_iter(gaps);
+        read.is_exact = gaps.is_empty();
+        for id in gaps {
+            // The plan has named the first fallback of a known gap.
+            let (mut source, mut is_planned) = (None, snapshot.shortfall(id).is_some());
+            for (older, stored) in self.fallbacks(snapshot, id) {
+                let below = Checkout::new(TempDir::new_in(checkout.path())?);
+                if !below.add_shard(&self.repository, (shard, stored), Verification::Required)?.1.is_empty() {
+                    is_planned = false;
+                    continue;
+                }
+                if id == shard.shard {
+                    // The older snapshot has the files that they share in their order among the lost ones.
+                    top.retain_files(|_, file| !stored.files.contains(file));
+                    read.is_whole = true;
+                }
+                read.files
+                    .get_or_insert_default()
+                    .extend(stored.manifest.files.iter().filter(|_| id == shard.shard));
+                top.manifest = block_on(stack(checkout, &top.manifest, &below, shard))?;
+                source = Some((older, stored));
+                break;
             }
-            // The older snapshot has the files that they share in their order among the lost ones.
-            intact.iter_mut().for_each(|it| it.retain_files(|_, file| !stored.files.contains(file)));
-            block_on(stack(checkout, intact.as_ref(), &below, shard))?;
-            read.files.get_or_insert_default().extend(&stored.manifest.files);
-            (source, read.is_whole) = (Some((older, stored)), true);
-            break;
-        }
-        if !is_expected {
-            read.problems.push(format!("shard {}: {}", shard.shard, self.describe_fill(source)));
+            read.problems
+                .extend((!is_planned).then(|| format!("shard {id}: {}", self.describe_fill(source))));
         }
         Ok(read)
+    }
+
+    /// With `-fill-gaps`, returns the shard that had the place of `shard` before a recorded loss. The forced
+    /// removal of a node replaces its only copies with empty shards.
+    fn lost_predecessor(&self, snapshot: &Snapshot, shard: ShardRef) -> Option<ShardId> {
+        let position =
+            snapshot.meta.live_group(shard.group)?.shards.iter().position(|it| it.id == shard.shard)?;
+        let mut later = snapshot;
+        for older in self.older_than(snapshot) {
+            let Some(earlier) = older.meta.live_group(shard.group).and_then(|it| it.shards.get(position))
+            else {
+                continue;
+            };
+            if earlier.id != shard.shard {
+                // Without a loss, `DROP SHARD` has replaced it.
+                return (older.latest_loss() != later.latest_loss()).then_some(earlier.id);
+            }
+            later = older;
+        }
+        None
+    }
+
+    fn older_than(&self, snapshot: &Snapshot) -> impl Iterator<Item = &Snapshot> {
+        self.fallbacks.iter().skip_while(move |it| it.id != snapshot.id).skip(1)
     }
 
     /// Returns the snapshots before `snapshot` that have all of a shard, newest first.
@@ -81,10 +117,8 @@ impl Selected {
         snapshot: &Snapshot,
         shard: ShardId,
     ) -> impl Iterator<Item = (&Snapshot, &StoredShard)> {
-        let older = self.fallbacks.iter().skip_while(move |it| it.id != snapshot.id).skip(1);
-        older
-            .filter(move |it| it.shortfall(shard).is_none())
-            .filter_map(move |it| Some((it, it.shard(shard).ok()?)))
+        let whole = self.older_than(snapshot).filter(move |it| it.shortfall(shard).is_none());
+        whole.filter_map(move |it| Some((it, it.shard(shard).ok()?)))
     }
 
     fn describe_fill(&self, source: Option<(&Snapshot, &StoredShard)>) -> String {
@@ -102,18 +136,13 @@ impl Selected {
     }
 }
 
-/// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `intact`. File
+/// Rewrites the shard in `checkout` as two files: all rows of `below`, and over them those of `top`. File
 /// numbers and versions cannot be compared between snapshots, which may be from different replicas.
-async fn stack(
-    checkout: &Checkout,
-    intact: Option<&StoredShard>,
-    below: &Checkout,
-    shard: ShardRef,
-) -> Result<()> {
+async fn stack(checkout: &Checkout, top: &Manifest, below: &Checkout, shard: ShardRef) -> Result<Manifest> {
     let (dir, disk) = (shard_dir(shard), BlockingDisk::new("/"));
-    checkout.write_manifest(shard, &intact.map(|it| it.manifest.clone()).unwrap_or_default())?;
-    let mut manifest =
-        Manifest { next_file: intact.map_or(1, |it| it.manifest.next_file), ..Manifest::default() };
+    checkout.write_manifest(shard, top)?;
+    let next_file = top.files.iter().map(|file| file.id + 1).fold(top.next_file.max(1), u64::max);
+    let mut manifest = Manifest { next_file, ..Manifest::default() };
     for layer in [below, checkout] {
         let path = checkout.path().join(&dir).join(file_name(manifest.next_file));
         let (input, output) = (layer.path().join(&dir), path.to_string_lossy());
@@ -135,5 +164,5 @@ async fn stack(
         });
         manifest.next_file += 1;
     }
-    checkout.write_manifest(shard, &manifest)
+    checkout.write_manifest(shard, &manifest).map(|()| manifest)
 }

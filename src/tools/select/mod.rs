@@ -22,7 +22,7 @@ use std::path::Path;
 
 use tidemark_cli::server::SnapshotChoice;
 use tidemark_engine::model::ShardRef;
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use self::clusters::Index;
 pub(crate) use self::snapshots::{Part, Request};
@@ -64,12 +64,7 @@ impl Selected {
             let entries = repository.entries()?.into_iter().rev().skip_while(|entry| entry.id != primary.id);
             let loaded = entries.filter_map(|entry| repository.load(&entry).ok());
             let own = loaded.filter(|it| it.meta.cluster_id == primary.meta.cluster_id);
-            // Only their shards are needed.
-            fallbacks.extend(own.map(|it| Snapshot {
-                meta: ClusterMeta::default(),
-                checks: Vec::new(),
-                ..it
-            }));
+            fallbacks.extend(own.map(|it| Snapshot { checks: Vec::new(), ..it }));
         }
         Ok(Self { repository, request, snapshots, fallbacks, notes })
     }
@@ -87,7 +82,12 @@ impl Selected {
 
     /// Returns what each snapshot supplies: the requested data that no newer one covers.
     pub(crate) fn parts(&self) -> Vec<Part<'_>> {
-        snapshots::parts(&self.snapshots, &self.request.scope)
+        let has_data = |snapshot: &Snapshot, group: &ShardGroupInfo| {
+            let mut shards = group.shards.iter().map(|it| ShardRef { group: group.id, shard: it.id });
+            snapshots::has_files(snapshot, group)
+                || shards.any(|it| !self.known_gaps(snapshot, it).is_empty())
+        };
+        snapshots::parts(&self.snapshots, &self.request.scope, has_data)
     }
 
     /// Returns the requested shards, each with the snapshot that supplies it. `meta` is the result of

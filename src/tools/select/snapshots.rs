@@ -256,7 +256,11 @@ pub(super) fn has_files(snapshot: &Snapshot, group: &ShardGroupInfo) -> bool {
 }
 
 /// Returns what each of the selected snapshots supplies: the requested data that no newer one covers.
-pub(super) fn parts<'s>(snapshots: &'s [Snapshot], scope: &Scope) -> Vec<Part<'s>> {
+pub(super) fn parts<'s>(
+    snapshots: &'s [Snapshot],
+    scope: &Scope,
+    has_data: impl Fn(&Snapshot, &ShardGroupInfo) -> bool,
+) -> Vec<Part<'s>> {
     let mut parts = Vec::new();
     for (at, snapshot) in snapshots.iter().enumerate() {
         for group in scope.groups(&snapshot.meta) {
@@ -268,7 +272,7 @@ pub(super) fn parts<'s>(snapshots: &'s [Snapshot], scope: &Scope) -> Vec<Part<'s
             let has_same_policy = |newer: &Snapshot| {
                 newer.meta.retention_policy(database, policy).is_some_and(|it| it.id == group.policy.id)
             };
-            if !has_files(snapshot, group.info) || !newer.clone().all(has_same_policy) {
+            if !has_data(snapshot, group.info) || !newer.clone().all(has_same_policy) {
                 continue;
             }
             // A snapshot has whole shard groups, which may reach beyond its time range.
