@@ -34,9 +34,13 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
         }
     }
 
+    let export = tidemarkd(&node, &["export-influxdb", "-backup", &path("both"), &path("exported")]);
     let portable = run("backup", &["-portable", "-db", "d", &path("portable")]);
-    let error = String::from_utf8_lossy(&portable.stderr);
-    assert!(!portable.status.success() && error.contains("InfluxDB allows one type"), "{error}");
+    assert!(String::from_utf8_lossy(&export.stdout).contains("d.autogen: 1 values"));
+    for output in [export, portable] {
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(!output.status.success() && text.contains("the string values of field \"v\""), "{text}");
+    }
 
     node.stop();
     let export = stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-db", "copy"]));

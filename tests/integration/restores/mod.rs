@@ -2,8 +2,10 @@
 
 mod catch_up;
 mod field_types;
+mod restore_gaps;
 mod restore_influxdb;
 mod restore_merge;
+mod restore_plan;
 mod restore_query_chains;
 mod restore_schema_changes;
 mod restore_selection;

@@ -1,7 +1,7 @@
 //! Tests backups and restores across renames and `DROP FIELD`.
 
 use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::repository::Repository;
+use crate::support::repository::{Repository, Run};
 
 #[test]
 fn restore_spares_a_database_that_was_renamed_aside() {
@@ -67,18 +67,34 @@ fn restore_does_not_hide_the_new_type_of_a_dropped_field() {
 }
 
 #[test]
-fn type_conflicts_hold_back_only_their_policy() {
-    let (node, repository) = (node_with(&["m k=1,v=1 1"]), Repository::new());
-    execute(&node, "CREATE DATABASE e");
-    write(&node, "e", &["m v=2 1"]);
-    repository.snapshot(&node, "");
-    execute(&node, "DROP MEASUREMENT m; DROP DATABASE e");
-    write(&node, "d", &["m k=true,v=true 1000"]);
-    for text in ["MISSING: d.autogen: field k", "MISSING: d.autogen: field v", "in every retention policy"] {
-        repository.restore(&node, "").fails_with(text);
+fn type_conflict_holds_back_only_its_field() {
+    for is_stopped in [false, true] {
+        let (mut node, repository) = (node_with(&["m k=1,v=1 1", "m v=2 2", "n w=3 1"]), Repository::new());
+        repository.snapshot(&node, "");
+        execute(&node, "DROP MEASUREMENT m; DROP MEASUREMENT n");
+        write(&node, "d", &["m v=true 1000"]);
+        if is_stopped {
+            node.stop();
+            repository.restore_stopped(&node, "").fails_with("MISSING: d.autogen: field v of m");
+            node.restart();
+        } else {
+            for flags in ["-dry-run", ""] {
+                repository.restore(&node, flags).fails_with("MISSING: d.autogen: field v of m");
+            }
+        }
+        assert_points(&node, "d", &["m k=1 1", "m v=true 1000", "n w=3 1"]);
     }
-    assert!(execute(&node, "SELECT v FROM m").contains("true"));
-    assert_points(&node, "e", &["m v=2 1"]);
+}
+
+#[test]
+fn export_has_the_new_type_of_a_dropped_field() {
+    let (node, repository) = (node_with(&["m k=1,v=1 1"]), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DROP FIELD v FROM m");
+    write(&node, "d", &["m v=true 2"]);
+    repository.snapshot(&node, "");
+    let export = Run::of(repository.command("export-influxdb -backup").arg(repository.sibling("out")));
+    export.succeeds().prints("d.autogen: 2 values");
 }
 
 #[test]

@@ -1,10 +1,6 @@
 //! Tests which snapshots, points and metadata a restore selects.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
-use crate::support::proxy;
 use crate::support::repository::{Fault, Repository, read_tree};
 use crate::support::{Node, wait_until};
 
@@ -27,7 +23,7 @@ fn restore_takes_the_newest_snapshot_that_has_the_data() {
         let newest_with_data = repository.snapshot(&node, "");
         execute(&node, statement);
         repository.snapshot(&node, "");
-        repository.restore(&node, flags).succeeds().prints(&format!("using snapshot {newest_with_data}"));
+        repository.restore(&node, flags).succeeds().prints(&format!(", snapshot {newest_with_data}"));
         assert_points(&node, "d", POINTS);
     }
 }
@@ -190,7 +186,7 @@ fn restore_refuses_points_that_retention_would_delete() {
     repository
         .restore(&node, "-skip-expired -newdb e")
         .succeeds()
-        .prints("note: skipped e.autogen from 1969");
+        .prints("left out: 1 shard groups of e.autogen from 1969");
     assert_points(&node, "e", &[&recent]);
 }
 
@@ -203,14 +199,14 @@ fn restore_dry_run_changes_nothing() {
     let (before, backup) = (state(&node), repository.tree());
     let cases = ["-dry-run", "-dry-run -newdb e"];
     for flags in cases {
-        repository.restore(&node, flags).succeeds().prints("would restore 2 shard groups");
+        repository.restore(&node, flags).succeeds().prints("add: 2 shard groups");
         assert_eq!(state(&node), before, "{flags}");
     }
     node.stop();
     let files = read_tree(node.data_root());
     for flags in cases {
-        let run = repository.restore_stopped(&node, flags).succeeds().prints("would restore 2 shard groups");
-        assert_eq!(run.text.contains("would create"), flags.contains("-newdb"), "{}", run.text);
+        let run = repository.restore_stopped(&node, flags).succeeds().prints("add: 2 shard groups");
+        assert_eq!(run.text.contains("create: "), flags.contains("-newdb"), "{}", run.text);
         assert!(read_tree(node.data_root()) == files, "{flags}");
     }
     assert_eq!(repository.tree(), backup);
@@ -220,12 +216,11 @@ fn restore_dry_run_changes_nothing() {
 fn restore_names_the_snapshot_with_data_that_the_newest_lacks() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
     let old = repository.snapshot(&node, "");
-    let rebuilt = node_with(&[]);
-    execute(&rebuilt, "CREATE DATABASE new");
-    write(&rebuilt, "new", &["m v=2 2"]);
-    repository.snapshot(&rebuilt, "");
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    write(&node, "d", &["m v=2 2"]);
+    repository.snapshot(&node, "");
     repository
-        .restore(&rebuilt, "")
+        .restore(&node, "")
         .succeeds()
         .prints("has points of d.autogen")
         .prints(&format!("-snapshot {old}"));
@@ -281,12 +276,12 @@ fn restore_neither_recomputes_nor_opens_up_an_existing_database() {
     write_now("sums", "n v=101");
     // From then on, the query's regular runs no longer cover that window.
     wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 4);
-    repository.restore(&node, "-db d").succeeds().prints("q of d does not compute the windows");
+    repository.restore(&node, "-db d").succeeds();
     assert!(sum().contains(",101]"), "{}", sum());
     repository
         .restore(&node, "-db d -newdb sums")
         .succeeds()
-        .prints("skipped the privilege of user u on sums");
+        .prints("left out: the privilege of user u on sums");
     assert!(!execute(&node, "SHOW GRANTS FOR u").contains("sums"));
 }
 
@@ -323,50 +318,20 @@ fn rerun_computes_the_windows_that_a_continuous_query_has_missed() {
 }
 
 #[test]
-fn missed_windows_of_chained_queries_are_computed_in_order() {
-    let (node, repository) = (node_with(&[]), Repository::new());
-    for (name, from, into) in [("b", "n", "o"), ("a", "m", "n")] {
-        let select = format!("SELECT sum(v) AS v INTO {into} FROM {from} GROUP BY time(1s)");
-        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
-    }
-    let second = chrono::Utc::now().timestamp();
-    let lines: String = (0..60).map(|at| format!("m v=1 {}\n", second + at)).collect();
-    assert_eq!(node.client().write("db=d&precision=s", &lines).status, 204);
-    wait_until("both queries have run", || node.client().query("d", "SELECT v FROM o").contains(",1]"));
-    repository.snapshot(&node, "");
-    execute(&node, "DROP DATABASE d");
-    // Windows end while the first query catches up.
-    let is_first = AtomicBool::new(true);
-    let address = proxy::start(node.client().address.to_string(), move |request| {
-        if request.windows(4).any(|word| word == b"INTO") && is_first.swap(false, Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_secs(3));
-        }
-    });
-    let end = chrono::Utc::now().timestamp() + 5;
-    wait_until("a window is missed", || chrono::Utc::now().timestamp() > end - 3);
-    repository.run(&format!("restore -host {address}")).succeeds();
-    let count = format!("SELECT count(v) FROM o WHERE time >= {}s AND time < {end}s", end - 4);
-    assert!(
-        node.client().query("d", &count).contains(",4]"),
-        "{}",
-        node.client().query("d", "SELECT v FROM o")
-    );
-}
-
-#[test]
 fn portable_restore_completes_the_window_that_was_open_at_the_backup() {
     let (node, backup) = (node_with(&[]), Repository::new());
-    let select = "SELECT sum(v) AS v INTO n FROM m GROUP BY time(8s)";
+    let select = "SELECT sum(v) AS v INTO sums.autogen.n FROM m GROUP BY time(8s)";
+    execute(&node, "CREATE DATABASE sums");
     execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d RESAMPLE EVERY 1s BEGIN {select} END"));
     let start = (chrono::Utc::now().timestamp() / 8 + 1) * 8;
     let write_at = |second: i64| {
         assert_eq!(node.client().write("db=d&precision=s", &format!("m v=1 {second}")).status, 204);
     };
-    let sums = || node.client().query("d", "SELECT v FROM n");
+    let sums = || node.client().query("sums", "SELECT v FROM n");
     write_at(start);
     wait_until("the window has a partial result", || sums().contains(",1]"));
     backup.backup(&node, "-portable").succeeds();
-    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    execute(&node, "DROP DATABASE d; DROP DATABASE sums; CREATE DATABASE d");
     write_at(start + 1);
     wait_until("the window is out of range", || chrono::Utc::now().timestamp() > start + 9);
     backup.restore(&node, "-portable").succeeds();

@@ -1,0 +1,55 @@
+//! Tests restores and exports of a shard that lacks one of its files.
+
+use std::path::PathBuf;
+
+use crate::support::Node;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::{Fault, Repository, Run, path_str};
+
+/// Writes the lines and takes a snapshot. Returns the repository's new file.
+fn add_file(node: &Node, repository: &Repository, lines: &[&str]) -> PathBuf {
+    let before = repository.files("tsm");
+    write(node, "d", lines);
+    repository.snapshot(node, "");
+    repository.files("tsm").into_iter().find(|path| !before.contains(path)).expect("no new file")
+}
+
+#[test]
+fn lost_file_costs_only_its_own_points() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    add_file(&node, &repository, &["m v=1 1", "m v=1 2"]);
+    let lost = add_file(&node, &repository, &["m v=2 2"]);
+    add_file(&node, &repository, &["m v=3 3"]);
+    Fault::FlipEarly.apply(&lost);
+
+    let missing =
+        "1 rows from 1970-01-01T02:00:00Z to 1970-01-01T02:00:00Z are missing, and values that they";
+    repository.restore(&node, "-newdb e").fails_with(path_str(&lost)).prints(missing);
+    assert_points(&node, "e", &["m v=1 1", "m v=1 2", "m v=3 3"]);
+    // The outdated value must not overwrite the server's.
+    repository.restore(&node, "-replace").fails_with("replaces none");
+    assert_points(&node, "d", &["m v=1 1", "m v=2 2", "m v=3 3"]);
+    let export = Run::of(repository.command("export-influxdb -backup").arg(repository.sibling("out")));
+    export.fails_with(missing).prints("d.autogen: 3 values");
+}
+
+#[test]
+fn fill_gaps_puts_an_older_snapshot_under_the_intact_files() {
+    let (mut node, repository) = (node_with(&[]), Repository::new());
+    add_file(&node, &repository, &["m v=1 1", "m v=1 2", "m v=1 3"]);
+    let old = repository.ids().remove(0);
+    // Replacing all points in one file stands for a compaction.
+    execute(&node, "DELETE FROM m");
+    node.stop();
+    node.restart();
+    let lost = add_file(&node, &repository, &["m v=1 1", "m v=1 2", "m v=2 4"]);
+    add_file(&node, &repository, &["m v=3 2"]);
+    Fault::Remove.apply(&lost);
+
+    repository.restore(&node, "-newdb e").fails_with("-fill-gaps adds the shard");
+    assert_points(&node, "e", &["m v=3 2"]);
+    let filled = format!("snapshot {old} fills the gap");
+    repository.restore(&node, "-fill-gaps -newdb f").fails_with(&filled);
+    assert_points(&node, "f", &["m v=1 1", "m v=3 2", "m v=1 3"]);
+    repository.run("inspect export -fill-gaps -db d").fails_with(&filled).prints("m v=3 ").prints("m v=1 ");
+}
