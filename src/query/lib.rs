@@ -30,6 +30,7 @@ pub mod show;
 pub mod source;
 pub mod tag_filter;
 pub mod window;
+pub mod window_history;
 
 pub use context::{CancelReason, Limits, QueryContext};
 pub use error::QueryError;

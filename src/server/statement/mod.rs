@@ -17,7 +17,6 @@ pub(crate) mod node_status;
 pub(crate) mod normalize;
 mod statistics;
 mod user;
-pub(crate) mod window_history;
 
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@
 //!
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
 //! therefore recomputed outside the schedule only if a late point affects it
-//! ([`crate::statement::window_history`]), and never if part of its source data may have expired or was in a
+//! ([`tidemark_query::window_history`]), and never if part of its source data may have expired or was in a
 //! deleted shard group. A row that reaches a replica late, or again, must also be newer than every delete
 //! that affects the window ([`progress`]).
 //!

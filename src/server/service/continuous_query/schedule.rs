@@ -22,7 +22,7 @@ use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
-use crate::statement::window_history::History;
+use tidemark_query::window_history::History;
 
 /// Every time zone differs from UTC by a multiple of 15 minutes.
 const ZONE_STEP_NS: i64 = 15 * 60 * 1_000_000_000;
