@@ -6,6 +6,7 @@
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
+use super::catch_up::{CatchUp, RestoredQuery};
 use super::data::{
     ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
     RepositoryPlace, Rewind, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
@@ -269,15 +270,20 @@ pub enum Command {
         name: String,
         query: String,
     },
+    /// Creates the queries of a restore, each with its starting point. Skips those whose names are in use.
+    RestoreContinuousQueries {
+        queries: Vec<RestoredQuery>,
+        now: i64,
+    },
     DropContinuousQuery {
         database: String,
         name: String,
     },
     /// Records the progress of continuous queries, ignoring those that no longer exist.
-    RecordRewoundQueryProgress {
-        runs: Vec<(RunProgress, Option<Rewind>)>,
+    RecordContinuousQueryStates {
+        runs: Vec<(RunProgress, Option<Rewind>, Option<CatchUp>)>,
     },
-    /// Like `RecordRewoundQueryProgress`, for queries without a [`Rewind`].
+    /// Like `RecordContinuousQueryStates`, for queries without a [`Rewind`] or a [`CatchUp`].
     RecordContinuousQueryProgress {
         runs: Vec<RunProgress>,
     },

@@ -7,6 +7,7 @@ use tidemark_engine::model::{
     DatabaseId, FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
 };
 
+use crate::catch_up::CatchUp;
 use crate::groups::ShardGroups;
 use crate::loss::Losses;
 use crate::recovery::Recovery;
@@ -151,6 +152,7 @@ pub struct ContinuousQueryRun {
     /// Error of the last run; empty if it succeeded.
     pub error: String,
     pub rewind: Option<Rewind>,
+    pub catch_up: Option<CatchUp>,
 }
 
 /// The state of a continuous query whose schedule has gone back with the clock.
@@ -173,6 +175,11 @@ impl ContinuousQueryRun {
     /// Converts the run for a format without [`Rewind`]. Its reader sees the clock go back again.
     pub fn undo_rewind(&mut self) {
         self.last_run = self.rewind.take().map_or(self.last_run, |it| it.last_run.max(self.last_run));
+    }
+
+    /// Converts the run for a format without [`CatchUp`]. The missed windows become ordinary pending ones.
+    pub(crate) fn undo_catch_up(&mut self) {
+        self.recompute.extend(self.catch_up.take().into_iter().flat_map(|it| it.missed));
     }
 }
 
@@ -323,6 +330,15 @@ impl DeleteTarget {
 }
 
 impl ClusterMeta {
+    /// Removes what the tools of release b23b4cde cannot decode.
+    pub fn reduce_to_level_4(&mut self) {
+        self.repositories.clear();
+        for run in &mut self.continuous_query_runs {
+            run.undo_rewind();
+            run.undo_catch_up();
+        }
+    }
+
     /// Returns the last delete that applied to `shard`, and those from `watermark` on that are remembered.
     pub fn deletes_of(
         &self,

@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod apply;
 mod backup_point;
+mod catch_up;
 mod changes;
 pub mod codec;
 mod command;
@@ -38,6 +39,7 @@ pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
 };
 pub use backup_point::BackupPoint;
+pub use catch_up::{CatchUp, ExistingResults, RestoredQuery};
 pub use changes::{GroupChange, GroupIndex, ShardChange};
 pub use command::{
     Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, OwnerChange, Registration,

@@ -13,7 +13,7 @@
 //!        [         windows read        )
 //! ```
 
-use tidemark_influxql::ast::{Call, Expr, Fill, SelectStatement, Source};
+use tidemark_influxql::ast::{Call, Expr, Fill, Measurement, MeasurementName, SelectStatement, Source};
 
 /// A longer history is treated as unbounded. This limits the work that one late point causes.
 const WINDOWS_MAX: u64 = 1_000;
@@ -84,6 +84,25 @@ impl History {
     fn max(self, other: Self) -> Self {
         Self { windows: self.windows.max(other.windows), warm_up: self.warm_up.max(other.warm_up) }
     }
+}
+
+/// Returns whether the continuous query `reader` may read the results of `writer`, but is not recomputed if
+/// they are late. The measurements of both must be fully qualified.
+pub fn ignores_late_results(reader: &SelectStatement, writer: &SelectStatement) -> bool {
+    let Ok(Some(interval)) = reader.group_by_interval() else { return false };
+    History::of(reader, interval).is_none()
+        && writer.target.iter().any(|it| may_read(reader, &it.measurement))
+}
+
+fn may_read(select: &SelectStatement, target: &Measurement) -> bool {
+    let is_pattern = |it: &Measurement| !matches!(it.name, MeasurementName::Name(_));
+    select.sources.iter().any(|source| match source {
+        Source::Subquery(inner) => may_read(inner, target),
+        Source::Measurement(it) => {
+            (&it.database, &it.retention_policy) == (&target.database, &target.retention_policy)
+                && (it.name == target.name || is_pattern(it) || is_pattern(target))
+        }
+    })
 }
 
 /// Returns the number of earlier input values that a function's result depends on, or `None` if the result

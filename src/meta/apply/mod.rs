@@ -5,6 +5,7 @@
 
 mod abandon;
 mod access;
+mod continuous_queries;
 mod decommission;
 mod losses;
 mod membership;
@@ -190,10 +191,13 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
         Command::SetAdmin { user, admin } => user_mut(meta, user)?.admin = *admin,
         Command::CreateContinuousQueryAt { database, name, query, now } => {
-            create_continuous_query(database_mut(meta, database)?, name, query, Some(*now))?
+            continuous_queries::create(database_mut(meta, database)?, name, query, Some(*now))?
         }
         Command::CreateContinuousQuery { database, name, query } => {
-            create_continuous_query(database_mut(meta, database)?, name, query, None)?
+            continuous_queries::create(database_mut(meta, database)?, name, query, None)?
+        }
+        Command::RestoreContinuousQueries { queries, now } => {
+            continuous_queries::restore(meta, queries, *now)?
         }
         Command::DropContinuousQuery { database, name } => {
             let database = database_mut(meta, database)?;
@@ -201,14 +205,18 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             let id = database.id;
             meta.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
         }
-        Command::RecordRewoundQueryProgress { runs } => {
-            let runs = runs.iter().cloned().map(|(run, rewind)| ContinuousQueryRun { rewind, ..run.0 });
-            record_continuous_query_runs(meta, Vec::from_iter(runs).iter())
+        Command::RecordContinuousQueryStates { runs } => {
+            let runs = runs.iter().cloned().map(|(run, rewind, catch_up)| ContinuousQueryRun {
+                rewind,
+                catch_up,
+                ..run.0
+            });
+            continuous_queries::record_runs(meta, Vec::from_iter(runs).iter())
         }
         Command::RecordContinuousQueryProgress { runs } => {
-            record_continuous_query_runs(meta, runs.iter().map(|progress| &progress.0))
+            continuous_queries::record_runs(meta, runs.iter().map(|progress| &progress.0))
         }
-        Command::RecordContinuousQueryRuns { runs } => record_continuous_query_runs(meta, runs.iter()),
+        Command::RecordContinuousQueryRuns { runs } => continuous_queries::record_runs(meta, runs.iter()),
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
             let policy = policy_mut(meta, database, retention_policy)?;
             if policy.subscriptions.iter().any(|existing| existing.name == *name) {
@@ -341,40 +349,6 @@ fn drop_database(meta: &mut ClusterMeta, name: &str) -> Outcome {
     let dropped_shards =
         database.retention_policies.iter().flat_map(|policy| live_shard_ids(policy)).collect();
     Outcome { id: database.id.0, dropped_shards }
-}
-
-fn create_continuous_query(
-    database: &mut DatabaseInfo,
-    name: &str,
-    query: &str,
-    created_at: Option<i64>,
-) -> Result<(), MetaError> {
-    let queries = &mut database.continuous_queries;
-    match queries.iter().find(|existing| existing.name == name) {
-        Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
-        Some(_) => return Err(MetaError::ContinuousQueryExists),
-        None => queries.push(ContinuousQueryInfo { name: name.into(), query: query.into(), created_at }),
-    }
-    Ok(())
-}
-
-fn record_continuous_query_runs<'a>(
-    meta: &mut ClusterMeta,
-    runs: impl Iterator<Item = &'a ContinuousQueryRun>,
-) {
-    for run in runs {
-        let exists = meta
-            .database_by_id(run.database)
-            .is_some_and(|database| database.continuous_queries.iter().any(|query| query.name == run.name));
-        if !exists {
-            continue;
-        }
-        let recorded = &mut meta.continuous_query_runs;
-        match recorded.iter_mut().find(|it| it.database == run.database && it.name == run.name) {
-            Some(existing) => existing.clone_from(run),
-            None => recorded.push(run.clone()),
-        }
-    }
 }
 
 fn create_retention_policy(

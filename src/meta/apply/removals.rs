@@ -309,6 +309,7 @@ mod tests {
             replica_ranges,
             error,
             rewind,
+            catch_up: None,
         });
         run(&mut meta, Command::RaiseFeatureLevel { level: Rewind::LEVEL });
         meta.feature_level = Rewind::LEVEL;

@@ -172,6 +172,7 @@ fn dropping_a_continuous_query_removes_its_progress() {
         replica_ranges: Vec::new(),
         error: String::new(),
         rewind: None,
+        catch_up: None,
     };
     let create_query = Command::CreateContinuousQuery {
         database: "db".to_owned(),
@@ -186,6 +187,20 @@ fn dropping_a_continuous_query_removes_its_progress() {
     let drop = Command::DropContinuousQuery { database: "db".to_owned(), name: "cq".to_owned() };
     apply(&mut meta, &drop).expect("failed to apply the drop command");
     assert_eq!(meta.continuous_query_runs, vec![]);
+
+    // Neither the progress of the dropped query nor a second restore replaces a starting point.
+    let restore = |run| {
+        let query =
+            crate::RestoredQuery::new("db", "cq", "CREATE".to_owned(), run, crate::ExistingResults::Keep);
+        Command::RestoreContinuousQueries { queries: vec![query], now: 7 }
+    };
+    apply(&mut meta, &restore(None)).expect("failed to restore the query");
+    let restored = meta.clone();
+    for command in [record, restore(Some(&run("cq")))] {
+        apply(&mut meta, &command).expect("failed to apply the command");
+        assert_eq!(ClusterMeta { index: restored.index, ..meta.clone() }, restored);
+    }
+    assert!(meta.unfinished_catch_up("db", "cq").is_some());
 }
 
 #[test]

@@ -7,6 +7,7 @@ use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
+use crate::catch_up::{CatchUp, ExistingResults, RestoredQuery};
 use crate::command::{DropTarget, RunProgress};
 use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, RepositoryPlace, Rewind};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
@@ -42,11 +43,14 @@ struct Tail {
     /// The `rewind` of each continuous query run, in order.
     rewinds: Vec<Option<Rewind>>,
     repositories: Vec<RepositoryPlace>,
+    /// The `catch_up` of each continuous query run, in order.
+    catch_ups: Vec<Option<CatchUp>>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_repositories = !self.repositories.is_empty();
+        let has_catch_ups = self.catch_ups.iter().any(Option::is_some);
+        let has_repositories = !self.repositories.is_empty() || has_catch_ups;
         let has_rewinds = self.rewinds.iter().any(Option::is_some) || has_repositories;
         let has_types =
             !self.unconfirmed_types.is_empty() || !self.last_type_resets.is_empty() || has_rewinds;
@@ -75,6 +79,9 @@ impl BinaryCodec for Tail {
         if has_repositories {
             self.repositories.put(out);
         }
+        if has_catch_ups {
+            self.catch_ups.put(out);
+        }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
@@ -87,6 +94,7 @@ impl BinaryCodec for Tail {
             last_type_resets: take_if_present(bytes)?,
             rewinds: take_if_present(bytes)?,
             repositories: take_if_present(bytes)?,
+            catch_ups: take_if_present(bytes)?,
         })
     }
 }
@@ -108,6 +116,9 @@ binary_struct!(Additions {
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Rewind { last_run, expired_before, released });
+binary_struct!(CatchUp { id, request, missed, kept, released, is_held, failures });
+binary_struct!(RestoredQuery { database, name, query, last_run, pending, results });
+binary_enum!(ExistingResults { 0 => Keep, 1 => Recompute });
 binary_struct!(RepositoryPlace { path, mount_point });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
@@ -178,6 +189,7 @@ impl Additions {
                 last_type_resets: meta.last_type_resets.clone().into_iter().collect(),
                 rewinds: meta.continuous_query_runs.iter().map(|run| run.rewind.clone()).collect(),
                 repositories: meta.repositories.clone(),
+                catch_ups: meta.continuous_query_runs.iter().map(|run| run.catch_up.clone()).collect(),
             },
         }
     }
@@ -196,6 +208,9 @@ impl Additions {
         }
         for (run, rewind) in meta.continuous_query_runs.iter_mut().zip(self.tail.rewinds) {
             run.rewind = rewind;
+        }
+        for (run, catch_up) in meta.continuous_query_runs.iter_mut().zip(self.tail.catch_ups) {
+            run.catch_up = catch_up;
         }
         let queries = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).continuous_queries);
         for (query, created_at) in queries.zip(self.tail.creation_times) {

@@ -45,6 +45,7 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     for run in &mut meta.continuous_query_runs {
         run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
         run.undo_rewind();
+        run.undo_catch_up();
     }
     // This format has no creation times, so a query that has not run gets its starting point as progress.
     let runs = &mut meta.continuous_query_runs;
@@ -59,6 +60,7 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
                 replica_ranges: Vec::new(),
                 error: String::new(),
                 rewind: None,
+                catch_up: None,
             })
         });
         runs.extend(starts.filter(|run| !recorded.contains(&(run.database, run.name.clone()))));
@@ -123,7 +125,7 @@ binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
 format_3_struct!(ContinuousQueryInfo { name, query; created_at });
-format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges, rewind });
+format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges, rewind, catch_up });
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
@@ -316,9 +318,10 @@ binary_command! {
     77 => Rename { plan },
     78 => StartNamedDelete { version, coordinator, target, name },
     79 => ConfirmTypes { node, groups },
-    80 => RecordRewoundQueryProgress { runs },
+    80 => RecordContinuousQueryStates { runs },
     81 => RecordRemovals { removals },
     82 => RecordRepository { place },
+    83 => RestoreContinuousQueries { queries, now },
 }
 
 #[cfg(test)]
@@ -387,6 +390,7 @@ pub(super) mod tests {
                     replica_ranges: Vec::new(),
                     error: string("database not found: x"),
                     rewind: None,
+                    catch_up: None,
                 }],
             },
             Command::CreateSubscription {
@@ -452,15 +456,25 @@ pub(super) mod tests {
             replica_ranges: vec![(TimeRange::new(0, 10), (7, 1))],
             error: String::new(),
             rewind: None,
+            catch_up: None,
         };
         let rewind =
             Some(crate::Rewind { last_run: 90, expired_before: 7, released: vec![TimeRange::new(60, 70)] });
         let drop = |target| Command::Drop { version: (9, 1), target };
         let (database, name, query) = ("db".to_owned(), "new".to_owned(), "SELECT".to_owned());
+        let restored = crate::RestoredQuery {
+            database: database.clone(),
+            name: "restored".to_owned(),
+            query: query.clone(),
+            last_run: Some(3),
+            pending: vec![TimeRange::new(0, 1)],
+            results: crate::ExistingResults::Keep,
+        };
         let added = [
             Command::CreateContinuousQueryAt { database, name, query, now: 5 },
             Command::RecordContinuousQueryProgress { runs: vec![RunProgress(run.clone())] },
-            Command::RecordRewoundQueryProgress { runs: vec![(RunProgress(run), rewind.clone())] },
+            Command::RecordContinuousQueryStates { runs: vec![(RunProgress(run), rewind.clone(), None)] },
+            Command::RestoreContinuousQueries { queries: vec![restored], now: 5 },
             drop(DropTarget::Database { name: "missing".to_owned() }),
             drop(DropTarget::RetentionPolicy { database: "db".to_owned(), name: "missing".to_owned() }),
             drop(DropTarget::Shard { id: ShardId(99), now: 9 }),

@@ -42,7 +42,7 @@ pub(crate) mod where_clause;
 mod wildcards;
 
 pub(crate) use planner::plan;
-pub use static_checks::check_extensions;
+pub use static_checks::{check_continuous_query, check_extensions};
 pub(crate) use tree::{
     CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubquerySource,
 };

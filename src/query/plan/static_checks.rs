@@ -11,7 +11,20 @@ use super::compile::{CompiledSelect, CompiledSource, compile};
 use super::date_part::DATE_PART;
 use super::types::is_counter_function;
 use super::walk::{collect_calls, collect_refs};
-use crate::error::Result;
+use crate::error::{QueryError, Result};
+
+/// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it is accepted, but cannot
+/// run.
+pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<Option<String>> {
+    // The results would depend on how many windows one run happens to compute.
+    if statement.limits_by_value() {
+        return Err(QueryError::statement(
+            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column or tag; \
+             use top() or bottom() over a subquery",
+        ));
+    }
+    check_extensions(statement, now)
+}
 
 /// Returns a warning if a statement uses an extension wrongly but has only InfluxDB's syntax, because
 /// InfluxDB accepts such continuous queries. Fails for a misuse in any other statement.

@@ -2,7 +2,7 @@
 //! and response bodies use the binary codec.
 //!
 //! ```text
-//! GET  `catalogue`?format=                              returns the cluster metadata
+//! GET  `catalogue`?format=&level=                       returns the cluster metadata
 //! POST `catalogue`                                      applies a metadata command, returns any new ID
 //! GET  expiry                                           returns the time by which data expires
 //! GET  room                                             returns the free disk space in bytes
@@ -20,7 +20,8 @@
 //! the listed files contain all writes before it. `suspect` is optional, and names a node that sent a corrupt
 //! file. `import` is the ID under which all owners record the import, and that request's body is the position
 //! that the previous owner returned, if any. `format` is the newest metadata format that the client reads.
-//! Earlier releases send neither `import` nor `format`, and read format 3.
+//! `level` is its feature level. Release b23b4cde sends no `level`, and reads level 4. Earlier releases send
+//! neither `import` nor `format`, and read format 3.
 
 use std::rc::Rc;
 
@@ -40,6 +41,7 @@ use crate::cluster::Nodes;
 use crate::cluster::repair::backup_source::{self, ImportRequest, ReplicaError};
 use crate::cores::{CoreReply, CoreRequest, FileRequest};
 use crate::error::ApiError;
+use crate::service::continuous_query;
 
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
@@ -72,6 +74,9 @@ impl Http {
                 let mut meta = (*self.cores.view().current()).clone();
                 // The tools of earlier releases cannot decode a pattern.
                 meta.pending_deletes.iter_mut().for_each(|delete| delete.target.inline_pattern());
+                if head.parameters.find("level").is_none() {
+                    meta.reduce_to_level_4();
+                }
                 match head.parameters.find("format") {
                     Some(_) if number_parameter(head, "format")? >= FORMAT.into() => encode_meta(&meta),
                     _ => encode_meta_format_3(&meta),
@@ -120,6 +125,18 @@ impl Http {
                 *shards_per_node = self.config.engine.shards_per_node;
             }
             Command::RecordBackup { now } => *now = self.cores.runtime().wall_ns(),
+            Command::RestoreContinuousQueries { queries, now } => {
+                *now = self.cores.likely_time();
+                self.cores.catch_up().await;
+                for query in queries {
+                    continuous_query::validate(query, &self.cores.view().current(), *now).map_err(
+                        |error| {
+                            let (name, database) = (&query.name, &query.database);
+                            ApiError::bad_request(format!("continuous query {name} of {database}: {error}"))
+                        },
+                    )?;
+                }
+            }
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }
             | Command::CreatePolicyWithLimits { .. }

@@ -213,14 +213,7 @@ pub(crate) async fn create_continuous_query(
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
-    // The results would depend on how many windows one run happens to compute.
-    if create.select.limits_by_value() {
-        return Err(QueryError::statement(
-            "a continuous query cannot combine a limit or offset with HAVING or ORDER BY a column or tag; \
-             use top() or bottom() over a subquery",
-        ));
-    }
-    let warning = tidemark_query::plan::check_extensions(&create.select, now)?;
+    let warning = tidemark_query::plan::check_continuous_query(&create.select, now)?;
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());

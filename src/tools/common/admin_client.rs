@@ -14,7 +14,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
 use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
-use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{BackupPoint, ClusterMeta, Command, FEATURE_LEVEL, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 use tidemark_shell::response::QueryResponse;
 
@@ -83,7 +83,7 @@ impl AdminClient {
     }
 
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
-        let bytes = self.get("catalogue", &[("format", FORMAT.into())])?;
+        let bytes = self.get("catalogue", &[("format", FORMAT.into()), ("level", FEATURE_LEVEL.into())])?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 

@@ -20,6 +20,7 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
             replica_ranges: Vec::new(),
             error: String::new(),
             rewind: None,
+            catch_up: None,
         }),
     };
     let databases = metadata.databases.iter().map(|database| Database {

@@ -1,4 +1,5 @@
-//! Finds the continuous queries that read their own results, directly or through other queries.
+//! Orders continuous queries by what they read, and finds those that read their own results, directly or
+//! through other queries.
 //!
 //! A late point (one written to an already computed window) makes a query recompute that window. The new
 //! result is in turn a late point for the queries that read it, so in a cycle the recomputation would never
@@ -24,6 +25,24 @@ pub(super) fn in_cycle(queries: &[&Definition]) -> Vec<bool> {
         false
     };
     (0..queries.len()).map(reaches_itself).collect()
+}
+
+/// Returns the order in which to run the queries, and for each query the earlier ones whose results it may
+/// read. The queries of a cycle keep their order.
+pub(super) fn run_order(queries: &[&Definition]) -> (Vec<usize>, Vec<Vec<usize>>) {
+    let (mut writers, in_cycle) = (producers(queries), in_cycle(queries));
+    for (reader, writers) in writers.iter_mut().enumerate() {
+        writers.retain(|writer| *writer < reader || !in_cycle[reader] || !in_cycle[*writer]);
+    }
+    let (mut order, mut is_placed) = (Vec::new(), vec![false; queries.len()]);
+    let mut stack = Vec::from_iter((0..queries.len()).rev());
+    while let Some(&reader) = stack.last() {
+        match writers[reader].iter().find(|writer| !is_placed[**writer]) {
+            Some(writer) => stack.push(*writer),
+            None => order.extend(stack.pop().filter(|_| !std::mem::replace(&mut is_placed[reader], true))),
+        }
+    }
+    (order, writers)
 }
 
 /// Returns, for each query, the indexes of the queries whose results it may read.

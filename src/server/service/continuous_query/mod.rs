@@ -8,8 +8,9 @@
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
 //! 2. Send new watches (the source and progress of each query) to every core of every node, and collect the
 //!    time ranges that received late points since the previous round ([`late_reports`]).
-//! 3. Run the due queries, newest windows first, in bounded batches ([`run`]). A due query also covers its
-//!    windows with late points and those that failed earlier.
+//! 3. Run the due queries, each after those that it reads ([`chains`]), newest windows first, in bounded
+//!    batches ([`run`]). A due query also covers its windows with late points and those that failed earlier.
+//!    A restored query computes the windows since its starting point ([`catch_up`]).
 //! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. Then
 //!    acknowledge the collected ranges, and the cores discard them.
 //!
@@ -23,6 +24,8 @@
 //! ranges that the leader has not collected. A scheduled window is not lost this way, unless its source data
 //! starts to expire before a new leader has computed it.
 
+mod catch_up;
+mod chains;
 mod cycles;
 mod late_reports;
 mod pass;
@@ -44,6 +47,7 @@ use tidemark_runtime::Priority;
 use crate::cores::{Cores, Now, counters};
 use crate::statement::executor::Executor;
 use crate::write::{WriteBackend, Writer};
+pub(crate) use catch_up::validate;
 use late_reports::ReportCollector;
 use pass::Pass;
 use progress::Progress;
@@ -52,6 +56,9 @@ pub(crate) use watches::initial_watches;
 
 /// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
+
+/// The shortest wait between two rounds of a catch-up.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// Stored error messages are truncated to this length.
 const ERROR_BYTES_MAX: usize = 512;
@@ -171,7 +178,7 @@ impl Service {
             let tick = async {
                 match self.is_idle() {
                     true => runtime.housekeeping_tick().await,
-                    false => runtime.sleep(self.settings.run_interval).await,
+                    false => self.pause().await,
                 }
                 Ok(None)
             };
@@ -179,6 +186,22 @@ impl Service {
             let Ok(next) = futures_lite::future::or(request, tick).await else { return };
             run_request = next;
         }
+    }
+
+    /// Waits for the next round. Missed windows do not wait for the `run-interval`.
+    async fn pause(&self) {
+        let runtime = self.cores.runtime();
+        let attempts = self.progress.values().filter_map(|it| it.next_attempt_in(runtime.monotonic_ns()));
+        let delay = attempts.map(|it| it.max(PAUSE_MIN)).fold(self.settings.run_interval, Duration::min);
+        let until_restore = async {
+            loop {
+                runtime.housekeeping_tick().await;
+                if starting_points(&self.cores.view().current()).next().is_some() {
+                    return;
+                }
+            }
+        };
+        futures_lite::future::or(runtime.sleep(delay), until_restore).await;
     }
 
     /// Returns whether there are no continuous queries and no leftover state to clean up.
@@ -218,16 +241,16 @@ impl Service {
         let meta = self.cores.view().current();
         let jobs = self.plan_jobs(&meta, now, request);
         self.round_meta = Arc::clone(&meta);
+        if starting_points(&meta).next().is_some() {
+            // The tool that waits for the missed windows must see that the service runs.
+            self.persist_progress().await;
+        }
         if jobs.is_empty() && !self.is_watching {
             return;
         }
         let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
         self.exchange_watches(&members, &jobs).await;
-        for job in &jobs {
-            if job.is_due || self.progress[&job.key].pass.continues_at(now) {
-                self.run_job(job, now).await;
-            }
-        }
+        self.run_jobs(&members, &jobs, now).await;
         // A new leader may not have seen what a deposed one persisted, so it needs the cores' reports.
         if self.persist_progress().await
             && self.late_reports.has_new_reports()
@@ -261,6 +284,8 @@ impl Service {
     /// failed.
     fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64, request: Option<&RunRequest>) -> Vec<Job> {
         let (mut jobs, Now { possible: bounds, observed }) = (Vec::new(), self.cores.now_at(now));
+        let requested: BTreeMap<_, _> =
+            starting_points(meta).map(|run| ((run.database, run.name.clone()), run)).collect();
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
@@ -277,9 +302,16 @@ impl Service {
                     Some((_, definition)) => Ok(definition.clone()),
                     None => Definition::parse(info, now),
                 };
+                match requested.get(&key) {
+                    Some(run) if progress.must_adopt(run) => *progress = Progress::restore(run),
+                    Some(_) => {}
+                    None => parsed.iter().for_each(|definition| progress.end_catch_up(definition)),
+                }
+                progress.begin_catch_up(parsed.as_ref().ok(), meta, now);
                 let definition = match parsed {
                     Ok(definition) => definition,
                     Err(error) => {
+                        progress.catch_up.take_if(|_| !requested.contains_key(&key));
                         // Report the error once, not in every round.
                         if progress.error != error {
                             self.record_failure(&key, &database.name, error);
@@ -318,7 +350,7 @@ impl Service {
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
                 if let Some(RunRequest { time, .. }) = request {
                     progress.schedule(definition.range(*time, *time));
-                    progress.release([definition.range(*time, *time)]);
+                    progress.release(&[definition.range(*time, *time)]);
                     progress.pass = Pass::default();
                 }
                 let is_due = run.is_some() || progress.last_run != previous_run || request.is_some();
@@ -354,6 +386,7 @@ impl Service {
                 let recomputes = late.watch_id == id;
                 if recomputes {
                     progress.add_late(late, &job.definition);
+                    progress.release_late(late, &job.definition);
                 }
                 progress.release_written(late, recomputes, &job.definition, &meta);
             }
@@ -401,15 +434,22 @@ impl Service {
     }
 }
 
+/// Returns the records of restored queries that no leader has continued yet.
+fn starting_points(meta: &ClusterMeta) -> impl Iterator<Item = &ContinuousQueryRun> {
+    meta.continuous_query_runs
+        .iter()
+        .filter(|run| run.catch_up.as_ref().is_some_and(|it| it.request.is_some()))
+}
+
 fn record_command(runs: Vec<RunProgress>) -> Command {
-    if runs.iter().all(|run| run.0.rewind.is_none()) {
+    if runs.iter().all(|run| run.0.rewind.is_none() && run.0.catch_up.is_none()) {
         return Command::RecordContinuousQueryProgress { runs };
     }
     let runs = runs.into_iter().map(|mut run| {
-        let rewind = run.0.rewind.take();
-        (run, rewind)
+        let (rewind, catch_up) = (run.0.rewind.take(), run.0.catch_up.take());
+        (run, rewind, catch_up)
     });
-    Command::RecordRewoundQueryProgress { runs: runs.collect() }
+    Command::RecordContinuousQueryStates { runs: runs.collect() }
 }
 
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.

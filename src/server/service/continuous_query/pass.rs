@@ -49,6 +49,10 @@ impl Pass {
         (self.is_unfinished, self.has_backlog) = (!is_finished, !is_finished && !has_failed);
     }
 
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog
+    }
+
     pub(super) fn tried(&self) -> &[TimeRange] {
         self.tried.as_slice()
     }

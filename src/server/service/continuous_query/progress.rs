@@ -8,7 +8,7 @@
 //! how the row was delivered, nor on what its replica knew, nor on which node is the leader.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
+use tidemark_meta::{CatchUp, ClusterMeta, ContinuousQueryRun, Removal, RetentionPolicyInfo, Rewind};
 
 use super::QueryKey;
 use super::pass::Pass;
@@ -27,6 +27,10 @@ pub(super) struct Progress {
     pub last_run: Option<i64>,
     /// See [`super::rewind`].
     pub rewind: Option<Rewind>,
+    /// See [`super::catch_up`].
+    pub catch_up: Option<CatchUp>,
+    /// The monotonic time from which the missed windows are due. Not persisted.
+    pub next_attempt_ns: u64,
     /// The windows that are due, received a late write or failed earlier.
     pub pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
@@ -49,6 +53,7 @@ impl Progress {
             replica_ranges: VersionedRanges::restore(&run.replica_ranges),
             error: run.error.clone(),
             rewind: run.rewind.clone(),
+            catch_up: run.catch_up.clone(),
             ..Self::default()
         }
     }
@@ -63,6 +68,7 @@ impl Progress {
             replica_ranges: self.replica_ranges.as_slice().to_vec(),
             error: self.error.clone(),
             rewind: self.rewind.clone(),
+            catch_up: self.catch_up.clone(),
         }
     }
 
@@ -70,6 +76,7 @@ impl Progress {
     pub(super) fn all_ranges(&self) -> TimeRangeSet {
         let mut ranges = self.pending_ranges.clone();
         self.replica_ranges.as_slice().iter().for_each(|(range, _)| ranges.add(*range));
+        self.missed_ranges().iter().for_each(|range| ranges.add(*range));
         ranges
     }
 
@@ -104,14 +111,19 @@ impl Progress {
     /// Returns the windows of the next statement for `range`, and those of them that it finishes.
     ///
     /// A rewind repeats the original runs in their order. One statement over all of them would change stored
-    /// results, such as those of `cumulative_sum` or `fill`.
+    /// results, such as those of `cumulative_sum` or `fill`. A catch-up does so if the results depend on where
+    /// a statement starts.
     pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> (TimeRange, TimeRange) {
         let has_warm_up = definition.warm_up_start(range.start) < range.start;
-        if let Some(last_run) = self.last_run.filter(|_| self.rewind.is_some() && !has_warm_up) {
+        if let Some(last_run) = self.last_run.filter(|_| self.repeats_runs(definition) && !has_warm_up) {
             return definition.oldest_run(range, last_run);
         }
         let part = definition.newest_part(range, self.pass.windows_max());
         (part, part)
+    }
+
+    pub(super) fn repeats_runs(&self, definition: &Definition) -> bool {
+        self.rewind.is_some() || !self.missed_ranges().is_empty() && !definition.recomputes_late_points()
     }
 
     pub(super) fn end_run(&mut self, has_failed: bool) {
@@ -123,6 +135,11 @@ impl Progress {
     }
 
     pub(super) fn remove(&mut self, range: TimeRange) {
+        self.remove_missed(range);
+        self.remove_pending(range);
+    }
+
+    fn remove_pending(&mut self, range: TimeRange) {
         self.pending_ranges.remove(range);
         self.replica_ranges.remove(range, |_| true);
     }
@@ -190,7 +207,12 @@ impl Progress {
             for group in
                 policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > cutoff)
             {
-                self.remove(definition.windows_reading(group.range()));
+                let windows = definition.windows_reading(group.range());
+                // A restore may have brought the group back, for the sake of the missed windows.
+                match policy.groups_in(group.range()).next() {
+                    Some(_) => self.remove_pending(windows),
+                    None => self.remove(windows),
+                }
             }
         }
     }

@@ -60,14 +60,14 @@ impl Progress {
         }
     }
 
-    /// Returns the kept windows in `range`.
+    /// Returns the windows in `range` that a rewind or a catch-up keeps.
     pub(super) fn kept_ranges(
         &self,
         range: TimeRange,
         definition: &Definition,
         meta: &ClusterMeta,
     ) -> Vec<TimeRange> {
-        let Some(rewind) = &self.rewind else { return Vec::new() };
+        let Some(rewind) = &self.rewind else { return self.kept_missed_ranges(range) };
         let closed = range.intersect(&TimeRange::new(i64::MIN, definition.closed_before(rewind.last_run)));
         // A row with the lowest version recomputes exactly the windows that have lost no points.
         let mut whole = Self::default();
@@ -76,13 +76,19 @@ impl Progress {
         whole.remove_lost(rewind, definition, meta);
         let mut kept = TimeRangeSet::new(&[closed]);
         whole.all_ranges().as_slice().iter().chain(&rewind.released).for_each(|range| kept.remove(*range));
+        self.kept_missed_ranges(range).into_iter().for_each(|range| kept.add(range));
         kept.as_slice().to_vec()
     }
 
-    pub(super) fn release(&mut self, windows: impl IntoIterator<Item = TimeRange>) {
+    pub(super) fn release(&mut self, windows: &[TimeRange]) {
+        self.release_missed(windows);
+        self.release_rewound(windows);
+    }
+
+    fn release_rewound(&mut self, windows: &[TimeRange]) {
         if let Some(rewind) = &mut self.rewind {
             let mut released = TimeRangeSet::new(&rewind.released);
-            windows.into_iter().for_each(|range| released.add(range));
+            windows.iter().for_each(|range| released.add(*range));
             rewind.released = released.as_slice().to_vec();
         }
     }
@@ -108,7 +114,7 @@ impl Progress {
             }
         }
         written.remove_lost(rewind, definition, meta);
-        self.release(written.all_ranges().as_slice().iter().copied());
+        self.release_rewound(written.all_ranges().as_slice());
     }
 
     /// Applies the rules for deletes and expiry without relying on either clock.

@@ -21,15 +21,18 @@ use crate::write::{Consistency, WriteRequest};
 
 /// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
-/// The same limit during a rewind, whose statements are small.
+/// The same limit if the original runs are repeated, because those statements are small.
 const REPEATED_RUNS_MAX: usize = 100;
+
+/// A catch-up starts no statement after this long, so that other queries run and its progress is recorded.
+const CATCH_UP_RUN_NS: u64 = 2_000_000_000;
 
 /// A run ends after this many ranges have failed, because the cause probably affects all of them.
 const FAILED_RANGES_MAX: usize = 2;
 
 /// The state of the replicas that a successful statement has read.
 enum Outcome {
-    /// `filled` has the windows that got their first results during a rewind.
+    /// `filled` has the windows that got their first results during a rewind or a catch-up.
     Current {
         filled: Vec<TimeRange>,
     },
@@ -47,7 +50,13 @@ impl Service {
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.pass.begin_run();
         let mut failed_ranges = 0;
-        for _ in 0..if progress.rewind.is_some() { REPEATED_RUNS_MAX } else { STATEMENTS_MAX } {
+        let runtime = self.cores.runtime().clone();
+        let deadline =
+            (!progress.missed_ranges().is_empty()).then(|| runtime.monotonic_ns() + CATCH_UP_RUN_NS);
+        for _ in 0..if progress.repeats_runs(&job.definition) { REPEATED_RUNS_MAX } else { STATEMENTS_MAX } {
+            if deadline.is_some_and(|deadline| runtime.monotonic_ns() > deadline) {
+                break;
+            }
             let Some(range) = self.prune_and_pick_range(job) else { break };
             let (part, finished) = self.progress[&job.key].next_statement(range, &job.definition);
             let Some(result) = self.compute(job, range, part, now).await else { continue };
@@ -57,7 +66,7 @@ impl Service {
             match result {
                 Ok(Outcome::Current { filled }) => {
                     progress.remove_computed(finished);
-                    progress.release(filled);
+                    progress.release(&filled);
                 }
                 Ok(Outcome::Stale) => {
                     progress.scheduled_ranges.remove(part);
@@ -85,6 +94,7 @@ impl Service {
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.end_run(failed_ranges > 0);
+            progress.record_attempt(failed_ranges > 0, runtime.monotonic_ns());
         }
     }
 
@@ -213,7 +223,9 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
-        if kept.as_ref().is_some_and(|kept| kept.has_kept_results()) {
+        if self.progress[&job.key].rewind.is_some()
+            && kept.as_ref().is_some_and(|kept| kept.has_kept_results())
+        {
             tracing::warn!(
                 name = %job.key.1,
                 database = %job.database,

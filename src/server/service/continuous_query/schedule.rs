@@ -17,7 +17,7 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::duration::DAY;
 use tidemark_influxql::parse_statement;
-use tidemark_meta::ContinuousQueryInfo;
+use tidemark_meta::{ClusterMeta, ContinuousQueryInfo};
 use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -284,6 +284,12 @@ impl Definition {
         let mut sources = Vec::new();
         collect_sources(&self.select, &mut sources);
         sources
+    }
+
+    /// Returns whether the retention policies of the sources and the target exist.
+    pub(super) fn has_policies(&self, meta: &ClusterMeta) -> bool {
+        let mut used = self.sources().into_iter().chain(self.target());
+        used.all(|it| meta.retention_policy(&it.database, &it.retention_policy).is_some())
     }
 
     /// Returns the fully qualified `INTO` target.

@@ -11,12 +11,14 @@
 //! expiry.rs         explains how to restore points that would expire at once
 //! containers.rs     databases, retention policies and users, which are created before the points
 //! queries.rs        continuous queries, which are created after the points
+//! missed_windows.rs waits until the server has computed the windows that those queries have missed
 //! subscriptions.rs  subscriptions, which are created last
 //! object.rs         creates objects and verifies them
 //! ```
 
 mod containers;
 pub(crate) mod expiry;
+mod missed_windows;
 mod object;
 mod queries;
 mod scope;
@@ -25,10 +27,11 @@ mod subscriptions;
 use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
+pub(crate) use tidemark_meta::ExistingResults;
 use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, WriteLimits};
 
 pub(crate) use self::containers::Containers;
-pub(crate) use self::queries::{ExistingResults, Queries};
+pub(crate) use self::queries::Queries;
 pub(crate) use self::subscriptions::Subscriptions;
 use crate::Result;
 

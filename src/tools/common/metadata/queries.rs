@@ -2,25 +2,19 @@
 //! windows that it has missed.
 
 use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
-use tidemark_meta::{Command, ContinuousQueryRun};
+use tidemark_influxql::parse_statement;
+use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
+use tidemark_query::plan::check_continuous_query;
 use tidemark_query::plan::compile::compile;
+use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{self, Object};
-use super::{ContinuousQuery, Database, Outcome, Schema, location, measurements};
+use super::{ContinuousQuery, Database, Outcome, Schema, location, measurements, missed_windows};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
 use crate::common::shard_groups::RequiredRange;
 use crate::common::target::Target;
-
-/// What happens to a result that the target already has for a missed window.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExistingResults {
-    /// It stays, because it may come from points that the backup lacks.
-    Keep,
-    /// It is computed again, because the target has all points and InfluxDB may not have had them.
-    Recompute,
-}
 
 #[derive(Default)]
 pub(crate) struct Queries {
@@ -34,6 +28,8 @@ struct NewQuery {
     results: ExistingResults,
     /// The database and name of each retention policy that it uses. Its target is first.
     policies: Vec<(String, String)>,
+    /// Whether the source or the target has all of them.
+    can_run: bool,
 }
 
 impl Queries {
@@ -50,6 +46,8 @@ impl Queries {
             planned.add(schema, (database, query), target, results, plan);
         }
         plan.extend(Line::Missing, planned.postpone(missing));
+        let queries = target.meta.databases.iter().flat_map(|it| &it.continuous_queries);
+        plan.extend(Line::Note, queries.filter_map(|query| planned.note_reader(&query.query)));
         plan.extend(Line::Create, planned.new.iter().map(|query| query.object().to_string()));
         planned
     }
@@ -85,6 +83,7 @@ impl Queries {
             schema.has_policy(&it.0, &it.1)
                 || is_on_target(it) && !(schema.is_selection && it.0 == database.name)
         };
+        let can_run = policies.iter().all(is_included);
         if let Some((database, name)) = policies.iter().find(|it| !is_included(it)) {
             if schema.is_selection {
                 let text = format!("{object}, because {database}.{name} is not included: {}", query.query);
@@ -92,10 +91,31 @@ impl Queries {
             }
             plan.push(Line::Note, format!("{object} cannot run until {database}.{name} exists"));
         }
+        // A stopped server raises its feature level when it starts.
+        if target.client().is_some() && target.meta.feature_level < CatchUp::LEVEL {
+            let text = format!(
+                "{object}: upgrade all nodes and run the same command again, or skip its missed windows with: {}",
+                statement(&create)
+            );
+            return plan.push(Line::Missing, text);
+        }
+        match check_continuous_query(&create.select, target.now_ns()) {
+            Ok(warning) => plan.extend(Line::Note, warning.map(|warning| format!("{object}: {warning}"))),
+            Err(error) => return plan.push(Line::Missing, format!("{object}: {error}")),
+        }
         // A new retention policy has no results to protect, and the backup's last one may be partial.
         let results =
             if policies.first().is_some_and(is_on_target) { results } else { ExistingResults::Recompute };
-        self.new.push(NewQuery { create, run: query.run.clone(), results, policies });
+        self.new.push(NewQuery { create, run: query.run.clone(), results, policies, can_run });
+    }
+
+    /// Returns a note if an existing query with this text will ignore the missed windows of a new one.
+    fn note_reader(&self, text: &str) -> Option<String> {
+        let Statement::CreateContinuousQuery(reader) = parse_statement(text).ok()? else { return None };
+        let writer = self.new.iter().find(|new| ignores_late_results(&reader.select, &new.create.select))?;
+        let (reader, writer) =
+            (Object::Query { database: reader.database, name: reader.name }, writer.object());
+        Some(format!("{reader} ignores late points; run its SELECT for the missed windows of {writer}"))
     }
 
     /// Removes the new queries whose missed windows need `missing` points, because those windows are computed
@@ -116,23 +136,41 @@ impl Queries {
     /// Creates the queries, and waits until a running server has computed their missed windows. Call it once
     /// the points are in place, except for the `missing` ones.
     pub(crate) fn create(mut self, target: &AdminClient, missing: &[RequiredRange]) -> Result<Outcome> {
-        let failures = self.postpone(missing);
-        let new = self.new.iter().map(|query| {
-            let CreateContinuousQuery { database, name, .. } = query.create.clone();
-            let _ = query.results;
-            let command = Command::CreateContinuousQuery { database, name, query: statement(&query.create) };
-            (query.object(), Some(command))
-        });
-        let objects = Vec::from_iter(new.chain(self.existing.iter().map(|it| (it.clone(), None))));
-        let mut outcome = object::create(&objects, target)?;
-        outcome.failures.extend(failures);
-        Ok(outcome)
+        let (mut failures, meta) = (self.postpone(missing), target.metadata()?);
+        // Such a query would lose its missed windows.
+        let absent = |query: &NewQuery| {
+            let mut needed = query.policies.iter().filter(|_| query.can_run);
+            let (database, name) = needed.find(|it| meta.retention_policy(&it.0, &it.1).is_none())?;
+            Some(format!("{}: create {database}.{name}, and run the same command again", query.object()))
+        };
+        self.new.retain(|query| absent(query).map(|text| failures.push(text)).is_none());
+        let queries = Vec::from_iter(self.new.iter().map(NewQuery::restored));
+        // The server sets the time.
+        if !queries.is_empty()
+            && let Err(error) = target.propose(&Command::RestoreContinuousQueries { queries, now: 0 })
+        {
+            failures.extend(self.new.drain(..).map(|query| format!("{}: {error}", query.object())));
+        }
+        let objects = Vec::from_iter(self.new.iter().map(NewQuery::object).chain(self.existing));
+        // A temporary server runs no queries.
+        if target.connection.target().unix.is_none() {
+            failures.extend(missed_windows::wait(&objects, target)?);
+        }
+        let found = object::create(&Vec::from_iter(objects.into_iter().map(|it| (it, None))), target)?;
+        let created = self.new.len().min(found.existing);
+        failures.extend(found.failures);
+        Ok(Outcome { created, existing: found.existing - created, failures })
     }
 }
 
 impl NewQuery {
     fn object(&self) -> Object {
         Object::Query { database: self.create.database.clone(), name: self.create.name.clone() }
+    }
+
+    fn restored(&self) -> RestoredQuery {
+        let CreateContinuousQuery { database, name, .. } = &self.create;
+        RestoredQuery::new(database, name, statement(&self.create), self.run.as_ref(), self.results)
     }
 
     /// Returns whether the missed windows may read points in `range`, or have their results there.
