@@ -5,6 +5,7 @@ mod allocator;
 mod corruption;
 mod crash;
 mod drop_field;
+mod export;
 mod faults;
 mod field_types;
 mod formats;

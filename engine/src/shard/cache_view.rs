@@ -296,6 +296,10 @@ impl CacheView {
         self.sealed.as_ref()
     }
 
+    pub(crate) fn hot(&self) -> &Rc<RefCell<Cache>> {
+        &self.hot
+    }
+
     /// Returns the pool that is charged for a generation that the shard has released, if the view has one.
     pub(crate) fn pinned_pool(&self) -> Option<Pool> {
         self.caches().find_map(|cache| Some(cache.borrow().pinned_charge.as_ref()?.pool().clone()))

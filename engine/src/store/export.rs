@@ -7,10 +7,10 @@
 use std::rc::Rc;
 
 use super::background::manifest_entry;
-use super::state::export::Export;
+use super::state::export::{CacheFile, Export, temporary_id};
 use super::{Store, Transfer};
 use crate::codec::CompressionTier;
-use crate::compact::file::ShardFile;
+use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::VersionFilter;
 use crate::compact::plan::LEVEL_SNAPSHOT;
@@ -24,27 +24,25 @@ use crate::shard::{FileSet, Shard};
 /// An export expires after this long without a read.
 const EXPORT_TTL_NS: u64 = 300 * 1_000_000_000;
 
-/// Set in the IDs of temporary files created for an export, and in no other file ID. Startup removes such
-/// files.
-const TEMPORARY_ID_BIT: u64 = 1 << 62;
-
 /// Maximum number of exports of each kind per shard: one for each other replica and one for a backup, in most
 /// clusters. A receiver that requests a new export may have abandoned its previous one.
 const EXPORTS_MAX: usize = 4;
 
-/// Returns the ID of the temporary file for a request with this token.
-pub(super) fn temporary_id(token: u64) -> u64 {
-    TEMPORARY_ID_BIT | token >> 2
-}
-
 impl<D: Disk> Store<D> {
-    /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
+    /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them. If the
+    /// flush fails, as on a full disk, the manifest also lists the cached rows as files that are in memory.
     ///
     /// The files stay readable through [`read_export`](Self::read_export) until five minutes pass without a
     /// read, or until several later exports of the shard have begun.
     pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
-        let (shard, file_set, manifest) = self.flush_for_export(shard).await?;
-        self.pin_export(&shard, false, file_set.files, now_ns);
+        let (file_set, cache_files, manifest) = match self.flush_for_export(shard).await {
+            Ok((_, file_set, manifest)) => (file_set, Vec::new(), manifest),
+            Err(_) if self.0.is_closing.get() || self.0.dropped_shards.borrow().contains(&shard.shard) => {
+                return Err(Error::Closed);
+            }
+            Err(_) => Box::pin(self.encode_for_export(&self.shard(shard))).await?,
+        };
+        self.pin_export(shard.shard, false, file_set.files, cache_files, now_ns);
         // Coverage has no meaning outside the cluster, and the tools of earlier releases cannot read it.
         Ok(Manifest { coverage: None, ..manifest }.to_bytes())
     }
@@ -64,7 +62,7 @@ impl<D: Disk> Store<D> {
         let saved = manifest.coverage.as_ref().ok_or(Error::Closed)?;
         let Some(receiver) = receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.0, saved))
         else {
-            self.pin_export(&shard, false, file_set.files, now_ns);
+            self.pin_export(shard.id, false, file_set.files, Vec::new(), now_ns);
             return Ok(Transfer { since: None, manifest, superseded: Vec::new() });
         };
         // Everything from the first missing batch on is needed, because a compaction may have replaced its
@@ -149,7 +147,7 @@ impl<D: Disk> Store<D> {
         entry.versions = Some(((since, 0), meta.version_max));
         let file = Rc::new(ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache));
         inner.replaced_files.borrow_mut().push(file.clone());
-        self.pin_export(shard, true, Rc::new(vec![file]), now_ns);
+        self.pin_export(shard.id, true, Rc::new(vec![file]), Vec::new(), now_ns);
         Ok(Some(entry))
     }
 
@@ -167,26 +165,37 @@ impl<D: Disk> Store<D> {
         shard.file_set(&inner.disk, &inner.block_cache).await
     }
 
-    /// Keeps `files` on disk until the export expires. If the shard has too many exports of this kind,
-    /// cancels the oldest.
+    /// Keeps `files` on disk and `cache_files` in memory until the export expires. If the shard has too many
+    /// exports of this kind, cancels the oldest.
     fn pin_export(
         &self,
-        shard: &Shard<D>,
+        shard: ShardId,
         is_temporary: bool,
         files: Rc<Vec<Rc<ShardFile<D>>>>,
+        cache_files: Vec<CacheFile>,
         now_ns: u64,
     ) {
         let mut exports = self.0.exports.borrow_mut();
-        let is_same_kind = |other: &Export<D>| (other.shard, other.is_temporary) == (shard.id, is_temporary);
+        // Cache files with the same ID have the same contents, so the new one serves every receiver.
+        for earlier in exports.iter_mut().filter(|earlier| earlier.shard == shard) {
+            earlier.cache_files.retain(|old| cache_files.iter().all(|new| new.id != old.id));
+        }
+        let is_same_kind = |other: &Export<D>| (other.shard, other.is_temporary) == (shard, is_temporary);
         while exports.iter().filter(|other| is_same_kind(other)).count() >= EXPORTS_MAX {
             let Some(oldest) = exports.iter().position(is_same_kind) else { break };
             exports.remove(oldest);
         }
-        exports.push(Export { shard: shard.id, is_temporary, files, expires_at_ns: now_ns + EXPORT_TTL_NS });
+        exports.push(Export {
+            shard,
+            is_temporary,
+            files,
+            cache_files,
+            expires_at_ns: now_ns + EXPORT_TTL_NS,
+        });
     }
 
     /// Reads a byte range of an exported file. Returns [`Error::Closed`] if the export has expired and must
-    /// be restarted.
+    /// be restarted. An error that affects only this file contains its [name](file_name).
     pub async fn read_export(
         &self,
         shard: ShardRef,
@@ -195,16 +204,24 @@ impl<D: Disk> Store<D> {
         length: usize,
         now_ns: u64,
     ) -> Result<Vec<u8>> {
-        let pinned = {
-            let mut exports = self.0.exports.borrow_mut();
-            let shard_exports = exports.iter_mut().filter(|export| export.shard == shard.shard);
-            let mut files = shard_exports.filter_map(|export| {
-                let file = export.files.iter().find(|pinned| pinned.entry.id == file)?;
+        let mut pinned = None;
+        // The request does not say which export it belongs to, so it extends all that have the file.
+        for export in self.0.exports.borrow_mut().iter_mut().filter(|export| export.shard == shard.shard) {
+            if let Some(CacheFile { contents, .. }) = export.cache_files.iter().find(|it| it.id == file) {
                 export.expires_at_ns = now_ns + EXPORT_TTL_NS;
-                Some(Rc::clone(file))
-            });
-            files.next().ok_or(Error::Closed)?
-        };
+                return contents.as_ref().map(|it| it.read(offset, length)).map_err(|error| {
+                    let name = file_name(file);
+                    Error::Invalid(format!(
+                        "failed to export the rows that are not in files as {name}: {error}"
+                    ))
+                });
+            }
+            if let Some(on_disk) = export.files.iter().find(|it| it.entry.id == file) {
+                export.expires_at_ns = now_ns + EXPORT_TTL_NS;
+                pinned = Some(Rc::clone(on_disk));
+            }
+        }
+        let pinned = pinned.ok_or(Error::Closed)?;
         let opened = self.0.disk.open(pinned.path(), OpenMode::Read).await;
         let file = opened.map_err(|error| pinned.missing_as_corrupt(error))?;
         let bytes = file.read_at(offset, length).await;

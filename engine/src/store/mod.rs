@@ -20,6 +20,7 @@ mod conflicts;
 mod delete;
 mod digest;
 mod export;
+mod export_cache;
 mod field_types;
 mod group_removal;
 mod import;

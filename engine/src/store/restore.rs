@@ -8,9 +8,9 @@ use std::rc::Rc;
 
 use super::Store;
 use super::background::manifest_entry;
-use super::export::temporary_id;
 use super::import_position::ImportPosition;
 use super::rescue::{FileIdentity, Rescue};
+use super::state::export::temporary_id;
 use super::versions::{push_versioned_file, version_floor};
 use crate::binary_struct;
 use crate::compact::manifest::{FileEntry, Manifest};

@@ -4,8 +4,8 @@
 //! itself be corrupt or stale. The rest is given up. Every file that may hold such rows is first copied to
 //! [`QUARANTINE_DIR`], which the engine never reads or empties.
 
-use super::export::temporary_id;
 use super::repair::{keep_rows_from, refusal};
+use super::state::export::temporary_id;
 use super::union::{Source, differences, recent_deletes, transfer_of, upload_id};
 use super::{Store, Transfer};
 use crate::compact::gap::Gap;

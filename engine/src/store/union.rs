@@ -9,8 +9,8 @@ use std::rc::Rc;
 
 use super::background::manifest_entry;
 use super::conflicts::{Completeness, resolve};
-use super::export::temporary_id;
 use super::repair::{deletes, refusal};
+use super::state::export::temporary_id;
 use super::{Store, Transfer};
 use crate::codec::CompressionTier;
 use crate::compact::content::{Chunk, Content, ContentReader};

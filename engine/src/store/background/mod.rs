@@ -71,6 +71,7 @@ impl<D: Disk> Store<D> {
             return Err(Error::Closed);
         }
         self.0.background.last_signal_count.set(self.0.background.signal.count());
+        self.expire_exports(now_ns);
         // Leave the caches and files alone. The WAL has everything that the next startup needs.
         if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
@@ -90,7 +91,6 @@ impl<D: Disk> Store<D> {
         let _guard = inner.shard_files_lock.lock().await;
         // Readers may have pinned more than the cache can keep.
         inner.block_cache.make_room(0);
-        self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
         if inner.space.needs_attention()
             && let Some(step) = Box::pin(self.free_space_step(now_ns, budget_bytes)).await?

@@ -1,0 +1,90 @@
+//! Exports shards for a backup from a store that cannot write.
+
+use proptest::prelude::*;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::{FileEntry, Manifest};
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::ShardRef;
+use tidemark_engine::{Error, Result};
+
+use crate::overwrites::event;
+use crate::repair::{NOW, Replica, model_of, write};
+use crate::support::{Model, run, shards};
+
+fn export(source: &Replica, shard: ShardRef) -> Manifest {
+    let bytes = run(&source.store, source.store.export_files(shard, NOW)).expect("export failed");
+    Manifest::from_bytes(&bytes).expect("malformed manifest")
+}
+
+fn read(source: &Replica, shard: ShardRef, file: &FileEntry) -> Result<Vec<u8>> {
+    run(&source.store, source.store.read_export(shard, file.id, 0, file.bytes as usize, NOW))
+}
+
+/// Returns the rows in an export of every shard.
+fn exported_contents(source: &Replica) -> Model {
+    let disk = SimDisk::new(2);
+    for shard in shards() {
+        let (manifest, dir) = (export(source, shard), format!("data/{}/{}", shard.group, shard.shard));
+        for file in &manifest.files {
+            let bytes = read(source, shard, file).expect("read failed");
+            disk.put_file(&format!("{dir}/{}", file_name(file.id)), bytes);
+        }
+        disk.put_file(&format!("{dir}/manifest"), manifest.to_bytes());
+    }
+    Replica::open_without_reading(disk).contents()
+}
+
+fn stop_writing(replica: &Replica) {
+    replica.store.set_read_only(&Error::ReadOnly { reason: "sync failed".to_owned() });
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// The failed flushes leave rows in both cache generations, with versions in any order.
+    #[test]
+    fn export_has_all_rows_on_a_full_disk_and_in_a_read_only_store(
+        events in prop::collection::vec((event(), 0..4usize, any::<bool>()), 1..12),
+    ) {
+        let source = Replica::new(1);
+        let mut order = Vec::from_iter(0..events.len());
+        order.sort_by_key(|number| number + events[*number].1);
+        for number in order {
+            let (event, _, is_full) = &events[number];
+            source.deliver(number, event);
+            source.disk.set_capacity(is_full.then(|| source.disk.used_bytes()));
+            if *is_full || number % 3 == 0 {
+                prop_assert_eq!(exported_contents(&source), source.contents());
+            }
+            source.disk.set_capacity(None);
+        }
+        stop_writing(&source);
+        let writes = source.disk.writes();
+        let events = Vec::from_iter(events.into_iter().map(|(event, ..)| event));
+        prop_assert_eq!(exported_contents(&source), model_of(&events));
+        prop_assert_eq!(source.disk.writes(), writes);
+    }
+}
+
+#[test]
+fn cached_rows_are_listed_but_unreadable_until_there_is_memory_for_them() {
+    let (source, shard) = (Replica::new(1), shards()[0]);
+    source.deliver(0, &write(1, 1));
+    export(&source, shard);
+    source.deliver(1, &write(2, 2));
+    stop_writing(&source);
+    let pools = [&source.store.pools().compaction, &source.store.pools().write];
+    let taken = pools.map(|pool| Vec::from_iter(std::iter::from_fn(|| pool.reserve(1024).ok())));
+    let [on_disk, cached] = export(&source, shard).files[..] else { panic!("expected two files") };
+    assert!(read(&source, shard, &on_disk).is_ok());
+    let error = read(&source, shard, &cached).expect_err("the pools were exceeded").to_string();
+    assert!(error.contains(&file_name(cached.id)) && error.contains("pool is full"), "{error}");
+    assert_eq!((cached.rows, cached.time_min, cached.time_max), (1, 2, 2));
+
+    drop(taken);
+    assert_eq!(exported_contents(&source), model_of(&[write(1, 1), write(2, 2)]));
+    let is_released = || pools[0].reserve(pools[0].max()).is_ok();
+    assert!(!is_released());
+    run(&source.store, source.store.background_step(1_000 * NOW, 1)).expect("background work failed");
+    assert!(is_released());
+}
