@@ -264,8 +264,9 @@ fn restore_skips_a_subscription_that_points_at_the_target() {
     let path = source.data_root().join("backup");
     let path = path.to_str().expect("invalid UTF-8");
     stdout_of_success(&tidemarkd(&source, &["backup", "-host", &source_address, path]));
-    let output = stdout_of_success(&tidemarkd(&target, &["restore", "-host", &target_address, path]));
+    let arguments = ["restore", "-host", &target_address, "-subscriptions", "create", path];
+    let output = stdout_of_success(&tidemarkd(&target, &arguments));
     let subscriptions = target.client().query("", "SHOW SUBSCRIPTIONS");
     assert!(subscriptions.contains("to_source") && !subscriptions.contains("to_target"), "{subscriptions}");
-    assert!(output.contains("skipped subscription to_target"), "{output}");
+    assert!(output.contains("left out: subscription to_target"), "{output}");
 }

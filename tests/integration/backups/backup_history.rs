@@ -1,12 +1,13 @@
 //! Tests that a backup only adds to its repository, and repairs what it finds corrupt.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::sync::{Mutex, mpsc};
+use std::time::Duration;
 
 use crate::oracle::Random;
 use crate::support::points::{QUIET, assert_points, execute, node_with, points, write};
 use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
-use crate::support::{Node, free_port, wait_until};
+use crate::support::{Node, free_port, proxy, wait_until};
 
 /// One point in each of two shard groups.
 const POINTS: &[&str] = &["m v=1 1", "m v=2 100"];
@@ -41,11 +42,11 @@ fn backup_after_a_drop_or_with_another_scope_removes_nothing() {
 fn backup_of_another_server_keeps_shards_with_the_same_ids() {
     let (node, other, repository) = (node_with(&["m v=1 1"]), node_with(&["m v=2 1"]), Repository::new());
     let (first, before) = (repository.snapshot(&node, ""), repository.tree());
-    repository.snapshot(&other, "");
+    let second = repository.snapshot(&other, "");
     repository.assert_has(&before);
     repository.run("backup prune -keep-last 1").succeeds();
     repository.restore(&node, &format!("-snapshot {first} -newdb first")).succeeds();
-    repository.restore(&node, "-newdb second").succeeds();
+    repository.restore(&node, &format!("-snapshot {second} -newdb second")).succeeds();
     assert_points(&node, "first", &["m v=1 1"]);
     assert_points(&node, "second", &["m v=2 1"]);
 }
@@ -113,13 +114,19 @@ fn backup_reuses_the_files_of_a_run_that_saved_no_snapshot() {
 fn prune_is_refused_while_a_restore_reads() {
     let (node, repository) = (node_with(POINTS), Repository::new());
     let id = repository.snapshot(&node, "");
-    // The restore prints its snapshot, and then waits for the paused server.
-    node.signal(libc::SIGSTOP);
-    let mut restore = repository.spawn(&format!("restore -host {} -newdb e", node.client().address));
-    let mut output = BufReader::new(restore.0.stdout.take().expect("no pipe")).lines();
-    assert!(output.next().is_some_and(|line| line.is_ok_and(|line| line.contains(&id))));
+    // The proxy holds the restore's first upload until `resume` is dropped.
+    let ((arrive, arrived), (resume, resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+    let resumed = Mutex::new(resumed);
+    let address = proxy::start(node.client().address, move |request| {
+        if request.starts_with(b"POST /move/file") {
+            let _ = arrive.send(());
+            let _ = resumed.lock().expect("the lock is poisoned").recv();
+        }
+    });
+    let mut restore = repository.spawn(&format!("restore -host {address} -newdb e"));
+    arrived.recv_timeout(Duration::from_secs(60)).expect("the restore uploaded nothing");
     repository.run(&format!("backup prune -snapshot {id}")).fails_with("in use by another process");
-    node.signal(libc::SIGCONT);
+    drop(resume);
     assert!(restore.0.wait().expect("failed to wait for the restore").success());
     assert_points(&node, "e", POINTS);
     repository.run(&format!("backup prune -snapshot {id}")).succeeds();
@@ -197,7 +204,7 @@ fn backup_of_a_corrupt_server_file_is_incomplete() {
     }
     assert!(repository.list().iter().all(|snapshot| snapshot["complete"] == false));
     repository.run("backup verify").fails_with("MISSING: d.autogen, group 1 ");
-    repository.restore(&node, "-newdb e").fails_with("MISSING: e.autogen from 1969-12-29");
+    repository.restore(&node, "-newdb e").fails_with("MISSING: d.autogen, group 1 ");
     assert_points(&node, "e", &POINTS[1..]);
 }
 
