@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tidemark_cli::{errln, outln};
+use tidemark_engine::compact::manifest::FileEntry;
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardId};
+use tidemark_engine::store::FileIdentity;
 use tidemark_meta::{ClusterMeta, LossCause, ShardInfo};
 
 use crate::Result;
@@ -208,7 +210,7 @@ impl Audit {
             causes.insert(report.cause.name());
         }
         // A shard keeps its flag while it is empty, which is not another loss.
-        let had_files = |id: &ShardId| self.shards.get(id).is_some_and(|(_, it)| !it.files.is_empty());
+        let had_files = |id: &ShardId| self.shards.get(id).is_some_and(|(_, it)| it.had_files());
         if shards.iter().any(|(id, it)| it.as_ref().is_ok_and(|it| it.has_lost_files) && had_files(id)) {
             causes.insert("lost files");
         }
@@ -232,24 +234,27 @@ impl Audit {
         if before.has_lost_files && is_empty {
             return true;
         }
-        if !earlier.serving_replicas().eq([owner]) || earlier.epoch != shard.epoch || shard.owners.len() > 1 {
+        if !is_same_replica(earlier, shard, owner) {
             // Each replica has its own file numbers, and a copy is also empty if all rows were deleted.
             return is_empty
-                && !before.files.is_empty()
+                && before.had_files()
                 && earlier.serving_replicas().count() == 1
                 && self.reported_lost.contains(&shard.id);
         }
-        let numbered = |shard: &StoredShard| -> Vec<_> {
-            shard
-                .manifest
-                .files
-                .iter()
-                .map(|file| (file.id, file.bytes, file.rows, file.time_min, file.time_max))
-                .collect()
+        let is_renumbered = |file: &FileEntry| {
+            let mut old = before.manifest.files.iter();
+            old.any(|it| it.id == file.id && FileIdentity::from(it) != FileIdentity::from(file))
         };
-        let (old, new) = (numbered(before), numbered(now));
-        now.manifest.next_file < before.manifest.next_file
-            || new.iter().any(|file| old.iter().any(|other| other.0 == file.0 && other != file))
+        now.manifest.next_file < before.manifest.next_file || now.manifest.files.iter().any(is_renumbered)
+    }
+
+    /// Returns the intact copy that the last backup of a shard has of `owner`'s file. This finds a file whose
+    /// footer, and so its key, the server can no longer read.
+    pub(super) fn copy_of(&self, shard: &ShardInfo, owner: NodeId, file: &FileEntry) -> Option<&StoredFile> {
+        let (_, before) = self.shards.get(&shard.id).filter(|it| is_same_replica(&it.0, shard, owner))?;
+        let mut files = before.manifest.files.iter().zip(&before.files);
+        let (_, copy) = files.find(|(it, _)| FileIdentity::from(*it) == FileIdentity::from(file))?;
+        self.lookup(&copy.key).flatten().filter(|copy| is_file_key(&copy.key))
     }
 
     /// Returns `None` if no snapshot has the file, and otherwise the file if it is intact.
@@ -288,4 +293,9 @@ impl Audit {
     pub(super) fn into_checks(self) -> Vec<FileCheck> {
         self.files.into_values().filter_map(|known| known.state.ok()).chain(self.new_checks).collect()
     }
+}
+
+/// Returns whether `owner` has had the only replica since `earlier`, so that file numbers can be compared.
+fn is_same_replica(earlier: &ShardInfo, now: &ShardInfo, owner: NodeId) -> bool {
+    earlier.serving_replicas().eq([owner]) && earlier.epoch == now.epoch && now.owners.len() <= 1
 }

@@ -5,11 +5,11 @@ use std::time::Instant;
 use tidemark_cli::server::BackupArgs;
 use tidemark_cli::{errln, outln};
 use tidemark_engine::model::{ShardId, TimeRange};
-use tidemark_meta::{BackupPoint, ClusterMeta};
+use tidemark_meta::{BackupPoint, ClusterMeta, Command};
 
 use super::audit::{Audit, Sample};
 use super::download::{Download, Downloaded};
-use super::portable;
+use super::{destination, portable};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::login::{DEFAULT_HOST, connect};
@@ -32,6 +32,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     // Check the request before anything is created.
     let initial = server.metadata()?;
     resolve_scope(&scope, args.shard, &initial)?;
+    let places = destination::check(&args.dir, &initial.repositories, args.init)?;
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
@@ -80,14 +81,21 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks(), loss };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));
-    let outcome = match staging {
+    let (outcome, missing_fields) = match staging {
         Some(staging) => staging.convert(repository, &snapshot, unscoped)?,
-        None => repository.add(&mut snapshot).map(|()| format!("snapshot {}", snapshot.id))?,
+        None => repository.add(&mut snapshot).map(|()| (format!("snapshot {}", snapshot.id), 0))?,
     };
+    // Best effort: earlier releases lack the command, and the cluster may be unable to commit it.
+    let _ =
+        places.into_iter().try_for_each(|place| server.propose_once(&Command::RecordRepository { place }));
     let (missing, total) = (snapshot.shortfalls().count(), snapshot.shards.len());
+    let is_complete = missing == 0 && missing_fields == 0;
     if missing > 0 {
-        outln!("{missing} shards are missing; fix the causes above, and then run the same command again");
-    } else if is_sound
+        outln!(
+            "{missing} shards are missing or partial; fix the causes above, and then run the command again"
+        );
+    } else if is_complete
+        && is_sound
         && skew.is_none()
         && snapshot.scope.time == TimeRange::ALL
         && let Err(error) = server.record_backup()
@@ -97,7 +105,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     outln!(
         "{outcome} {}: {} databases, {} users, {} of {total} shards in {} shard groups, {}; \
          downloaded {} in {}",
-        if missing == 0 { "saved" } else { "is incomplete" },
+        if is_complete { "saved" } else { "is incomplete" },
         snapshot.meta.databases.len(),
         if args.portable && snapshot.scope.database.is_some() { 0 } else { snapshot.meta.users.len() },
         total - missing,
@@ -106,7 +114,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         format_size(downloaded),
         format_duration(started.elapsed())
     );
-    skew.map_or(Ok(missing == 0 && is_sound), Err)
+    skew.map_or(Ok(is_complete && is_sound), Err)
 }
 
 fn requested_scope(args: &BackupArgs) -> Result<Scope> {

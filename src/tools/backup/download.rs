@@ -1,12 +1,14 @@
 //! Copies the shards of a server to a repository, several at a time. A file gets its key only after it has
-//! been read back and verified. An unavailable shard does not stop the others.
+//! been read back and verified. An unavailable shard does not stop the others, and a file that no replica can
+//! provide does not stop the rest of its shard.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tidemark_cli::outln;
+use tidemark_cli::{errln, outln};
+use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
@@ -21,7 +23,7 @@ use crate::common::temp_dir::TempDir;
 use crate::common::units::format_size;
 use crate::repository::files::{ContentId, FILES_DIR, StoredFile, read_through, verify_file, verify_tsm};
 use crate::repository::scope::{Group, groups, retain_groups};
-use crate::repository::snapshot::{FileCheck, StoredShard};
+use crate::repository::snapshot::{FileCheck, StoredShard, describe_lost_file};
 use crate::repository::{Repository, legacy};
 use crate::{Result, failed_to};
 
@@ -32,7 +34,8 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// the repository's disk.
 const WORKERS: usize = 2;
 
-/// Attempts per shard. An attempt fails if, for example, the replica restarts during the download.
+/// Attempts per shard, unless it has more replicas. An attempt fails if, for example, the replica restarts
+/// during the download.
 const MAX_ATTEMPTS: usize = 3;
 
 /// How often a download starts over because its replica has moved. That does not count as a failed attempt.
@@ -76,8 +79,8 @@ struct Worker<'a> {
 enum ShardError {
     /// The server cannot provide the shard now. The backup continues with other shards.
     Unavailable(String),
-    /// The same, because a file arrived corrupt.
-    Corrupt(String),
+    /// One file is corrupt, truncated, missing or unreadable on the replica.
+    BadFile(String),
     /// Writing the backup failed or the server has stopped responding, which aborts the backup.
     Local(String),
 }
@@ -187,7 +190,7 @@ fn collect(
     for (group, shard, result) in finished {
         let result = match result {
             Ok(stored) => Ok(stored),
-            Err(ShardError::Unavailable(error) | ShardError::Corrupt(error)) => Err(error),
+            Err(ShardError::Unavailable(error) | ShardError::BadFile(error)) => Err(error),
             Err(ShardError::Local(error)) => return Err(error),
         };
         shards.insert(shard, result);
@@ -202,16 +205,16 @@ fn collect(
 }
 
 impl Worker<'_> {
-    /// Downloads a shard. Each retry fetches a new manifest, because the replica may have changed.
+    /// Downloads a shard. Each retry fetches a new manifest, because the replica may have changed. After a
+    /// bad file it turns to the next replica, and only the last attempt does without such files.
     fn fetch_shard(&mut self, group: Group<'_>, shard: &ShardInfo) -> Result<StoredShard, ShardError> {
         let (id, mut suspect) = (ShardRef { group: group.info.id, shard: shard.id }, None);
-        let mut attempts_left = if self.job.skip_errors { 1 } else { MAX_ATTEMPTS };
+        let mut attempts_left = if self.job.skip_errors { 1 } else { MAX_ATTEMPTS.max(shard.owners.len()) };
         let mut moves = 0;
         loop {
-            let (owner, manifest, is_stale) = self.fetch_manifest(group, shard, suspect)?;
-            let replica = ShardReplica::new(group.info, shard, owner);
-            let files = manifest.files.iter().map(|file| self.fetch_file(replica, id, file)).collect();
-            if matches!(files, Err(ShardError::Unavailable(_)))
+            let (owner, listed) = self.fetch_manifest(group, shard, suspect)?;
+            let stored = self.fetch_files((group, shard, owner), listed, attempts_left == 1);
+            if matches!(stored, Err(ShardError::Unavailable(_)))
                 && moves < MAX_MOVES
                 && self.has_left(id, owner)
             {
@@ -219,19 +222,54 @@ impl Worker<'_> {
                 continue;
             }
             attempts_left -= 1;
-            match files {
+            match stored {
                 Err(ShardError::Unavailable(_)) if attempts_left > 0 => self.job.server.ping()?,
-                Err(ShardError::Corrupt(_)) if attempts_left > 0 => suspect = Some(owner),
-                Err(ShardError::Corrupt(error)) => {
-                    return Err(ShardError::Corrupt(format!("node {owner}: {error}")));
-                }
-                files => {
-                    let stored = StoredShard { files: files?, manifest, is_stale, has_lost_files: false };
-                    let has_lost_files = self.job.audit.has_lost_files(shard, owner, &stored);
-                    return Ok(StoredShard { has_lost_files, ..stored });
-                }
+                Err(ShardError::BadFile(_)) if attempts_left > 0 => suspect = Some(owner),
+                stored => return stored,
             }
         }
+    }
+
+    /// Adds to `stored` the files that its manifest lists. A bad file of which the repository has no copy
+    /// becomes a gap if `allows_gaps` is set, and is otherwise an error.
+    fn fetch_files(
+        &mut self,
+        (group, shard, owner): (Group<'_>, &ShardInfo, NodeId),
+        mut stored: StoredShard,
+        allows_gaps: bool,
+    ) -> Result<StoredShard, ShardError> {
+        let (id, audit) = (ShardRef { group: group.info.id, shard: shard.id }, self.job.audit);
+        let (replica, mut lost) = (ShardReplica::new(group.info, shard, owner), Vec::new());
+        stored.has_lost_files = audit.has_lost_files(shard, owner, &stored);
+        for file in &stored.manifest.files {
+            // A replica that has lost files may have reused their numbers.
+            let copy = || audit.copy_of(shard, owner, file).filter(|_| !stored.has_lost_files);
+            let fetched = match self.fetch_file(replica, id, file) {
+                Err(ShardError::BadFile(error)) => match copy() {
+                    Some(copy) => {
+                        errln!("note: node {owner}: {error}; the repository has an intact copy of that file");
+                        copy.clone()
+                    }
+                    None if allows_gaps => {
+                        lost.push((*file, error));
+                        StoredFile::default()
+                    }
+                    None => return Err(ShardError::BadFile(error)),
+                },
+                fetched => fetched?,
+            };
+            stored.files.push(fetched);
+        }
+        stored.retain_files(|file, _| lost.iter().all(|(bad, _)| bad.id != file.id));
+        for (file, error) in &lost {
+            let extent = describe_lost_file(file, &stored.manifest.files);
+            stored.gaps.push(format!("node {owner}: {error}, so {extent}"));
+        }
+        if stored.is_stale && !lost.is_empty() {
+            stored.gaps.push("its replica had not caught up".to_owned());
+        }
+        stored.is_stale |= !lost.is_empty();
+        Ok(stored)
     }
 
     /// Returns whether the shard is known to have moved away from `node`.
@@ -242,14 +280,14 @@ impl Worker<'_> {
         })
     }
 
-    /// Returns a replica that can serve the shard, its manifest, and whether it is stale. A stale replica is
-    /// better than none.
+    /// Returns a replica that can serve the shard, and the shard without its files. A stale replica is better
+    /// than none.
     fn fetch_manifest(
         &mut self,
         group: Group<'_>,
         shard: &ShardInfo,
         suspect: Option<NodeId>,
-    ) -> Result<(NodeId, Manifest, bool), ShardError> {
+    ) -> Result<(NodeId, StoredShard), ShardError> {
         let is_down = shard.serving_replicas().all(|node| self.unreachable.contains(&node));
         let retry = if is_down || self.job.skip_errors { RetryPolicy::Never } else { RetryPolicy::Backoff };
         let snapshot =
@@ -267,7 +305,7 @@ impl Worker<'_> {
         };
         let manifest = Manifest::from_bytes(&bytes)
             .map_err(|(_, reason)| ShardError::Unavailable(format!("invalid shard manifest: {reason}")))?;
-        Ok((owner, manifest, is_stale))
+        Ok((owner, StoredShard { manifest, is_stale, ..StoredShard::default() }))
     }
 
     /// Makes sure that the repository has a file of the replica.
@@ -328,7 +366,7 @@ impl Worker<'_> {
             if !is_linked {
                 self.download(replica, file, part)?;
             }
-            let corrupt = |reason| ShardError::Corrupt(format!("{name} is corrupt {reason}"));
+            let corrupt = |reason| ShardError::BadFile(format!("{name} is corrupt {reason}"));
             verify_tsm(part).map_err(corrupt)?;
             if ContentId::of_file(part)? != content {
                 return Err(ShardError::Unavailable(format!("{name} changed during the download")));
@@ -337,7 +375,7 @@ impl Worker<'_> {
             Ok(read_through(reader, &part.display().to_string(), |_| Ok(()))?.1)
         })();
         // A full disk should not stay full, and a corrupt file must not be resumed.
-        if matches!(fetched, Err(ShardError::Local(_) | ShardError::Corrupt(_))) {
+        if matches!(fetched, Err(ShardError::Local(_) | ShardError::BadFile(_))) {
             let _ = fs::remove_file(part);
         }
         fetched
@@ -369,8 +407,8 @@ impl Worker<'_> {
         let length = CHUNK_BYTES.min(file.bytes - at);
         match self.job.server.read_range(replica, file.id, at, length) {
             Ok(chunk) if chunk.len() as u64 == length => Ok(chunk),
-            Ok(_) => Err(ShardError::Corrupt(format!("file {} is shorter than its manifest says", file.id))),
-            Err(error) if AdminClient::is_corruption(&error) => Err(ShardError::Corrupt(error)),
+            Ok(_) => Err(ShardError::BadFile(format!("file {} is shorter than its manifest says", file.id))),
+            Err(error) if error.contains(&file_name(file.id)) => Err(ShardError::BadFile(error)),
             Err(error) => Err(ShardError::Unavailable(error)),
         }
     }

@@ -17,7 +17,7 @@ use crate::storage::Access;
 pub fn list_snapshots(args: &ListArgs) -> Result<bool> {
     let repository = Repository::open(&args.dir, Access::Read)?;
     let (entries, mut objects, mut candidates) = (repository.entries()?, Vec::new(), Vec::new());
-    let mut rows = vec![["ID", "TIME", "SIZE", "STATE", "SOURCE", "SCOPE"].map(str::to_owned)];
+    let mut rows = vec![["ID", "TIME", "SIZE", "STATE", "CLUSTER", "SOURCE", "SCOPE"].map(str::to_owned)];
     for entry in &entries {
         match repository.load(entry) {
             Err(problem) => errln!("{}: snapshot {}: {problem}", problem.label(), entry.id),
@@ -42,12 +42,13 @@ pub fn list_snapshots(args: &ListArgs) -> Result<bool> {
     Ok(is_readable)
 }
 
-fn to_row(snapshot: &Snapshot) -> [String; 6] {
+fn to_row(snapshot: &Snapshot) -> [String; 7] {
     [
         snapshot.id.clone(),
         format_time(snapshot.rounded_time()),
         format_size(snapshot.bytes()),
         if snapshot.is_complete() { "complete" } else { "incomplete" }.to_owned(),
+        snapshot.meta.cluster_id.to_string(),
         snapshot.source.clone(),
         snapshot.scope.to_string(),
     ]

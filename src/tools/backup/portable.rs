@@ -62,7 +62,7 @@ impl Staging {
         self.directory.path().join("repository")
     }
 
-    /// Writes the portable backup. Returns its name for messages.
+    /// Writes the portable backup. Returns its name for messages, and the number of fields that it lacks.
     ///
     /// Like influxd, it saves the `unscoped` metadata. Otherwise the backup of one database would show the
     /// others in the same directory as dropped.
@@ -71,7 +71,7 @@ impl Staging {
         repository: Repository,
         snapshot: &Snapshot,
         mut unscoped: ClusterMeta,
-    ) -> Result<String> {
+    ) -> Result<(String, usize)> {
         unscoped.users.retain(|_| snapshot.scope.database.is_none());
         let checkout = Checkout::new(TempDir::new_in(self.directory.path())?);
         for (group, shard) in snapshot.meta.live_shards() {
@@ -80,25 +80,26 @@ impl Staging {
                 checkout.add_shard(&repository, (shard, stored), Verification::Skipped)?;
             }
         }
-        let name = write(snapshot, &unscoped, checkout.path(), &self.output)?;
+        let (name, missing_fields) = write(snapshot, &unscoped, checkout.path(), &self.output)?;
         drop((checkout, repository));
         if snapshot.is_complete() {
             self.directory.remove()?;
         }
-        Ok(format!("portable backup {name}"))
+        Ok((format!("portable backup {name}"), missing_fields))
     }
 }
 
-/// Converts the shards in `native_dir` to a portable backup in `dir`. Returns the prefix of its file names.
-fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
-    let (meta, unpacked) = (&snapshot.meta, native_dir.join("influxdb"));
-    if let Some((_, reason)) = write_tsm_files(meta, native_dir, ".", &unpacked)?.left_out.pop() {
-        return Err(reason);
-    }
+/// Converts the shards in `input` to a portable backup in `dir`. Returns the prefix of its file names, and
+/// the number of fields that it lacks.
+fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) -> Result<(String, usize)> {
+    let (meta, unpacked) = (&snapshot.meta, input.join("influxdb"));
+    let left_out = write_tsm_files(meta, input, ".", &unpacked)?.left_out;
+    left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
     for Group { database, policy, info: group } in groups(meta) {
-        if let Some(reason) = group.shards.iter().find_map(|shard| snapshot.shortfall(shard.id)) {
+        let field = left_out.iter().find(|(id, _)| *id == group.id).map(|(_, reason)| reason.clone());
+        if let Some(reason) = group.shards.iter().find_map(|shard| snapshot.shortfall(shard.id)).or(field) {
             missing.push(json!({
                 "database": database.name,
                 "policy": policy.name,
@@ -148,7 +149,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
             users_needing_password_reset.join(", ")
         );
     }
-    Ok(file_prefix)
+    Ok((file_prefix, left_out.len()))
 }
 
 /// Returns the prefix for the backup's file names: its time, or the next second that no other backup in the

@@ -111,14 +111,18 @@ impl AdminClient {
         decode_response(&self.post("catalogue", &[], &encode_command(command))?)
     }
 
+    /// Makes one short attempt to commit a command that a backup can do without.
+    pub(crate) fn propose_once(&self, command: &Command) -> Result<(), RequestError> {
+        let connection = self.connection.with_timeout(RECORD_BACKUP_TIMEOUT);
+        connection.exchange("POST", "move/catalogue", &[], Some(&encode_command(command))).map(drop)
+    }
+
     /// Records that a complete backup has just ended, for the server's metrics. Makes a single attempt. Fails
     /// if the server's release does not record backups.
     pub(crate) fn record_backup(&self) -> Result<()> {
         // The server replaces the time with that of its own clock.
-        let command = encode_command(&Command::RecordBackup { now: 0 });
-        let connection = self.connection.with_timeout(RECORD_BACKUP_TIMEOUT);
-        let reason = match connection.exchange("POST", "move/catalogue", &[], Some(&command)) {
-            Ok(_) => return Ok(()),
+        let reason = match self.propose_once(&Command::RecordBackup { now: 0 }) {
+            Ok(()) => return Ok(()),
             Err(RequestError::Rejected { status: 400, message, .. })
                 if message.ends_with("unknown command") =>
             {

@@ -35,7 +35,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(crate) const FILE_KEYS: &str = r"files/[0-9]+/[0-9]+/[0-9a-f]{32}\.tsm";
 pub(crate) const PART_KEYS: &str = r"files/[0-9]+-[0-9a-f]{32}\.part";
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StoredFile {
     pub key: String,
     pub bytes: u64,

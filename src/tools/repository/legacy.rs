@@ -83,7 +83,7 @@ fn load_shard(storage: &dyn Storage, shard: ShardRef) -> Result<StoredShard> {
     let files = manifest.files.iter();
     let files =
         files.map(|file| StoredFile { key: file_key(shard, file.id), bytes: file.bytes, checksum: None });
-    Ok(StoredShard { files: files.collect(), manifest, is_stale: false, has_lost_files: false })
+    Ok(StoredShard { files: files.collect(), manifest, ..StoredShard::default() })
 }
 
 /// Makes a legacy backup private, because it has password hashes. Ignores errors, because some network

@@ -11,7 +11,7 @@ use crate::{Result, failed_to};
 const WAL_MARKER_FILE: &str = "tidemark-stamp";
 
 /// Resolves the symbolic links in a path whose last components need not exist.
-fn resolve(path: &Path) -> Result<PathBuf> {
+pub(crate) fn resolve(path: &Path) -> Result<PathBuf> {
     let mut resolved = PathBuf::new();
     for component in std::path::absolute(path).map_err(failed_to("resolve", path))?.components() {
         match component {

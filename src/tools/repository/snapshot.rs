@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use tidemark_engine::binary_struct;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::model::ShardId;
@@ -20,9 +21,9 @@ use crate::common::units::format_time;
 const MAGIC: &[u8; 4] = b"TMBS";
 const FORMAT: u32 = 1;
 
-/// The [`LossRecord`] is stored as the reason that this shard is missing. No shard has this id, so release
+/// The [`Extension`] is stored as the reason that this shard is missing. No shard has this id, so release
 /// b23b4cde ignores the entry, and can still restore the snapshot.
-const LOSS_RECORD_ID: ShardId = ShardId(0);
+const EXTENSION_ID: ShardId = ShardId(0);
 
 pub(crate) struct Snapshot {
     /// Eight hexadecimal digits of the checksum. Empty until the snapshot is saved.
@@ -47,8 +48,10 @@ pub(crate) struct StoredShard {
     pub manifest: Manifest,
     /// One for each file in the manifest, in the same order.
     pub files: Vec<StoredFile>,
-    /// Whether it came from a replica that may have lacked acknowledged writes.
+    /// Whether it may lack acknowledged writes: its replica had not caught up, or it has `gaps`.
     pub is_stale: bool,
+    /// A message for each file that the server could not provide, and that the manifest therefore omits.
+    pub gaps: Vec<String>,
     /// Whether the server had lost files that the previous snapshot has.
     pub has_lost_files: bool,
 }
@@ -65,6 +68,11 @@ pub(crate) struct FileCheck {
 binary_struct!(FileCheck { key, stamp, time });
 
 impl StoredShard {
+    /// Returns whether the server had files of the shard, even if none could be saved.
+    pub(crate) fn had_files(&self) -> bool {
+        !self.files.is_empty() || !self.gaps.is_empty()
+    }
+
     /// Removes files from the shard and from its manifest.
     pub(crate) fn retain_files(&mut self, mut keep: impl FnMut(&FileEntry, &StoredFile) -> bool) {
         let files = self.manifest.files.drain(..).zip(self.files.drain(..));
@@ -84,7 +92,9 @@ pub(crate) fn describe_lost_file(lost: &FileEntry, intact: &[FileEntry]) -> Stri
         false => "",
     };
     let [start, end] = [lost.time_min, lost.time_max].map(format_time);
-    format!("{} rows from {start} to {end} are missing{caution}", lost.rows)
+    // A server lists a file without rows in place of a WAL that it could not replay.
+    let rows = if lost.rows == 0 { "an unknown number of".to_owned() } else { lost.rows.to_string() };
+    format!("{rows} rows from {start} to {end} are missing{caution}")
 }
 
 impl BinaryCodec for StoredShard {
@@ -97,7 +107,7 @@ impl BinaryCodec for StoredShard {
             BinaryCodec::take(bytes)?;
         let manifest = Manifest::from_bytes(&manifest).map_err(|(_, reason)| Malformed(reason))?;
         match files.len() == manifest.files.len() && files.iter().all(|file| is_file_key(&file.key)) {
-            true => Ok(Self { manifest, files, is_stale, has_lost_files }),
+            true => Ok(Self { manifest, files, is_stale, gaps: Vec::new(), has_lost_files }),
             false => Err(Malformed("invalid list of files")),
         }
     }
@@ -116,6 +126,16 @@ struct Body {
 
 binary_struct!(Body { time, source, scope, meta, stored, missing, checks });
 
+/// What a snapshot records that release b23b4cde does not know.
+#[derive(Serialize, Deserialize)]
+struct Extension {
+    #[serde(flatten)]
+    loss: LossRecord,
+    /// The [gaps](StoredShard::gaps), each with the id of its shard.
+    #[serde(default)]
+    gaps: Vec<(u64, String)>,
+}
+
 /// Returns the ID of a snapshot with this checksum.
 pub(super) fn id_of(checksum: u128) -> String {
     format!("{:08x}", checksum >> 96)
@@ -125,14 +145,17 @@ impl Snapshot {
     /// Returns the snapshot's ID and encoding.
     pub(super) fn encode(&self) -> (String, Vec<u8>) {
         let shards = || self.shards.iter().map(|(id, shard)| (*id, shard.clone()));
-        let loss = self.loss.as_ref().map(|record| (LOSS_RECORD_ID, serde_json::json!(record).to_string()));
+        let stored = Vec::from_iter(shards().filter_map(|(id, shard)| Some((id, shard.ok()?))));
+        let gaps = stored.iter().flat_map(|(id, it)| it.gaps.iter().map(|gap| (id.0, gap.clone()))).collect();
+        let extension = self.loss.clone().map(|loss| Extension { loss, gaps });
+        let extension = extension.map(|it| (EXTENSION_ID, serde_json::json!(it).to_string()));
         let body = Body {
             time: self.time,
             source: self.source.clone(),
             scope: self.scope.clone(),
             meta: encode_backup_meta(&self.meta),
-            stored: shards().filter_map(|(id, shard)| Some((id, shard.ok()?))).collect(),
-            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).chain(loss).collect(),
+            stored,
+            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).chain(extension).collect(),
             checks: self.checks.clone(),
         };
         let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes(), &binary::encode(&body)].concat();
@@ -150,9 +173,14 @@ impl Snapshot {
         let body = content.strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(&FORMAT.to_le_bytes()));
         let body = body.ok_or(Malformed("unsupported format; use the release that wrote it"))?;
         let Body { time, source, scope, meta, stored, mut missing, checks } = binary::decode_exact(body)?;
-        let loss = missing.pop_if(|(id, _)| *id == LOSS_RECORD_ID).map(|(_, it)| serde_json::from_str(&it));
-        let loss = loss.transpose().map_err(|_| Malformed("invalid loss record"))?;
-        let stored = stored.into_iter().map(|(id, shard)| (id, Ok(shard)));
+        let extension =
+            missing.pop_if(|(id, _)| *id == EXTENSION_ID).map(|(_, it)| serde_json::from_str(&it));
+        let extension = extension.transpose().map_err(|_| Malformed("invalid loss record"))?;
+        let (loss, gaps) = extension.map(|Extension { loss, gaps }| (loss, gaps)).unzip();
+        let stored = stored.into_iter().map(|(id, shard)| {
+            let own = gaps.iter().flatten().filter(|(other, _)| *other == id.0);
+            (id, Ok(StoredShard { gaps: own.map(|(_, gap)| gap.clone()).collect(), ..shard }))
+        });
         let missing = missing.into_iter().map(|(id, reason)| (id, Err(reason)));
         let (meta, shards) = (decode_meta(&meta)?, stored.chain(missing).collect());
         Ok(Self { id: id_of(checksum), time, source, scope, meta, shards, checks, loss })
@@ -173,6 +201,9 @@ impl Snapshot {
                 "the server has lost files of shard {id} that an earlier snapshot has; restore the last \
                  complete one from before the loss with -snapshot, or run DROP SHARD"
             )),
+            Ok(shard) if !shard.gaps.is_empty() => {
+                Some(format!("shard {id} is only partly in the backup: {}", shard.gaps.join("; ")))
+            }
             Ok(shard) => {
                 shard.is_stale.then(|| format!("shard {id} came from a replica that had not caught up"))
             }

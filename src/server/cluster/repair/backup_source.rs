@@ -4,7 +4,8 @@
 //! A backup contains every write that was acknowledged before it began:
 //! 1. [`backup_point`] takes the highest hybrid logical clock (HLC) timestamp of all nodes and waits until
 //!    all older writes are replicated.
-//! 2. [`flush_and_list_files`] makes an up-to-date replica flush the shard to files.
+//! 2. [`flush_and_list_files`] makes an up-to-date replica flush the shard to files. One that cannot write
+//!    lists its cached rows as files that it keeps in memory.
 //! 3. [`read`] fetches those files from that replica.
 //!
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
@@ -145,7 +146,9 @@ pub(crate) async fn flush_and_list_files(
             return Err(ReplicaError::Unavailable(format!("no owner of shard {} is reachable", shard.shard)));
         }
         // Always prefer the same owner for a given shard, so that the next backup can be incremental.
-        let first = shard.shard.0 as usize % owners.len();
+        // Continue after a suspect, so that a caller who names one after the other reaches every owner.
+        let after_suspect = owners.iter().position(|node| Some(*node) == suspect).map(|at| at + 1);
+        let first = after_suspect.unwrap_or(shard.shard.0 as usize) % owners.len();
         owners.rotate_left(first);
         owners.sort_by_key(|node| (Some(*node) == suspect, progress.replica_staleness(*node, info)));
         let mut may_recover = false;

@@ -1,0 +1,48 @@
+//! A backup does not guess where it should go, or what it should contain.
+
+use std::fs;
+
+use crate::support::points::node_with;
+use crate::support::repository::{Repository, Run};
+
+#[test]
+fn new_repository_needs_init_if_the_parent_of_earlier_ones_has_vanished() {
+    let (node, mut repository) = (node_with(&["m v=1 1"]), Repository::new());
+    for (flags, parent) in [("", "native/backups"), ("-portable", "portable/backups")] {
+        let parent = repository.sibling(parent);
+        repository.path = parent.join("monday");
+        repository.backup(&node, flags).succeeds();
+        fs::remove_dir_all(&repository.path).expect("failed to remove the repository");
+        repository.backup(&node, flags).succeeds();
+
+        fs::remove_dir_all(&parent).expect("failed to remove the directory");
+        for name in ["monday", "tuesday"] {
+            repository.path = parent.join(name);
+            repository.backup(&node, flags).fails_with("no longer exists").prints("-init");
+            assert!(!parent.exists());
+        }
+        repository.backup(&node, &format!("{flags} -init")).succeeds();
+    }
+}
+
+#[test]
+fn remote_location_is_refused_unless_it_is_a_directory() {
+    let (node, mut repository) = (node_with(&["m v=1 1"]), Repository::new());
+    repository.path = "user@host:/backups".into();
+    for flags in ["", "-portable"] {
+        repository.backup(&node, flags).fails_with("looks like a remote location");
+    }
+    assert!(!repository.sibling("user@host:").exists());
+    fs::create_dir_all(repository.sibling("user@host:/backups")).expect("failed to create the directory");
+    repository.snapshot(&node, "");
+    let cluster = repository.list()[0]["cluster"].as_str().expect("no cluster").to_owned();
+    repository.run("backup list").succeeds().prints("CLUSTER").prints(&cluster);
+}
+
+#[test]
+fn second_database_is_refused() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let Run { code, text } = repository.backup(&node, "-database other -database d");
+    assert!(code != Some(0) && text.contains("-database"), "{text}");
+    assert!(!repository.path.exists());
+}
