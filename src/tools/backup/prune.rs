@@ -11,7 +11,7 @@ use tidemark_cli::server::PruneArgs;
 use super::keep::{Candidate, KeepRules, Loss, loss_after, losses, reasons_to_keep};
 use crate::Result;
 use crate::common::units::format_size;
-use crate::repository::files::{FILES_DIR, is_file_key, is_part_key};
+use crate::repository::files::{FILES_DIR, is_file_key, is_part_key, verify_file};
 use crate::repository::{Entry, Repository, legacy};
 use crate::storage::{Access, Object};
 
@@ -216,6 +216,7 @@ fn select_by_rules(
         names.push(snapshot.describe());
         candidates.push(Candidate::from(&snapshot));
     }
+    verify_last_copies(repository, entries, &mut candidates, rules)?;
     let mut removed = Vec::new();
     for ((entry, name), reasons) in entries.iter().zip(names).zip(reasons_to_keep(&candidates, rules)) {
         if reasons.is_empty() {
@@ -236,6 +237,33 @@ fn select_by_rules(
         );
     }
     Ok(removed)
+}
+
+/// Reads the snapshots that may have the last copy of lost points, if an older one is about to be removed.
+/// One with a bad file counts as incomplete, so that the one before it stays too.
+fn verify_last_copies(
+    repository: &Repository,
+    entries: &[Entry],
+    candidates: &mut [Candidate],
+    rules: KeepRules,
+) -> Result<()> {
+    let mut verified = HashSet::new();
+    loop {
+        let reasons = reasons_to_keep(candidates, rules);
+        let displaces = |at: &usize| {
+            (0..*at)
+                .any(|it| reasons[it].is_empty() && candidates[it].cluster_id == candidates[*at].cluster_id)
+        };
+        let mut last_copies = losses(candidates).into_iter().flat_map(|loss| loss.before).filter(displaces);
+        let Some(at) = last_copies.find(|at| verified.insert(*at)) else { return Ok(()) };
+        drop(last_copies);
+        let snapshot = repository.load(&entries[at])?;
+        if let Some(problem) = snapshot.files().find_map(|file| verify_file(&*repository.storage, file).err())
+        {
+            outln!("note: {problem}, so snapshot {} does not replace older ones", snapshot.id);
+            candidates[at].is_complete = false;
+        }
+    }
 }
 
 /// Returns the key and size of each file in the snapshots, and the problems of those that cannot be read.

@@ -54,6 +54,26 @@ fn last_copy_of_an_abandoned_shard_stays_until_it_is_released() {
 }
 
 #[test]
+fn abandoned_shard_comes_back_from_its_last_readable_copy() {
+    let (node, repository) = (Node::start_member(""), Repository::new());
+    let mut dead = Node::start_member(&node.bind_address);
+    execute(&node, "CREATE DATABASE d WITH REPLICATION 1");
+    write_series(&node, "d");
+    let (first, shared) = (repository.snapshot(&node, "-db d"), repository.files("tsm"));
+    write(&node, "d", &[&Vec::from_iter((0..60).map(|host| format!("m,h={host} v=2 1"))).join("\n")]);
+    repository.snapshot(&node, "-db d");
+    let newer = repository.files("tsm").into_iter().filter(|path| !shared.contains(path));
+    newer.for_each(|path| Fault::FlipEarly.apply(&path));
+    dead.kill();
+    wait_for_answer(&node, &format!("remove {} -force", dead.bind_address), 0, "removed node");
+    repository.backup(&node, "-db d").fails_with("CORRUPT");
+    repository.run("backup prune -keep-last 1").succeeds().prints(&format!("keep snapshot {first}"));
+
+    repository.restore(&node, "-fill-gaps").fails_with("the server has lost shard").prints(&first);
+    assert_eq!(points(&node, "d").iter().filter(|line| line.ends_with(" 0")).count(), 60);
+}
+
+#[test]
 fn last_snapshot_before_a_rollback_of_the_whole_server_stays() {
     let (mut node, repository) = (node_with(&["m v=1 1"]), Repository::new());
     let (root, image) = (node.data_root().to_owned(), repository.sibling("image"));
