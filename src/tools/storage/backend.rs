@@ -49,7 +49,7 @@ pub(crate) trait Storage: Send + Sync {
     /// Returns a reader of the object, or `None` if it does not exist. The reader fails if it ends early.
     fn open(&self, key: &str) -> Result<Option<Box<dyn Read + Send + '_>>>;
 
-    /// Creates or replaces an object atomically and durably.
+    /// Creates or replaces an object atomically and durably. A remote storage also verifies what it stored.
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()>;
 
     /// Like [`put`](Self::put), but takes the contents from a local file, and deletes that file. Its memory

@@ -27,11 +27,8 @@ pub(super) struct LocalStorage {
     owner: Option<Owner>,
 }
 
-struct FileLock {
-    _files: Vec<File>,
-}
-
-impl Lock for FileLock {
+/// Only closing the files releases their locks.
+impl Lock for Vec<File> {
     fn check(&self) -> Result<()> {
         Ok(())
     }
@@ -209,6 +206,6 @@ impl Storage for LocalStorage {
         } else {
             files.extend(self.lock_file("delete", access)?);
         }
-        Ok(Box::new(FileLock { _files: files }))
+        Ok(Box::new(files))
     }
 }

@@ -3,13 +3,12 @@
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, Utc};
 use md5::{Digest, Md5};
 use ring::digest;
 use ureq::http::{self, Method};
@@ -20,6 +19,7 @@ use super::config::Config;
 use super::error::{S3Error, S3Result, file_error};
 use super::signature::{hex, sha256, sign};
 use super::xml::{self, Element};
+use super::{locked, signals};
 
 /// A page of a listing has 1,000 keys of up to 1,024 bytes, and XML may spend 6 bytes on each byte.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -40,61 +40,52 @@ const FIRST_CONTACT_TIME_MAX: Duration = Duration::from_secs(2);
 /// failed write would hide its reason.
 const EAGER_PAYLOAD_BYTES_MAX: u64 = 256 << 10;
 
-enum Source<'a> {
-    Bytes(&'a [u8]),
-    File(&'a File, Range<u64>),
-}
-
 /// A request body and its checksums. The signature covers the SHA-256, but not every server verifies it, and
 /// buckets with Object Lock require the MD5.
 pub(super) struct Payload<'a> {
-    source: Source<'a>,
-    sha256: String,
-    md5: String,
+    /// Returns a reader of the contents.
+    open: Box<dyn Fn() -> io::Result<Box<dyn Read>> + 'a>,
+    pub length: u64,
+    pub sha256: String,
+    pub md5: [u8; 16],
 }
 
 impl<'a> Payload<'a> {
     pub(super) fn bytes(bytes: &'a [u8]) -> Self {
-        Self {
-            source: Source::Bytes(bytes),
-            sha256: sha256(bytes),
-            md5: BASE64_STANDARD.encode(Md5::digest(bytes)),
-        }
+        let (length, md5) = (bytes.len() as u64, Md5::digest(bytes).into());
+        let open = Box::new(move || Ok(Box::new(io::Cursor::new(bytes.to_vec())) as _));
+        Self { open, length, sha256: sha256(bytes), md5 }
     }
 
     /// Reads the range for its checksums. Each attempt reads it again, so that it is never held in memory.
-    pub(super) fn file(mut file: &'a File, range: Range<u64>) -> io::Result<Self> {
-        let (mut sha256, mut md5) = (digest::Context::new(&digest::SHA256), Md5::new());
-        let mut buffer = vec![0; 128 << 10];
-        file.seek(SeekFrom::Start(range.start))?;
-        for offset in range.clone().step_by(buffer.len()) {
-            let length = (range.end - offset).min(buffer.len() as u64) as usize;
-            file.read_exact(&mut buffer[..length])?;
-            sha256.update(&buffer[..length]);
-            md5.update(&buffer[..length]);
-        }
-        let (sha256, md5) = (hex(sha256.finish().as_ref()), BASE64_STANDARD.encode(md5.finalize()));
-        Ok(Self { source: Source::File(file, range), sha256, md5 })
+    pub(super) fn file(file: &'a File, offset: u64, length: u64) -> io::Result<Self> {
+        let open = move || -> io::Result<Box<dyn Read>> {
+            let mut file = file.try_clone()?;
+            file.seek(SeekFrom::Start(offset))?;
+            Ok(Box::new(file.take(length)))
+        };
+        let (sha256, md5) = checksums(open()?)?;
+        Ok(Self { open: Box::new(open), length, sha256, md5 })
     }
+}
 
-    /// Returns the length and a reader of the contents.
-    fn open(&self) -> io::Result<(u64, Box<dyn Read + 'a>)> {
-        match self.source {
-            Source::Bytes(bytes) => Ok((bytes.len() as u64, Box::new(bytes))),
-            Source::File(mut file, Range { start, end }) => {
-                file.seek(SeekFrom::Start(start))?;
-                Ok((end - start, Box::new(file.take(end - start))))
-            }
-        }
+/// Returns the SHA-256 and the MD5 of the rest of `reader`.
+pub(super) fn checksums(mut reader: impl Read) -> io::Result<(String, [u8; 16])> {
+    let (mut sha256, mut md5) = (digest::Context::new(&digest::SHA256), Md5::new());
+    let mut buffer = vec![0; 128 << 10];
+    while let count @ 1.. = reader.read(&mut buffer)? {
+        sha256.update(&buffer[..count]);
+        md5.update(&buffer[..count]);
     }
+    Ok((hex(sha256.finish().as_ref()), md5.finalize().into()))
 }
 
 pub(super) struct Request<'a> {
     method: Method,
     key: Option<&'a str>,
     query: Vec<(&'static str, String)>,
-    headers: Vec<(&'static str, String)>,
-    payload: Option<Payload<'a>>,
+    pub headers: Vec<(&'static str, String)>,
+    payload: Option<&'a Payload<'a>>,
     attempts_max: u32,
 }
 
@@ -121,8 +112,8 @@ impl<'a> Request<'a> {
         self
     }
 
-    pub(super) fn payload(self, payload: Payload<'a>) -> Self {
-        let request = self.header("content-md5", &payload.md5);
+    pub(super) fn payload(self, payload: &'a Payload<'a>) -> Self {
+        let request = self.header("content-md5", BASE64_STANDARD.encode(payload.md5));
         Self { payload: Some(payload), ..request }
     }
 
@@ -155,18 +146,9 @@ impl Response {
         self.parsed_header("ETag", |text| Some(text.trim_matches('"').to_owned()))
     }
 
-    fn time_header(&self, name: &str) -> S3Result<DateTime<Utc>> {
+    /// Returns a time on the server's clock.
+    pub(super) fn time(&self, name: &str) -> S3Result<DateTime<Utc>> {
         self.parsed_header(name, |text| Some(DateTime::parse_from_rfc2822(text).ok()?.to_utc()))
-    }
-
-    /// Returns the time on the server's clock.
-    pub(super) fn date(&self) -> S3Result<DateTime<Utc>> {
-        self.time_header("Date")
-    }
-
-    /// Returns the time since the object was written, by the server's clock.
-    pub(super) fn age(&self) -> S3Result<TimeDelta> {
-        Ok(self.date()? - self.time_header("Last-Modified")?)
     }
 
     pub(super) fn into_reader(self) -> BodyReader<'static> {
@@ -200,7 +182,7 @@ impl Client {
             .build();
         let agent = Agent::config_builder()
             .http_status_as_error(false)
-            .proxy(None)
+            .proxy(config.endpoint.proxy.clone())
             .max_redirects(0)
             .max_idle_connections_per_host(8)
             .user_agent(concat!("Tidemark/", env!("CARGO_PKG_VERSION")))
@@ -232,7 +214,9 @@ impl Client {
         request: &Request<'_>,
         read: impl Fn(Response) -> S3Result<T>,
     ) -> S3Result<T> {
-        self.retry_up_to(request.attempts_max, || read(self.send_once(request)?))
+        let attempt = || read(self.send_once(request)?);
+        let guarded = || if request.method.is_safe() { attempt() } else { signals::guard_write(attempt) };
+        self.retry(request.attempts_max, guarded)
     }
 
     /// Gets an object and passes the response to `read`. Returns `None` if the object does not exist.
@@ -260,12 +244,8 @@ impl Client {
         }
     }
 
-    /// Calls `attempt` until it succeeds, fails permanently, or has used all attempts.
-    pub(super) fn retry<T>(&self, attempt: impl FnMut() -> S3Result<T>) -> S3Result<T> {
-        self.retry_up_to(u32::MAX, attempt)
-    }
-
-    fn retry_up_to<T>(&self, attempts_max: u32, mut attempt: impl FnMut() -> S3Result<T>) -> S3Result<T> {
+    /// Calls `attempt` until it succeeds, fails permanently, or reaches `limit` or the configured maximum.
+    pub(super) fn retry<T>(&self, limit: u32, mut attempt: impl FnMut() -> S3Result<T>) -> S3Result<T> {
         let started = Instant::now();
         let mut backoff = self.config.backoff;
         let mut attempts = 0;
@@ -281,10 +261,7 @@ impl Client {
             let is_unreachable = matches!(error, S3Error::Connection(_))
                 && self.first_success.get().is_none()
                 && (attempts >= FIRST_CONTACT_ATTEMPTS_MAX || started.elapsed() >= FIRST_CONTACT_TIME_MAX);
-            if is_unreachable
-                || !error.is_transient()
-                || attempts >= attempts_max.min(self.config.attempts_max)
-            {
+            if is_unreachable || !error.is_transient() || attempts >= limit.min(self.config.attempts_max) {
                 return Err(error);
             }
             // Jitter keeps throttled clients from retrying in step.
@@ -294,17 +271,31 @@ impl Client {
         }
     }
 
+    /// Makes one attempt, in which it may switch to the bucket's region once, and renew the credentials once.
     pub(super) fn send_once(&self, request: &Request<'_>) -> S3Result<Response> {
+        let Config { region, credentials, .. } = &self.config;
+        let (first_region, mut has_moved, mut has_renewed) = (locked(region).clone(), false, false);
+        locked(credentials).keep_fresh(Utc::now())?;
+        loop {
+            let result = self.exchange(request);
+            let Err(error) = &result else { return result };
+            if let Some(actual) = error.bucket_region().filter(|it| !has_moved && *it != first_region) {
+                (*locked(region), has_moved) = (actual.to_owned(), true);
+            } else if !has_renewed && error.has_code("ExpiredToken") && locked(credentials).renew()? {
+                has_renewed = true;
+            } else {
+                return result;
+            }
+        }
+    }
+
+    fn exchange(&self, request: &Request<'_>) -> S3Result<Response> {
         let Request { method, key, query, headers, payload, .. } = request;
         let hash = payload.as_ref().map_or_else(|| sha256(&[]), |payload| payload.sha256.clone());
-        let signed = sign(&self.config, method.as_str(), *key, query, headers.clone(), &hash, Utc::now());
-        let mut head = http::Request::builder().method(method).uri(signed.url);
-        for (name, value) in signed.headers {
-            head = head.header(name, value);
-        }
+        let mut head = sign(&self.config, method.as_str(), *key, query, headers.clone(), &hash, Utc::now());
         let response = match payload {
             Some(payload) => {
-                let (length, mut reader) = payload.open().map_err(file_error)?;
+                let (length, mut reader) = (payload.length, (payload.open)().map_err(file_error)?);
                 if length > EAGER_PAYLOAD_BYTES_MAX {
                     head = head.header("expect", "100-continue");
                 }

@@ -12,7 +12,7 @@ pub(super) struct Download<'a> {
     client: &'a Client,
     key: String,
     etag: String,
-    length: u64,
+    pub length: u64,
     offset: u64,
     /// The rest of the object, or `None` after a failure.
     body: Option<BodyReader<'static>>,
@@ -23,14 +23,8 @@ impl<'a> Download<'a> {
     pub(super) fn start(client: &'a Client, key: &str) -> S3Result<Option<Self>> {
         client.get(key, |response| {
             let (etag, length) = (response.etag()?, response.content_length()?);
-            Ok(Self {
-                client,
-                key: key.to_owned(),
-                etag,
-                length,
-                offset: 0,
-                body: Some(response.into_reader()),
-            })
+            let body = Some(response.into_reader());
+            Ok(Self { client, key: key.to_owned(), etag, length, offset: 0, body })
         })
     }
 
@@ -40,7 +34,7 @@ impl<'a> Download<'a> {
             .header("if-match", format!("\"{}\"", self.etag));
         let replaced = || S3Error::Permanent("the object was replaced during the download".to_owned());
         let response = match self.client.send_once(&request) {
-            Err(error) if error.has_status(412) => return Err(replaced()),
+            Err(S3Error::Response { status: 412, .. }) => return Err(replaced()),
             result => result?,
         };
         // A server or proxy may ignore either header.
@@ -79,7 +73,7 @@ impl Read for Download<'_> {
             return Ok(0);
         }
         let client = self.client;
-        let result = client.retry(|| self.read_once(buffer));
+        let result = client.retry(u32::MAX, || self.read_once(buffer));
         result.map_err(|error| io::Error::other(client.failed_to("read", &self.key)(error)))
     }
 }

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use super::config::Config;
+use super::config::{Config, is_name};
+use super::locked;
 
 /// Limits the text that a server can put into a message.
 const MESSAGE_CHARS_MAX: usize = 400;
@@ -40,8 +41,10 @@ impl S3Error {
         matches!(self, Self::Response { code, .. } if code == expected)
     }
 
-    pub(super) fn has_status(&self, expected: u16) -> bool {
-        matches!(self, Self::Response { status, .. } if *status == expected)
+    /// Returns the bucket's region, if the request may have failed because it was meant for another one.
+    pub(super) fn bucket_region(&self) -> Option<&str> {
+        let Self::Response { status: 301 | 307 | 400, region, .. } = self else { return None };
+        region.as_deref().filter(|region| is_name(region))
     }
 
     pub(super) fn is_transient(&self) -> bool {
@@ -55,7 +58,10 @@ impl S3Error {
 
     /// Returns the cause and, if one is known, the remedy. The text never contains the secret key or token.
     pub(super) fn describe(&self, config: &Config) -> String {
-        let origin = config.endpoint.origin();
+        let (credentials, region) = (locked(&config.credentials).clone(), locked(&config.region).clone());
+        let (scheme, proxy) = (config.endpoint.scheme, config.endpoint.proxy.as_ref());
+        let proxy = proxy.map(|it| format!(" through the proxy {}:{}", it.host(), it.port()));
+        let origin = format!("{scheme}://{}{}", config.endpoint.host(&region), proxy.unwrap_or_default());
         let mut text = match self {
             Self::Response { status, code, .. } if code.is_empty() => {
                 format!("{origin} returned status {status}")
@@ -66,24 +72,17 @@ impl S3Error {
             Self::Connection(cause) => format!("connection to {origin} failed: {cause}"),
             Self::Permanent(cause) => cause.clone(),
         };
-        for secret in config.credentials.token.iter().chain([&config.credentials.secret]) {
+        for secret in credentials.token.iter().chain([&credentials.secret]) {
             text = text.replace(secret, "[redacted]");
         }
         let text: String = text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
-        match self.remedy(config) {
-            Some(remedy) => format!("{text}; {remedy}"),
-            None => text,
-        }
+        self.remedy().map_or(text.clone(), |remedy| format!("{text}; {remedy}"))
     }
 
-    fn remedy(&self, config: &Config) -> Option<String> {
-        let Self::Response { status, code, region, .. } = self else { return None };
-        if let (301 | 307 | 400, Some(region)) = (status, region)
-            && *region != config.region
-        {
-            return Some(format!("set AWS_REGION={}", region.escape_debug()));
-        }
-        let remedy = match code.as_str() {
+    fn remedy(&self) -> Option<&'static str> {
+        let Self::Response { code, .. } = self else { return None };
+        Some(match code.as_str() {
+            "PermanentRedirect" => "use the endpoint of the bucket's region",
             "NoSuchBucket" => "create the bucket first",
             "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL",
             "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
@@ -92,8 +91,13 @@ impl S3Error {
             "AccessDenied" => "check the permissions of the access key",
             "" if !self.is_transient() => "check that AWS_ENDPOINT_URL names an S3 server",
             _ => return None,
-        };
-        Some(remedy.to_owned())
+        })
+    }
+}
+
+impl From<String> for S3Error {
+    fn from(cause: String) -> Self {
+        Self::Permanent(cause)
     }
 }
 

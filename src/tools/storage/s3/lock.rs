@@ -12,24 +12,28 @@
 //! The gap gives the requests that a holder started during its lease time to finish.
 
 use std::fs;
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use flume::{Receiver, RecvTimeoutError, Sender};
+use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
 use super::client::{Client, Payload, Request, Response};
 use super::error::{S3Error, S3Result};
-use super::listing;
-use super::upload::random_id;
+use super::signature::hex;
+use super::{listing, locked, signals, upload};
 use crate::Result;
 use crate::storage::{Access, LOCKS_DIR, Lock};
 
 const LEASE: TimeDelta = TimeDelta::minutes(5);
 const STALE_AFTER: TimeDelta = TimeDelta::minutes(2 * LEASE.num_minutes());
+
+/// The gap: how long the server may take to execute a request.
+pub(super) const REQUEST_TIME_MAX: Duration =
+    Duration::from_secs((STALE_AFTER.num_seconds() - LEASE.num_seconds()) as u64);
 
 impl Access {
     fn name(self) -> &'static str {
@@ -96,17 +100,27 @@ impl Holder {
 struct Lease {
     client: Arc<Client>,
     key: String,
-    contents: Vec<u8>,
     /// The time of the last write that arrived while the lock was still held.
     written: DateTime<Utc>,
 }
 
 impl Lease {
     fn create(client: &Arc<Client>, access: Access) -> S3Result<Self> {
-        let key = format!("{LOCKS_DIR}/{}-{}.lock", access.name(), random_id()?);
-        let contents = serde_json::json!(Holder::this_process()).to_string().into_bytes();
-        let written = write(client, &key, &contents)?;
-        Ok(Self { client: client.clone(), key, contents, written })
+        signals::install()?;
+        let id =
+            generate::<[u8; 16]>(&SystemRandom::new()).map_err(|_| "failed to generate an id".to_owned())?;
+        let key = format!("{LOCKS_DIR}/{}-{}.lock", access.name(), hex(&id.expose()));
+        locked(&signals::LOCKS).push((client.clone(), key.clone()));
+        // A write that fails may still have created the object.
+        let mut lease = Self { client: client.clone(), key, written: DateTime::UNIX_EPOCH };
+        lease.written = lease.write()?;
+        Ok(lease)
+    }
+
+    /// Returns the server's time.
+    fn write(&self) -> S3Result<DateTime<Utc>> {
+        let contents = serde_json::json!(Holder::this_process()).to_string();
+        upload::put_unverified(&self.client, &self.key, &Payload::bytes(contents.as_bytes()))?.time("Date")
     }
 
     fn check_age(&self, now: DateTime<Utc>) -> S3Result<()> {
@@ -120,53 +134,25 @@ impl Lease {
     }
 
     fn check(&self) -> S3Result<()> {
-        match self.client.head(&self.key)? {
-            Some(head) => self.check_age(head.date()?),
-            None => {
-                Err(S3Error::Permanent("another process has removed it; run the command again".to_owned()))
-            }
-        }
+        let removed = "another process has removed it; run the command again";
+        self.check_age(self.client.head(&self.key)?.ok_or(removed.to_owned())?.time("Date")?)
     }
 
     fn refresh(&mut self) -> S3Result<()> {
         self.check()?;
-        let now = write(&self.client, &self.key, &self.contents)?;
+        let now = self.write()?;
         // A delayed write may have recreated a lock that was taken over in the meantime.
         self.check_age(now)?;
         self.written = now;
         Ok(())
-    }
-
-    /// Refreshes the lock and answers checks until their channel is closed.
-    fn maintain(mut self, checks: &Receiver<Sender<Result<()>>>) {
-        let interval = self.client.config.lock_refresh;
-        let mut next_refresh = Instant::now() + interval;
-        loop {
-            match checks.recv_deadline(next_refresh) {
-                Ok(reply) => {
-                    drop(reply.send(self.check().map_err(self.client.failed_to("keep the lock", &self.key))))
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
-            }
-            if Instant::now() >= next_refresh {
-                // If refreshes keep failing, the lease runs out and `check` reports it.
-                let _ = self.refresh();
-                next_refresh = Instant::now() + interval;
-            }
-        }
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         remove(&self.client, &self.key);
+        locked(&signals::LOCKS).retain(|(_, key)| *key != self.key);
     }
-}
-
-/// Writes a lock and returns the server's time.
-fn write(client: &Client, key: &str, contents: &[u8]) -> S3Result<DateTime<Utc>> {
-    client.send(&Request::object(Method::PUT, key).payload(Payload::bytes(contents)))?.date()
 }
 
 /// Ignores failures, because a lock that is left behind becomes stale.
@@ -181,12 +167,9 @@ fn check_other_locks(client: &Client, access: Access, own_key: Option<&str>) -> 
         let Some(other) = Access::of_key(&entry.key).filter(|_| Some(&*entry.key) != own_key) else {
             continue;
         };
-        let read = |response: Response| Ok((response.age()?, response.into_bytes()?));
-        let Some((age, contents)) =
-            client.get(&entry.key, read).map_err(client.failed_to("read", &entry.key))?
-        else {
-            continue;
-        };
+        let read = |it: Response| Ok((it.time("Date")? - it.time("Last-Modified")?, it.into_bytes()?));
+        let found = client.get(&entry.key, read).map_err(client.failed_to("read", &entry.key))?;
+        let Some((age, contents)) = found else { continue };
         let holder = serde_json::from_slice::<Holder>(&contents).ok();
         if age >= STALE_AFTER || holder.as_ref().is_some_and(Holder::is_dead) {
             if holder.is_some() && own_key.is_some() {
@@ -208,10 +191,8 @@ fn check_other_locks(client: &Client, access: Access, own_key: Option<&str>) -> 
     Ok(())
 }
 
-pub(super) struct S3Lock {
-    /// The channel to the thread that owns the [`Lease`], and that thread. `None` if there is no lease.
-    thread: Option<(Sender<Sender<Result<()>>>, JoinHandle<()>)>,
-}
+/// Shares the lease, if any, with the thread that refreshes it.
+pub(super) struct S3Lock(Arc<Mutex<Option<Lease>>>);
 
 impl S3Lock {
     /// Takes no lease if the lock is only for reading and the server does not accept writes.
@@ -219,34 +200,36 @@ impl S3Lock {
         let lease = match Lease::create(client, access) {
             // A restore must work with read-only credentials, and from a server that is full.
             Err(S3Error::Response { .. }) if access == Access::Read => {
-                return check_other_locks(client, access, None).map(|()| Self { thread: None });
+                return check_other_locks(client, access, None).map(|()| Self(Arc::default()));
             }
             result => result.map_err(client.failed_to("lock", ""))?,
         };
         check_other_locks(client, access, Some(&lease.key))?;
-        let (sender, checks) = flume::bounded(1);
-        let thread = thread::Builder::new().name("s3-lock".to_owned()).spawn(move || lease.maintain(&checks));
-        let thread =
-            thread.map_err(|error| format!("failed to lock {}: {error}", client.config.location("")))?;
-        Ok(Self { thread: Some((sender, thread)) })
+        let lock = Self(Arc::new(Mutex::new(Some(lease))));
+        let (shared, interval) = (lock.0.clone(), client.config.lock_refresh);
+        let refresh = move || loop {
+            thread::sleep(interval);
+            let Some(lease) = &mut *locked(&shared) else { return };
+            // If refreshes keep failing, the lease runs out and `check` reports it.
+            let _ = lease.refresh();
+        };
+        let thread = thread::Builder::new().name("s3-lock".to_owned()).spawn(refresh);
+        thread
+            .map(|_| lock)
+            .map_err(|error| format!("failed to lock {}: {error}", client.config.location("")))
     }
 }
 
 impl Lock for S3Lock {
     /// Asks the server whether the lock is still held. Costs one request.
     fn check(&self) -> Result<()> {
-        let Some((checks, _)) = &self.thread else { return Ok(()) };
-        let (reply, result) = flume::bounded(1);
-        let sent = checks.send(reply).ok();
-        sent.and_then(|()| result.recv().ok()).ok_or("the thread that refreshes the lock has stopped")?
+        let Some(lease) = &*locked(&self.0) else { return Ok(()) };
+        lease.check().map_err(lease.client.failed_to("keep the lock", &lease.key))
     }
 }
 
 impl Drop for S3Lock {
     fn drop(&mut self) {
-        if let Some((checks, thread)) = self.thread.take() {
-            drop(checks);
-            let _ = thread.join();
-        }
+        *locked(&self.0) = None;
     }
 }

@@ -2,17 +2,23 @@
 //! soon as it has acknowledged the write.
 //!
 //! ```text
-//! listing, download, upload, lock   the operations
-//! client                            HTTP requests, timeouts and retries
-//! config, signature, xml, error     the URL and AWS_* variables; the protocol's formats
+//! listing, download, upload, lock, bucket   the operations
+//! client, signals                           HTTP requests, timeouts and retries; stopping them
+//! config, endpoint, credentials, settings   the URL, and the AWS CLI's variables and files
+//! signature, xml, error                     the protocol's formats
 //! ```
 
+mod bucket;
 mod client;
 mod config;
+mod credentials;
 mod download;
+mod endpoint;
 mod error;
 mod listing;
 mod lock;
+mod settings;
+mod signals;
 mod signature;
 #[cfg(test)]
 mod tests;
@@ -22,8 +28,9 @@ mod xml;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tidemark_cli::errln;
 use ureq::http::Method;
 
 use self::client::{Client, Payload, Request};
@@ -33,12 +40,16 @@ use self::lock::S3Lock;
 use super::{Access, Lock, Object, Storage};
 use crate::{Result, failed_to};
 
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 pub(super) struct S3Storage {
     client: Arc<Client>,
 }
 
 impl S3Storage {
-    /// `path` is the URL without `s3://`. Reads the `AWS_*` variables, but sends no request.
+    /// `path` is the URL without `s3://`. Reads the settings and credentials, but sends no request.
     pub(super) fn new(path: &str) -> Result<Self> {
         Config::new(path, &|name| std::env::var(name).ok()).map(Self::with_config)
     }
@@ -75,20 +86,18 @@ impl Storage for S3Storage {
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
-        let request = Request::object(Method::PUT, key).payload(Payload::bytes(bytes));
-        self.client.send(&request).map(drop).map_err(self.client.failed_to("write", key))
+        upload::put(&self.client, key, &Payload::bytes(bytes)).map_err(self.client.failed_to("write", key))
     }
 
     fn put_file(&self, key: &str, path: &Path) -> Result<()> {
         let file = File::open(path).map_err(failed_to("open", path))?;
-        upload::upload(&self.client, key, &file).map_err(self.client.failed_to("write", key))?;
+        upload::put_file(&self.client, key, &file).map_err(self.client.failed_to("write", key))?;
         fs::remove_file(path).map_err(failed_to("delete", path))
     }
 
     fn delete(&self, key: &str) -> Result<()> {
-        self.client
-            .delete(&Request::object(Method::DELETE, key))
-            .map_err(self.client.failed_to("delete", key))
+        let request = Request::object(Method::DELETE, key);
+        self.client.delete(&request).map_err(self.client.failed_to("delete", key))
     }
 
     fn abort_uploads(&self, is_ours: &dyn Fn(&str) -> bool) -> Result<()> {
@@ -104,7 +113,12 @@ impl Storage for S3Storage {
         None
     }
 
+    /// Also warns a command that changes the repository about the bucket's settings.
     fn lock(&self, access: Access) -> Result<Box<dyn Lock>> {
-        Ok(Box::new(S3Lock::acquire(&self.client, access)?))
+        let lock = S3Lock::acquire(&self.client, access)?;
+        if access != Access::Read {
+            bucket::warnings(&self.client).iter().for_each(|warning| errln!("note: {warning}"));
+        }
+        Ok(Box::new(lock))
     }
 }

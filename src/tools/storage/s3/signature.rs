@@ -3,13 +3,10 @@
 use chrono::{DateTime, Utc};
 use ring::{digest, hmac};
 use tidemark_shell::connection::percent_encode;
+use ureq::http::request::Builder;
 
 use super::config::Config;
-
-pub(super) struct SignedRequest {
-    pub url: String,
-    pub headers: Vec<(&'static str, String)>,
-}
+use super::locked;
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -33,8 +30,10 @@ pub(super) fn sign(
     mut headers: Vec<(&'static str, String)>,
     payload_sha256: &str,
     now: DateTime<Utc>,
-) -> SignedRequest {
-    let Config { credentials, endpoint, prefix, region, .. } = config;
+) -> Builder {
+    let Config { endpoint, prefix, .. } = config;
+    let (credentials, region) = (locked(&config.credentials).clone(), locked(&config.region).clone());
+    let host = endpoint.host(&region);
     let path = match key {
         Some(key) => {
             format!("{}/{}", endpoint.path, percent_encode(&format!("{prefix}{key}")).replace("%2F", "/"))
@@ -49,7 +48,7 @@ pub(super) fn sign(
     let query = query.join("&");
 
     let time = now.format("%Y%m%dT%H%M%SZ").to_string();
-    headers.push(("host", endpoint.host.clone()));
+    headers.push(("host", host.clone()));
     headers.push(("x-amz-content-sha256", payload_sha256.to_owned()));
     headers.push(("x-amz-date", time.clone()));
     headers.extend(credentials.token.clone().map(|token| ("x-amz-security-token", token)));
@@ -64,10 +63,10 @@ pub(super) fn sign(
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(canonical.as_bytes()));
     let signature = hex(&hmac_sha256(&signing_key, &text));
     let key_id = &credentials.key_id;
-    headers.push((
-        "authorization",
-        format!("AWS4-HMAC-SHA256 Credential={key_id}/{scope}, SignedHeaders={names}, Signature={signature}"),
-    ));
+    let authorization =
+        format!("AWS4-HMAC-SHA256 Credential={key_id}/{scope}, SignedHeaders={names}, Signature={signature}");
     let separator = if query.is_empty() { "" } else { "?" };
-    SignedRequest { url: format!("{}{path}{separator}{query}", endpoint.origin()), headers }
+    let url = format!("{}://{host}{path}{separator}{query}", endpoint.scheme);
+    let head = Builder::new().method(method).uri(url).header("authorization", authorization);
+    headers.into_iter().fold(head, |head, (name, value)| head.header(name, value))
 }

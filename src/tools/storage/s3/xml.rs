@@ -53,13 +53,9 @@ pub(super) fn parse_error(status: u16, body: &[u8], region: Option<&str>) -> S3E
 }
 
 fn error_response(status: u16, document: Option<Element<'_>>, region: Option<&str>) -> S3Error {
-    let text = |name| document.and_then(|element| element.optional(name));
-    S3Error::Response {
-        status,
-        code: text("Code").unwrap_or_default().to_owned(),
-        message: text("Message").unwrap_or_default().to_owned(),
-        region: region.or(text("Region")).map(str::to_owned),
-    }
+    let text = |name| Some(document?.optional(name)?.to_owned());
+    let (code, message) = (text("Code").unwrap_or_default(), text("Message").unwrap_or_default());
+    S3Error::Response { status, code, message, region: region.map(str::to_owned).or(text("Region")) }
 }
 
 pub(super) fn escape(text: &str) -> String {

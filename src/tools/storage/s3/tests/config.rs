@@ -1,13 +1,13 @@
-//! URLs, variables, credentials and signatures.
+//! URLs, variables, proxies and signatures.
 
-use super::{assert_fails, configure};
-use crate::storage::s3::signature::{SignedRequest, sha256, sign};
+use super::{assert_fails, configure, url};
+use crate::storage::s3::signature::{sha256, sign};
 
 #[test]
 fn url_follows_from_the_path_and_variables() {
     let check = |path, variables: &[(&str, &str)], expected: &str| {
         let config = configure(path, variables).unwrap();
-        assert_eq!(sign(&config, "GET", Some("k"), &[], Vec::new(), "", Default::default()).url, expected);
+        assert_eq!(url(&config), expected);
     };
     check("b", &[], "https://b.s3.us-east-1.amazonaws.com/k");
     check(
@@ -40,6 +40,9 @@ fn invalid_settings_are_rejected_without_quoting_secrets() {
     for url in ["host:9000", "ftp://host", "http://host:x", "http://id:hunter2@host:1"] {
         check("b", &[("AWS_ENDPOINT_URL", url)], "AWS_ENDPOINT_URL must have the form");
     }
+    check("b", &[("HTTPS_PROXY", "socks5://id:hunter2@host")], "HTTPS_PROXY must have the form");
+    check("b", &[("TIDEMARK_S3_SSE", "yes")], "TIDEMARK_S3_SSE must be");
+    check("b", &[("TIDEMARK_S3_SSE", "AES256"), ("TIDEMARK_S3_SSE_KMS_KEY_ID", "k")], "must be aws:kms");
     check("b", &[("AWS_MAX_ATTEMPTS", "0")], "AWS_MAX_ATTEMPTS");
     check("b", &[("AWS_CA_BUNDLE", "/dev/null")], "AWS_CA_BUNDLE: /dev/null contains no certificate");
     check("b", &[("AWS_SECRET_ACCESS_KEY", "")], "but AWS_SECRET_ACCESS_KEY is not");
@@ -51,34 +54,36 @@ fn invalid_settings_are_rejected_without_quoting_secrets() {
 }
 
 #[test]
-fn credentials_come_from_the_selected_profile() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let text = "[default]\naws_access_key_id=a\naws_secret_access_key=b\n\n[sso]\nregion=x\n\
-                [nightly] # backups\n# aws_access_key_id = old\n\
-                aws_access_key_id = c\naws_secret_access_key = d\naws_session_token = e==\n";
-    std::fs::write(&file, text).unwrap();
-    let load = |profile| {
-        let path = ("AWS_SHARED_CREDENTIALS_FILE", file.path().to_str().unwrap());
-        let variables =
-            [("AWS_ACCESS_KEY_ID", ""), ("AWS_SECRET_ACCESS_KEY", ""), ("AWS_PROFILE", profile), path];
-        let found = configure("b", &variables)?.credentials;
-        Ok(format!("{} {} {:?}", found.key_id, found.secret, found.token))
+fn proxy_follows_from_the_scheme_and_no_proxy() {
+    let check = |endpoint, no_proxy, expected: Option<&str>| {
+        let variables = [
+            ("AWS_ENDPOINT_URL", endpoint),
+            ("NO_PROXY", no_proxy),
+            ("HTTPS_PROXY", "secure:3128"),
+            ("http_proxy", "http://plain"),
+            ("HTTP_PROXY", "http://overridden"),
+        ];
+        let proxy = configure("b", &variables).unwrap().endpoint.proxy;
+        assert_eq!(proxy.as_ref().map(ureq::Proxy::host), expected, "{endpoint} with {no_proxy}");
     };
-    assert_eq!(load("").unwrap(), "a b None");
-    assert_eq!(load("nightly").unwrap(), "c d Some(\"e==\")");
-    assert_fails(load("sso"), "add them to profile [sso]");
+    check("", "", Some("secure"));
+    check("", "localhost, .amazonaws.com", None);
+    check("http://s3.test:9000", "3.test,s3.test:9001,", Some("plain"));
+    for no_proxy in ["*", "test", ".TEST", "s3.test", "s3.test:9000"] {
+        check("http://s3.test:9000", no_proxy, None);
+    }
 }
 
 /// The examples are from "Signature Calculations for the Authorization Header" in the S3 API reference.
 #[test]
 fn signatures_match_the_examples_of_the_s3_manual() {
     let mut config = configure("examplebucket", &[]).unwrap();
-    config.endpoint.host = "examplebucket.s3.amazonaws.com".to_owned();
+    config.endpoint.server = Some("s3.amazonaws.com".to_owned());
     let check = |method, key, query: &[(&str, String)], headers, body: &str, expected| {
         let now = "2013-05-24T00:00:00Z".parse().unwrap();
-        let SignedRequest { headers, .. } =
-            sign(&config, method, key, query, headers, &sha256(body.as_bytes()), now);
-        assert_eq!(headers.last().unwrap().1.rsplit_once("Signature=").unwrap().1, expected);
+        let head = sign(&config, method, key, query, headers, &sha256(body.as_bytes()), now);
+        let authorization = head.headers_ref().unwrap()["authorization"].to_str().unwrap();
+        assert_eq!(authorization.rsplit_once("Signature=").unwrap().1, expected);
     };
     let expected = "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";
     check("GET", Some("test.txt"), &[], vec![("range", "bytes=0-9".into())], "", expected);

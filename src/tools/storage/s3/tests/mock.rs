@@ -11,7 +11,8 @@ use base64::prelude::BASE64_STANDARD;
 use chrono::{DateTime, TimeDelta, Utc};
 use md5::{Digest, Md5};
 
-use crate::storage::s3::signature::sha256;
+use crate::storage::s3::config::ENCRYPTION_HEADER;
+use crate::storage::s3::signature::{hex, sha256};
 use crate::storage::s3::xml::escape;
 
 /// Small, so that most listings have several pages.
@@ -33,15 +34,21 @@ pub(super) enum Fault {
     Ignore(&'static str),
     /// Flips a bit of the request body.
     Corrupt,
+    /// Flips a bit of the request body after its checksums have been verified.
+    Rot,
     /// Executes the request after this much time has passed on the server's clock.
     Delay(TimeDelta),
+    /// Executes the request after this function has returned.
+    After(Arc<dyn Fn() + Send + Sync>),
 }
 
 #[derive(Clone, Default)]
 pub(super) struct StoredObject {
     pub bytes: Vec<u8>,
     modified: DateTime<Utc>,
-    tag: String,
+    etag: String,
+    /// The values of the encryption headers of the request that created the object.
+    pub encryption: String,
 }
 
 #[derive(Default)]
@@ -53,6 +60,10 @@ pub(super) struct State {
     pub now: DateTime<Utc>,
     /// The method and target of each request.
     pub log: Vec<String>,
+    /// The headers of each request.
+    pub headers: Vec<BTreeMap<String, String>>,
+    /// Requests that are signed for another region get this status.
+    pub region: Option<(&'static str, u16)>,
     /// Each fault applies once, to the first request whose log line contains the text.
     faults: Vec<(&'static str, Fault)>,
 }
@@ -81,7 +92,13 @@ fn error(status: u16, code: &str) -> Reply {
 }
 
 fn etag(bytes: &[u8]) -> String {
-    format!("\"{}\"", &sha256(bytes)[..32])
+    format!("\"{}\"", hex(&Md5::digest(bytes)))
+}
+
+/// Under SSE-KMS, an ETag is not an MD5.
+fn new_object(bytes: Vec<u8>, md5_etag: String, encryption: String, modified: DateTime<Utc>) -> StoredObject {
+    let etag = if encryption.starts_with("aws:kms") { etag(md5_etag.as_bytes()) } else { md5_etag };
+    StoredObject { bytes, modified, etag, encryption }
 }
 
 fn http_date(time: DateTime<Utc>) -> String {
@@ -112,16 +129,22 @@ fn page(root: &str, next: &str, entries: BTreeMap<String, String>, after: &str) 
 
 impl State {
     pub(super) fn insert(&mut self, key: &str, bytes: &[u8]) {
-        let object = StoredObject { bytes: bytes.to_vec(), modified: self.now, tag: String::new() };
+        let object = new_object(bytes.to_vec(), etag(bytes), String::new(), self.now);
         self.objects.insert(key.to_owned(), object);
     }
 
-    fn execute(&mut self, request: &Request) -> Reply {
+    fn execute(&mut self, request: &Request, rots: bool) -> Reply {
         let (method, target) = request.line.split_once(' ').unwrap();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query: BTreeMap<_, _> = query.split('&').filter_map(|pair| pair.split_once('=')).collect();
         let parameter = |name| query.get(name).map_or_else(String::new, |value| decode(value));
-        let Some(key) = path.strip_prefix("/bucket") else { return error(404, "NoSuchBucket") };
+        if let Some((region, status)) = self.region
+            && !request.headers["authorization"].contains(&format!("/{region}/"))
+        {
+            return Reply { headers: format!("x-amz-bucket-region: {region}\r\n"), ..reply(status, "") };
+        }
+        let bucket = if request.headers["host"].starts_with("bucket.") { "" } else { "/bucket" };
+        let Some(key) = path.strip_prefix(bucket) else { return error(404, "NoSuchBucket") };
         let key = decode(key.strip_prefix('/').unwrap_or(key));
         if matches!(method, "PUT" | "POST") {
             if request.headers["content-md5"] != BASE64_STANDARD.encode(Md5::digest(&request.body)) {
@@ -129,6 +152,12 @@ impl State {
             }
             assert_eq!(request.headers["x-amz-content-sha256"], sha256(&request.body));
         }
+        let mut body = request.body.clone();
+        if rots {
+            body[0] ^= 1;
+        }
+        let encryption = request.headers.iter().filter(|(name, _)| name.starts_with(ENCRYPTION_HEADER));
+        let encryption = encryption.map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
         let id = parameter("uploadId");
         match method {
             "GET" if query.contains_key("uploads") => {
@@ -150,17 +179,21 @@ impl State {
             "GET" | "HEAD" => self.get(&key, &request.headers),
             "POST" if id.is_empty() => {
                 let id = format!("id+{}", self.log.len());
-                let tag = request.headers["x-amz-meta-tidemark-upload"].clone();
                 self.uploads.insert(
                     id.clone(),
-                    (key, StoredObject { tag, ..StoredObject::default() }, BTreeMap::new()),
+                    (key, StoredObject { encryption, ..StoredObject::default() }, BTreeMap::new()),
                 );
                 let root = "InitiateMultipartUploadResult";
                 reply(200, format!("<{root}><UploadId>{id}</UploadId></{root}>"))
             }
             "PUT" if id.is_empty() => {
-                self.insert(&key, &request.body);
-                reply(200, "")
+                let object = new_object(body.clone(), etag(&body), encryption, self.now);
+                let mut headers = format!("ETag: {}\r\n", object.etag);
+                if let Some(method) = request.headers.get(ENCRYPTION_HEADER) {
+                    headers += &format!("{ENCRYPTION_HEADER}: {method}\r\n");
+                }
+                self.objects.insert(key, object);
+                Reply { headers, ..reply(200, "") }
             }
             "DELETE" if id.is_empty() => {
                 self.objects.remove(&key);
@@ -169,14 +202,18 @@ impl State {
             _ if !self.uploads.contains_key(&id) => error(404, "NoSuchUpload"),
             "PUT" => {
                 let parts = &mut self.uploads.get_mut(&id).unwrap().2;
-                parts.insert(parameter("partNumber").parse().unwrap(), request.body.clone());
-                Reply { headers: format!("ETag: {}\r\n", etag(&request.body)), ..reply(200, "") }
+                parts.insert(parameter("partNumber").parse().unwrap(), body.clone());
+                Reply { headers: format!("ETag: {}\r\n", etag(&body)), ..reply(200, "") }
             }
             "POST" => {
                 let (key, object, parts) = self.uploads.remove(&id).unwrap();
-                let bytes = parts.into_values().flatten().collect();
-                self.objects.insert(key, StoredObject { bytes, ..object });
-                reply(200, "<?xml version=\"1.0\"?>\n  <CompleteMultipartUploadResult/>")
+                let digests: Vec<u8> = parts.values().flat_map(Md5::digest).collect();
+                let etag = format!("\"{}-{}\"", hex(&Md5::digest(digests)), parts.len());
+                let object =
+                    new_object(parts.into_values().flatten().collect(), etag, object.encryption, self.now);
+                let (root, etag) = ("CompleteMultipartUploadResult", object.etag.clone());
+                self.objects.insert(key, object);
+                reply(200, format!("<?xml version=\"1.0\"?>\n  <{root}><ETag>{etag}</ETag></{root}>"))
             }
             _ => {
                 self.uploads.remove(&id);
@@ -196,7 +233,7 @@ impl State {
                 ))
             }
             _ => {
-                let (size, etag) = (object.bytes.len(), etag(&object.bytes).replace('"', "&quot;"));
+                let (size, etag) = (object.bytes.len(), object.etag.replace('"', "&quot;"));
                 let fields = format!("<Key>{}</Key><Size>{size}</Size><ETag>{etag}</ETag>", escape(key));
                 Some((key.clone(), format!("<Contents>{fields}</Contents>")))
             }
@@ -205,15 +242,14 @@ impl State {
     }
 
     fn get(&self, key: &str, request: &BTreeMap<String, String>) -> Reply {
-        let Some(StoredObject { bytes, modified, tag }) = self.objects.get(key) else {
+        let Some(StoredObject { bytes, modified, etag, .. }) = self.objects.get(key) else {
             return error(404, "NoSuchKey");
         };
-        let (etag, modified) = (etag(bytes), http_date(*modified));
-        if request.get("if-match").is_some_and(|expected| *expected != etag) {
+        let modified = http_date(*modified);
+        if request.get("if-match").is_some_and(|expected| expected != etag) {
             return error(412, "PreconditionFailed");
         }
-        let headers =
-            format!("ETag: {etag}\r\nLast-Modified: {modified}\r\nx-amz-meta-tidemark-upload: {tag}\r\n");
+        let headers = format!("ETag: {etag}\r\nLast-Modified: {modified}\r\n");
         let Some(range) = request.get("range") else { return Reply { headers, ..reply(200, &bytes[..]) } };
         let start: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
         let headers =
@@ -238,9 +274,15 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
         let fault = {
             let mut state = state.lock().unwrap();
             state.log.push(request.line.clone());
+            state.headers.push(request.headers.clone());
             let position = state.faults.iter().position(|(text, _)| request.line.contains(text));
             position.map(|position| state.faults.remove(position).1)
         };
+        // The server is also a proxy, whose tunnels all lead to itself.
+        if request.line.starts_with("CONNECT") && fault.is_none() {
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+            continue;
+        }
         let is_waiting = request.headers.contains_key("expect");
         let is_rejected_early = is_waiting && matches!(fault, Some(Fault::Error(..)));
         if !is_rejected_early {
@@ -250,6 +292,9 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
             request.body =
                 vec![0; request.headers.get("content-length").map_or(0, |text| text.parse().unwrap())];
             reader.read_exact(&mut request.body)?;
+        }
+        if let Some(Fault::After(action)) = &fault {
+            action();
         }
         let mut state = state.lock().unwrap();
         match fault {
@@ -261,7 +306,7 @@ fn serve(state: &Mutex<State>, mut stream: &TcpStream) -> io::Result<()> {
         let Reply { status, headers, body } = match &fault {
             Some(Fault::Error(status, code)) => error(*status, code),
             Some(Fault::Body(status, body)) => reply(*status, body.as_str()),
-            _ => state.execute(&request),
+            _ => state.execute(&request, matches!(fault, Some(Fault::Rot))),
         };
         let date = http_date(state.now);
         drop(state);

@@ -1,9 +1,12 @@
 //! Tests of the S3 storage against a mock server. `scripts/test-long s3` tests it against a real one.
 
+mod bucket;
 mod config;
 mod locks;
 mod mock;
+mod profiles;
 mod requests;
+mod signals;
 mod transfers;
 
 use std::time::Duration;
@@ -11,6 +14,7 @@ use std::time::Duration;
 use self::mock::MockServer;
 use super::S3Storage;
 use super::config::Config;
+use super::signature::sign;
 use crate::Result;
 
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
@@ -27,10 +31,20 @@ fn configure(path: &str, variables: &[(&str, &str)]) -> Result<Config> {
 
 /// Returns a configuration with short waits and small parts.
 fn mock_config(server: &MockServer, path: &str) -> Config {
+    mock_config_with(server, path, &[])
+}
+
+fn mock_config_with(server: &MockServer, path: &str, variables: &[(&str, &str)]) -> Config {
     let (url, attempts) = (format!("http://{}", server.address), ATTEMPTS_MAX.to_string());
-    let variables =
+    let defaults =
         [("AWS_ENDPOINT_URL", &*url), ("AWS_MAX_ATTEMPTS", &attempts), ("AWS_SESSION_TOKEN", "t0ken")];
-    Config { backoff: Duration::from_millis(1), part_bytes: 1 << 20, ..configure(path, &variables).unwrap() }
+    let config = configure(path, &[variables, &defaults].concat()).unwrap();
+    Config { backoff: Duration::from_millis(1), part_bytes: 1 << 20, ..config }
+}
+
+/// Returns the URL of the object `k`.
+fn url(config: &Config) -> String {
+    sign(config, "GET", Some("k"), &[], Vec::new(), "", Default::default()).uri_ref().unwrap().to_string()
 }
 
 fn start() -> (MockServer, S3Storage) {

@@ -51,14 +51,28 @@ fn permanent_errors_name_the_cause_without_a_retry() {
     check(Fault::Error(404, "NoSuchBucket"), "create the bucket");
     check(Fault::Error(403, "RequestTimeTooSkewed"), "clock");
     check(Fault::Body(404, "page not found".to_owned()), "status 404; check that AWS_ENDPOINT_URL");
-    check(
-        document(400, "<Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region>"),
-        "set AWS_REGION=eu-west-1",
-    );
+    check(Fault::Error(400, "ExpiredToken"), "renew AWS_SESSION_TOKEN");
     check(
         document(400, &format!("<Code>X</Code><Message>t0ken {SECRET}</Message>")),
         ": [redacted] [redacted]",
     );
+}
+
+#[test]
+fn requests_follow_the_region_of_the_bucket() {
+    for status in [301, 307, 400] {
+        let (server, storage) = start();
+        server.state().region = Some(("eu-west-1", status));
+        storage.put("k", b"value").unwrap();
+        storage.stat("k").unwrap().unwrap();
+        assert_eq!(server.count(""), 3);
+    }
+    let (server, storage) = start();
+    for region in ["a", "b"] {
+        let error = format!("<Error><Code>PermanentRedirect</Code><Region>{region}</Region></Error>");
+        server.inject("", 1, Fault::Body(301, error));
+    }
+    assert_fails(storage.delete("k"), "use the endpoint of the bucket's region");
 }
 
 #[test]

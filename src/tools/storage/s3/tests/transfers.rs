@@ -3,24 +3,21 @@
 use std::io::Read;
 use std::time::Duration;
 
-use ureq::http::Method;
-
 use super::mock::{Fault, MockServer};
-use super::{ATTEMPTS_MAX, assert_fails, mock_config, start};
+use super::{ATTEMPTS_MAX, assert_fails, mock_config, mock_config_with, start};
 use crate::Result;
-use crate::storage::Storage;
 use crate::storage::s3::S3Storage;
-use crate::storage::s3::client::{Payload, Request};
 use crate::storage::s3::config::Config;
 use crate::storage::s3::listing;
-use crate::storage::s3::upload::part_bytes;
+use crate::storage::s3::upload::{create_multipart, part_bytes};
 use crate::storage::tests::pattern;
+use crate::storage::{Access, Storage};
 
 /// Two parts.
 const FILE_BYTES: usize = (1 << 20) + 1;
 
-/// Matches only CompleteMultipartUpload and AbortMultipartUpload.
-const COMPLETE: &str = "?uploadId";
+/// Matches only CompleteMultipartUpload.
+const COMPLETE: &str = "POST /bucket/p/k?uploadId";
 
 fn read_all(mut reader: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
@@ -104,6 +101,44 @@ fn failed_upload_is_aborted_and_keeps_the_old_object() {
 }
 
 #[test]
+fn upload_fails_if_the_server_stores_other_bytes() {
+    for encryption in ["", "aws:kms"] {
+        let server = MockServer::start();
+        let config = mock_config_with(&server, "bucket", &[("TIDEMARK_S3_SSE", encryption)]);
+        let storage = S3Storage::with_config(config);
+        server.inject("PUT", 1, Fault::Rot);
+        assert_fails(storage.put("k", b"value"), "stored other bytes");
+        server.inject("partNumber=2", 1, Fault::Rot);
+        assert_fails(upload(&storage, "k"), "stored other bytes");
+    }
+}
+
+#[test]
+fn objects_are_encrypted_and_read_back_only_if_the_etag_is_no_md5() {
+    let check = |variable, expected: &str, reads| {
+        let server = MockServer::start();
+        let storage = S3Storage::with_config(mock_config_with(&server, "bucket", &[variable]));
+        let _lock = storage.lock(Access::Read).unwrap();
+        storage.put("small", b"value").unwrap();
+        upload(&storage, "large").unwrap();
+        assert_eq!(server.count("GET /bucket/"), reads);
+        assert!(server.state().objects.values().all(|object| object.encryption == expected));
+    };
+    check(("TIDEMARK_S3_SSE", ""), "", 0);
+    check(("TIDEMARK_S3_SSE", "AES256"), "AES256", 0);
+    check(("TIDEMARK_S3_SSE_KMS_KEY_ID", "alias/backup"), "aws:kms alias/backup", 2);
+}
+
+#[test]
+fn server_that_ignores_encryption_is_refused_at_the_lock() {
+    let server = MockServer::start();
+    let config = mock_config_with(&server, "bucket", &[("TIDEMARK_S3_SSE", "AES256")]);
+    server.inject("PUT", 1, Fault::Ignore("x-amz-server-side-encryption"));
+    assert_fails(S3Storage::with_config(config).lock(Access::Add), "did not encrypt");
+    assert!(server.state().objects.is_empty());
+}
+
+#[test]
 fn only_our_unfinished_uploads_are_aborted() {
     let (server, storage) = start();
     for (id, key) in
@@ -134,8 +169,7 @@ fn real_s3_server_lists_and_aborts_unfinished_uploads() {
         std::env::var("TIDEMARK_TEST_S3_URL").expect("TIDEMARK_TEST_S3_URL must name an empty s3:// prefix");
     let storage = S3Storage::new(&format!("{}/unfinished +", url.trim_start_matches("s3://"))).unwrap();
     for key in ["files/a b", "other"] {
-        let request = Request::object(Method::POST, key).query("uploads", "").payload(Payload::bytes(&[]));
-        storage.client.send(&request).unwrap();
+        create_multipart(&storage.client, key).unwrap();
     }
     storage.abort_uploads(&|key| key == "files/a b").unwrap();
     let keys: Vec<_> = listing::uploads(&storage.client).unwrap().into_iter().map(|(key, _)| key).collect();
