@@ -125,7 +125,16 @@ binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
 format_3_struct!(ContinuousQueryInfo { name, query; created_at });
-format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges, rewind, catch_up });
+format_3_struct!(ContinuousQueryRun {
+    database,
+    name,
+    last_run,
+    recompute,
+    error;
+    replica_ranges,
+    rewind,
+    catch_up
+});
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });

@@ -13,8 +13,8 @@ use super::types::is_counter_function;
 use super::walk::{collect_calls, collect_refs};
 use crate::error::{QueryError, Result};
 
-/// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it is accepted, but cannot
-/// run.
+/// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it is accepted, but
+/// cannot run.
 pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<Option<String>> {
     // The results would depend on how many windows one run happens to compute.
     if statement.limits_by_value() {

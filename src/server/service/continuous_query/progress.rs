@@ -111,8 +111,8 @@ impl Progress {
     /// Returns the windows of the next statement for `range`, and those of them that it finishes.
     ///
     /// A rewind repeats the original runs in their order. One statement over all of them would change stored
-    /// results, such as those of `cumulative_sum` or `fill`. A catch-up does so if the results depend on where
-    /// a statement starts.
+    /// results, such as those of `cumulative_sum` or `fill`. A catch-up does so if the results depend on
+    /// where a statement starts.
     pub(super) fn next_statement(&self, range: TimeRange, definition: &Definition) -> (TimeRange, TimeRange) {
         let has_warm_up = definition.warm_up_start(range.start) < range.start;
         if let Some(last_run) = self.last_run.filter(|_| self.repeats_runs(definition) && !has_warm_up) {

@@ -94,7 +94,8 @@ impl Queries {
         // A stopped server raises its feature level when it starts.
         if target.client().is_some() && target.meta.feature_level < CatchUp::LEVEL {
             let text = format!(
-                "{object}: upgrade all nodes and run the same command again, or skip its missed windows with: {}",
+                "{object}: upgrade all nodes and run the same command again, or skip its missed windows \
+                 with: {}",
                 statement(&create)
             );
             return plan.push(Line::Missing, text);
