@@ -19,8 +19,8 @@ use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::PROBE_TIMEOUT;
 pub use self::endpoint::trusted_certificates;
 pub use self::error::RequestError;
-pub use self::requests::{QueryRequest, percent_encode};
-pub(crate) use self::requests::{VERSION_HEADER, WriteTarget};
+pub(crate) use self::requests::VERSION_HEADER;
+pub use self::requests::{QueryRequest, WriteTarget, percent_encode};
 pub(crate) use self::response_stream::ResponseStream;
 use crate::failover::{self, NodeCheck, Selection};
 use crate::socket::WaitHooks;
@@ -37,6 +37,8 @@ pub struct Connection {
     timeout: Option<Duration>,
     /// False if a POST waits for a hung node.
     watches_posts: bool,
+    /// The `Accept` header of requests.
+    accept: Option<&'static str>,
     /// Shared by all clones.
     has_exchanged: Arc<AtomicBool>,
     pub wait_hooks: WaitHooks,
@@ -66,6 +68,7 @@ impl Connection {
             node_check: None,
             timeout: None,
             watches_posts: true,
+            accept: None,
             has_exchanged: Arc::default(),
             wait_hooks,
         }

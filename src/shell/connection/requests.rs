@@ -20,6 +20,8 @@ use crate::socket::NodeHung;
 pub(crate) const VERSION_HEADER: &str = "x-influxdb-version";
 
 const OCTET_STREAM: &str = "application/octet-stream";
+const FORM: &str = "application/x-www-form-urlencoded";
+const MESSAGE_PACK: &str = "application/x-msgpack";
 
 /// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
 const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;
@@ -42,7 +44,7 @@ pub struct QueryRequest {
 
 /// The destination and parameters of a write request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WriteTarget {
+pub struct WriteTarget {
     pub database: String,
     pub retention_policy: String,
     /// Empty means nanoseconds.
@@ -83,13 +85,8 @@ impl Connection {
         add(request.node > 0, "node_id", &node_id);
         // Send the query in the body, because it may exceed the URL length limit.
         let body = format!("q={}", percent_encode(&request.text));
-        let response = node.send(
-            "POST",
-            "query",
-            &parameters,
-            Some((body.as_bytes(), "application/x-www-form-urlencoded")),
-            request.timeout,
-        )?;
+        let response =
+            node.send("POST", "query", &parameters, Some((body.as_bytes(), FORM)), request.timeout)?;
         if self.node_count() > 1 && failover::is_unavailable(response.status().as_u16()) {
             return Err(rejection(response));
         }
@@ -110,7 +107,31 @@ impl Connection {
         self.with_failover(|| Resend::for_query(&request.text), read_all)
     }
 
-    pub(crate) fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+    /// Sends a query that changes nothing. Returns the status, which may be an error, and a stream of
+    /// MessagePack documents with up to `chunk_rows` rows each. Times are in nanoseconds.
+    pub fn query_message_pack(
+        &self,
+        text: &str,
+        chunk_rows: u64,
+    ) -> Result<(u16, impl Read + use<>), RequestError> {
+        let (body, chunk_size) = (format!("q={}", percent_encode(text)), chunk_rows.to_string());
+        let parameters = [("epoch", "ns"), ("chunked", "true"), ("chunk_size", &chunk_size)];
+        let query = |node: &Self| {
+            let node = Self { accept: Some(MESSAGE_PACK), watches_posts: true, ..node.clone() };
+            let response = node.send("POST", "query", &parameters, Some((body.as_bytes(), FORM)), None)?;
+            let status = response.status().as_u16();
+            if response.headers().get("content-type").is_none_or(|kind| kind != MESSAGE_PACK)
+                || self.node_count() > 1 && failover::is_unavailable(status)
+            {
+                return Err(rejection(response));
+            }
+            Ok((status, response.into_body().into_reader()))
+        };
+        self.with_failover(|| Resend::Always, query)
+    }
+
+    /// Writes line protocol.
+    pub fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines))
     }
 
@@ -216,6 +237,9 @@ impl Connection {
         }
         if let Some((_, content_type)) = body {
             request = request.header("Content-Type", content_type);
+        }
+        if let Some(accept) = self.accept {
+            request = request.header("Accept", accept);
         }
         let timeout = timeout.or(self.timeout);
         let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());

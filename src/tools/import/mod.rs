@@ -48,6 +48,7 @@ mod series_reader;
 mod skipped;
 mod source;
 mod target_check;
+mod verify;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

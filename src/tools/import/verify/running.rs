@@ -1,0 +1,218 @@
+//! Compares a running InfluxDB, which is being written and forwards its writes with a delay, or drops them.
+//!
+//! Each round reads the source, the target and the source again. A value is equal if the target has what the
+//! source had just before or after. It differs if that never happens while the source's value stays the same.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tidemark_cli::outln;
+use tidemark_influxql::quote_ident;
+use tidemark_shell::connection::{Address, Connection, RequestError, Target};
+use tidemark_shell::socket::WaitHooks;
+
+use super::Mode;
+use super::compare::{Comparison, Name, Part, Values};
+use super::policy::PolicyReader;
+use super::report::{Kind, Report};
+use super::server::Server;
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+use crate::common::metadata::expiry::MONITOR_DATABASE;
+use crate::common::units::parse_time;
+
+/// How long a difference must persist. A subscription normally forwards a write within milliseconds.
+const PERSISTENCE: Duration = Duration::from_secs(2);
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+
+/// A value is unsettled once both have passed. They allow for all `COPIES_MAX` attempts.
+const SETTLE_ROUNDS: u32 = 10;
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// How often a value is copied. A copy can overwrite a newer value that was forwarded at the same time.
+const COPIES_MAX: u32 = 3;
+
+/// The size of a write request, far below the default `max-body-size`.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// How often the comparison starts, because a restart drops writes to ranges that were already compared.
+const PASSES_MAX: u32 = 3;
+
+/// A value that has not yet been seen to be equal.
+struct Suspect {
+    /// The source's value, and when it was first seen or last copied.
+    value: Option<Vec<u8>>,
+    since: Instant,
+    copies: u32,
+}
+
+pub(crate) fn is_url(source: &Path) -> bool {
+    ["http://", "https://"].iter().any(|scheme| source.to_string_lossy().starts_with(scheme))
+}
+
+/// Compares the InfluxDB at `url` with the target, and returns whether they are equal. With `replace`, first
+/// copies the values that are missing or different.
+pub(crate) fn running(url: &str, client: &AdminClient, mode: Mode, replace: bool) -> Result<bool> {
+    let source = Server::new(&connect(url, client.connection.target().unsafe_ssl)?, true);
+    let (target, mut copied) = (Server::new(&client.connection, false), 0);
+    for _ in 0..PASSES_MAX {
+        let mut report = Report::new(mode);
+        for database in source.rows("SHOW DATABASES")?.iter().flatten().filter(|it| *it != MONITOR_DATABASE) {
+            for row in source.rows(&format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
+                let [policy, duration, ..] = &row[..] else { return Err("invalid list of policies".into()) };
+                let names = [database.as_str(), policy];
+                let comparison =
+                    Comparison::new((client, &target), names, nanoseconds(duration), &mut report)?;
+                compare_policy(comparison, &source, names, replace)?;
+            }
+        }
+        report.copied += copied;
+        if [&source, &target].map(|it| it.was_unreachable.swap(false, Ordering::Relaxed)) == [false; 2] {
+            return Ok(report.print(replace));
+        }
+        copied = report.copied;
+        outln!("note: a server was unreachable, so forwarded writes may have been lost in the meantime");
+    }
+    Err(format!("the comparison was interrupted {PASSES_MAX} times; run the command again"))
+}
+
+fn connect(url: &str, unsafe_ssl: bool) -> Result<Connection> {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+    if url.contains('?') {
+        return Err("the URL cannot have parameters; give the login as http://USER:PASSWORD@HOST:PORT".into());
+    }
+    let (username, password) = login.split_once(':').unwrap_or((login, ""));
+    let [username, password] =
+        [(username, "INFLUX_USERNAME"), (password, "INFLUX_PASSWORD")].map(|it| match it {
+            ("", variable) => std::env::var(variable).unwrap_or_default(),
+            (text, _) => percent_decode(text),
+        });
+    let address = Address::parse(&format!("{scheme}://{rest}"), false)?;
+    let url = address.url();
+    let connection =
+        Connection::new(Target { address, unix: None, unsafe_ssl, username, password }, WaitHooks::default());
+    // Only Tidemark has this route.
+    match connection.with_timeout(SETTLE_TIME).exchange("GET", "move/room", &[], None) {
+        Ok(_) => Err(format!("{url} is a Tidemark server; give the URL of the InfluxDB to compare it with")),
+        Err(RequestError::Rejected { status: ..=428, .. }) => Ok(connection),
+        Err(failure) => Err(format!("failed to reach InfluxDB at {url}: {failure}")),
+    }
+}
+
+/// Converts a duration such as `168h0m0s`. Only the infinite `0s` has no hours.
+fn nanoseconds(duration: &str) -> i64 {
+    let parts = duration.split(['h', 'm', 's']).zip([3600e9, 60e9, 1e9]);
+    parts.map(|(count, unit)| count.parse().unwrap_or(0.0) * unit).sum::<f64>() as i64
+}
+
+fn compare_policy(
+    mut comparison: Comparison<'_>,
+    source: &Server,
+    names: [&str; 2],
+    replace: bool,
+) -> Result<()> {
+    let mut reader = PolicyReader::open(source, Some(names))?;
+    comparison.measurements.extend(reader.measurements.keys().cloned());
+    for row in source.rows("SHOW SHARD GROUPS")? {
+        if let [_, database, policy, start, end, ..] = &row[..]
+            && [database, policy] == names
+        {
+            // The first possible group starts before the first possible timestamp.
+            comparison.boundaries.extend([start, end].into_iter().flat_map(|time| parse_time("", time)));
+        }
+    }
+    for window in comparison.windows() {
+        let parts = comparison.parts(window);
+        comparison.narrow((&mut reader, false), parts, |comparison, reader, parts| {
+            settle(comparison, reader, parts, replace.then_some(names))
+        })?;
+    }
+    Ok(())
+}
+
+/// Reports the differences that persist, or copies the source's values to the policy `copy_to`.
+fn settle(
+    comparison: &mut Comparison<'_>,
+    source: &PolicyReader<'_>,
+    parts: &[Part],
+    copy_to: Option<[&str; 2]>,
+) -> Result<()> {
+    let (Comparison { target, report, .. }, started) = (comparison, Instant::now());
+    let mut pending =
+        Vec::from_iter(parts.iter().map(|part| (part.clone(), HashMap::<Name, Suspect>::new())));
+    for round in 0.. {
+        let is_last = round >= SETTLE_ROUNDS && started.elapsed() > SETTLE_TIME;
+        for (mut part, mut suspects) in std::mem::take(&mut pending) {
+            let (read_at, mut lines) = (Instant::now(), Vec::new());
+            let readings = [source.read_part(&part)?, target.read_part(&part)?, source.read_part(&part)?];
+            let readings = report.check(&part, readings.into_iter().collect::<Result<Vec<Values>>>());
+            let Some([before, found, after]) = readings.as_deref() else { continue };
+            let is_equal = |name: &Name| [before.get(name), after.get(name)].contains(&found.get(name));
+            if round == 0 {
+                let names = before.keys().chain(found.keys()).filter(|name| !is_equal(name));
+                let since = Instant::now();
+                suspects
+                    .extend(names.map(|it| {
+                        (it.clone(), Suspect { value: before.get(it).cloned(), since, copies: 0 })
+                    }));
+            }
+            suspects.retain(|name, suspect| {
+                let values = [after.get(name), found.get(name)];
+                if is_equal(name) {
+                    report.copied += u64::from(suspect.copies > 0);
+                    return false;
+                } else if [before.get(name), values[0]] != [suspect.value.as_ref(); 2] {
+                    (suspect.value, suspect.since) = (values[0].cloned(), Instant::now());
+                }
+                let persists = read_at.saturating_duration_since(suspect.since) >= PERSISTENCE;
+                let copy = values[0].filter(|_| copy_to.is_some() && suspect.copies < COPIES_MAX && !is_last);
+                if persists && let Some(value) = copy {
+                    if lines.last().is_none_or(|it: &Vec<u8>| it.len() > WRITE_BYTES) {
+                        lines.push(Vec::new());
+                    }
+                    let line = [&name.0, value, format!(" {}\n", name.1).as_bytes()].concat();
+                    lines.last_mut().into_iter().for_each(|body| body.extend(&line));
+                    (suspect.copies, suspect.since) = (suspect.copies + 1, Instant::now());
+                } else if persists || is_last {
+                    report.add_value(
+                        &part,
+                        if persists { Kind::of(values) } else { Kind::Unsettled },
+                        name,
+                        values,
+                    );
+                    return false;
+                }
+                true
+            });
+            for ([database, policy], body) in
+                copy_to.into_iter().flat_map(|to| lines.iter().map(move |it| (to, it)))
+            {
+                if let Err(error) = target.server.write(database, policy, body)? {
+                    report.fail(format!("failed to copy values to {database}.{policy}: {error}"));
+                    suspects.values_mut().for_each(|suspect| suspect.copies = COPIES_MAX);
+                }
+            }
+            let times = suspects.keys().map(|name| name.1);
+            if let Some((first, last)) = times.clone().min().zip(times.max()) {
+                (part.time.start, part.time.end) = (first, last + 1);
+                pending.push((part, suspects));
+            }
+        }
+        if pending.is_empty() {
+            break;
+        }
+        std::thread::sleep(ROUND_PAUSE);
+    }
+    Ok(())
+}
+
+fn percent_decode(text: &str) -> String {
+    let escape = regex::bytes::Regex::new("%([[:xdigit:]]{2})").expect("BUG: invalid pattern");
+    let byte = |it: &regex::bytes::Captures<'_>| {
+        Vec::from_iter(u8::from_str_radix(&String::from_utf8_lossy(&it[1]), 16))
+    };
+    String::from_utf8_lossy(&escape.replace_all(text.as_bytes(), byte)).into_owned()
+}

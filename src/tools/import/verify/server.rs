@@ -1,0 +1,115 @@
+//! Sends queries and writes to InfluxDB or Tidemark. In a nested result, the outer error means that the server
+//! stayed unavailable, and ends the run. The inner one concerns only that request.
+
+use std::io::{BufRead, BufReader};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tidemark_engine::model::Value;
+use tidemark_shell::connection::{Connection, RequestError, WriteTarget};
+
+use super::message_pack::Node;
+use crate::Result;
+
+/// Rows per chunk: about 64 MB if each has a string of InfluxDB's maximum size.
+const CHUNK_ROWS: u64 = 1_000;
+
+/// How long to wait for a server that is restarting or overloaded.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Attempts after any other error, because a server that is shutting down reports many kinds.
+const ATTEMPTS: u32 = 3;
+
+/// Parts of the errors for which a query needs a shorter time range, or fewer series.
+pub(super) const TIME_LIMITS: [&str; 2] = ["max-select-point", "query-timeout"];
+pub(super) const SERIES_LIMITS: [&str; 2] = ["max-select-series", "bytes of memory"];
+
+pub(super) struct Server {
+    connection: Connection,
+    pub is_influxdb: bool,
+    /// Set when a connection is lost, because a subscription drops writes during a restart.
+    pub was_unreachable: AtomicBool,
+}
+
+impl Server {
+    pub(super) fn new(connection: &Connection, is_influxdb: bool) -> Self {
+        Self { connection: connection.with_watchdog_only(), is_influxdb, was_unreachable: false.into() }
+    }
+
+    /// Returns `initial` after `visit` has added each chunk of each series of a complete response to it.
+    pub(super) fn query<T: Clone>(
+        &self,
+        statement: &str,
+        initial: &T,
+        visit: impl Fn(&mut T, &Node) -> Result<()>,
+    ) -> Result<Result<T>> {
+        self.retry(|| {
+            let (status, body) = self.connection.query_message_pack(statement, CHUNK_ROWS)?;
+            let rejected =
+                |message| RequestError::Rejected { status, message, body: String::new(), retry_after: None };
+            let lost = |error| RequestError::Unreachable(format!("failed to read the response: {error}"));
+            let (mut body, mut state, mut is_complete) = (BufReader::new(body), initial.clone(), false);
+            while !body.fill_buf().map_err(lost)?.is_empty() {
+                let chunk = Node::read(&mut body, 0).map_err(lost)?;
+                let result = chunk.get("results").items().first().unwrap_or(&chunk);
+                let warning = result.get("messages").items().first().map(|it| it.get("text").text());
+                if let Some(problem) =
+                    Some(result.get("error").text()).filter(|it| !it.is_empty()).or(warning)
+                {
+                    return Err(rejected(problem));
+                }
+                let series = result.get("series").items();
+                series.iter().try_for_each(|series| visit(&mut state, series)).map_err(rejected)?;
+                let is_partial = |it: &Node| matches!(it.get("partial"), Node::Value(Value::Boolean(true)));
+                is_complete = !is_partial(result) && !series.last().is_some_and(is_partial);
+            }
+            if is_complete && status == 200 {
+                Ok(state)
+            } else {
+                Err(rejected("the response is incomplete".into()))
+            }
+        })
+    }
+
+    /// Returns the rows of a short result, as text.
+    pub(super) fn rows(&self, statement: &str) -> Result<Vec<Vec<String>>> {
+        let rows = self.query(statement, &Vec::new(), |rows, series| {
+            let texts = |row: &Node| row.items().iter().map(Node::text).collect();
+            rows.extend(series.get("values").items().iter().map(texts));
+            Ok(())
+        });
+        rows?.map_err(|error| format!("failed to run {statement}: {error}"))
+    }
+
+    pub(super) fn write(&self, database: &str, policy: &str, lines: &[u8]) -> Result<Result<()>> {
+        let (database, retention_policy) = (database.to_owned(), policy.to_owned());
+        let target = WriteTarget { database, retention_policy, ..WriteTarget::default() };
+        self.retry(|| self.connection.with_timeout(OUTAGE_MAX).write(&target, lines))
+    }
+
+    fn retry<T>(&self, request: impl Fn() -> Result<T, RequestError>) -> Result<Result<T>> {
+        let (mut outage_start, mut attempts) = (None, 0);
+        loop {
+            let failure = match request() {
+                Ok(response) => return Ok(Ok(response)),
+                Err(failure) => failure,
+            };
+            let message = format!("{}: {failure}", self.connection.target().address.url());
+            let is_any = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
+            match failure {
+                RequestError::Rejected { status: 429 | 502..=504, .. } => {}
+                _ if is_any(&["max-concurrent-queries", "retry later"]) => {}
+                _ if is_any(&TIME_LIMITS) || is_any(&SERIES_LIMITS) => return Ok(Err(message)),
+                RequestError::Rejected { .. } => attempts += 1,
+                _ => self.was_unreachable.store(true, Ordering::Relaxed),
+            }
+            if attempts == ATTEMPTS {
+                return Ok(Err(message));
+            } else if outage_start.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
+                return Err(format!("{message} (gave up after {} s)", OUTAGE_MAX.as_secs()));
+            }
+            std::thread::sleep(RETRY_PAUSE);
+        }
+    }
+}
