@@ -4,6 +4,7 @@
 mod address;
 mod endpoint;
 mod error;
+mod message_pack;
 mod requests;
 mod response_stream;
 #[cfg(test)]
@@ -19,8 +20,9 @@ use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::PROBE_TIMEOUT;
 pub use self::endpoint::trusted_certificates;
 pub use self::error::RequestError;
+pub use self::message_pack::Node;
 pub(crate) use self::requests::VERSION_HEADER;
-pub use self::requests::{QueryRequest, WriteTarget, percent_encode};
+pub use self::requests::{QueryRequest, WriteTarget, percent_decode, percent_encode};
 pub(crate) use self::response_stream::ResponseStream;
 use crate::failover::{self, NodeCheck, Selection};
 use crate::socket::WaitHooks;

@@ -11,6 +11,7 @@ use ureq::http::Response;
 use super::Connection;
 use super::endpoint::Endpoint;
 use super::error::{RequestError, rejection};
+use super::message_pack::{Node, read_series};
 use super::response_stream::ResponseStream;
 use crate::failover;
 use crate::resend::Resend;
@@ -107,13 +108,14 @@ impl Connection {
         self.with_failover(|| Resend::for_query(&request.text), read_all)
     }
 
-    /// Sends a query that changes nothing. Returns the status, which may be an error, and a stream of
-    /// MessagePack documents with up to `chunk_rows` rows each. Times are in nanoseconds.
-    pub fn query_message_pack(
+    /// Runs one statement that changes nothing, and passes its series to `visit` with their exact values, in
+    /// chunks of up to `chunk_rows` rows. Times are in nanoseconds. Fails if the result may be incomplete.
+    pub fn query_exact(
         &self,
         text: &str,
         chunk_rows: u64,
-    ) -> Result<(u16, impl Read + use<>), RequestError> {
+        visit: impl FnMut(&Node) -> Result<(), String>,
+    ) -> Result<(), RequestError> {
         let (body, chunk_size) = (format!("q={}", percent_encode(text)), chunk_rows.to_string());
         let parameters = [("epoch", "ns"), ("chunked", "true"), ("chunk_size", &chunk_size)];
         let query = |node: &Self| {
@@ -127,7 +129,8 @@ impl Connection {
             }
             Ok((status, response.into_body().into_reader()))
         };
-        self.with_failover(|| Resend::Always, query)
+        let (status, body) = self.with_failover(|| Resend::Always, query)?;
+        read_series(status, body, visit)
     }
 
     /// Writes line protocol.
@@ -278,4 +281,17 @@ pub fn percent_encode(text: &str) -> String {
         }
     }
     out
+}
+
+/// Reverses [`percent_encode`]. A `%` without two hexadecimal digits is kept.
+pub fn percent_decode(text: &str) -> String {
+    let mut pieces = text.split('%');
+    let mut out = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces {
+        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|it| it.is_ascii_hexdigit()));
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        out.push(byte.unwrap_or(b'%'));
+        out.extend(&piece.as_bytes()[if byte.is_some() { 2 } else { 0 }..]);
+    }
+    String::from_utf8_lossy(&out).into_owned()
 }

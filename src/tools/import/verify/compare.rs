@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed as hash;
 
 use super::Mode;
 use super::policy::PolicyReader;
-use super::report::{Kind, Report};
+use super::report::{EXAMPLE_BYTES, Report};
 use super::server::Server;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -34,7 +34,7 @@ pub(super) struct Point<'a> {
     pub value: &'a Value,
 }
 
-/// The start of a value's line, `series field=`, and its time.
+/// A value's `series field` in line protocol, and its time.
 pub(super) type Name = (Vec<u8>, i64);
 
 /// Values in line protocol, which shows their exact type and bits.
@@ -44,7 +44,7 @@ pub(super) type Values = HashMap<Name, Vec<u8>>;
 #[derive(Clone)]
 pub(super) struct Part {
     pub measurement: Vec<u8>,
-    pub time: TimeRange,
+    pub time: Range<i64>,
     /// A range of hashes of series, field and time. It divides a part that has a single timestamp.
     ids: Range<i64>,
 }
@@ -53,7 +53,7 @@ impl Part {
     /// Adds a value to `collector` if it belongs to this part.
     pub(super) fn offer(&self, point: &Point<'_>, collector: &mut impl Collector) {
         let id = (hash(point.field, hash(point.key, point.time as u64)) >> 2) as i64;
-        if self.ids.contains(&id) && self.time.contains(point.time) {
+        if self.ids.contains(&id) && self.time.contains(&point.time) {
             collector.add(self, point, id);
         }
     }
@@ -68,6 +68,9 @@ pub(super) trait Collector: Clone + Default + Send {
 }
 
 pub(super) trait Side {
+    /// Whether its values stay the same, so that a range that only one side has needs no closer look.
+    const IS_STATIC: bool = false;
+
     /// Reads each part. An inner error means that this part cannot be compared.
     fn read<T: Collector>(&mut self, parts: &[Part]) -> Result<Vec<Result<T>>>;
 }
@@ -76,7 +79,6 @@ impl Collector for Values {
     fn add(&mut self, _: &Part, point: &Point<'_>, _: i64) {
         let (mut start, mut text) = ([point.key, b" "].concat(), Vec::new());
         put_field_key(&mut start, point.field);
-        start.push(b'=');
         match point.value {
             Value::Float(value) if !value.is_finite() => text.extend(value.to_string().bytes()),
             value => put_value(&mut text, value),
@@ -91,7 +93,7 @@ struct Slice {
     sum: u64,
     bytes: u64,
     /// The range of its times, or of its ids if the part has a single timestamp.
-    extent: Option<Range<i64>>,
+    extent: Range<i64>,
     /// Its first value.
     example: Values,
 }
@@ -99,8 +101,8 @@ struct Slice {
 impl Collector for Vec<Slice> {
     fn add(&mut self, part: &Part, point: &Point<'_>, id: i64) {
         let (range, at) = match part.is_instant() {
-            true => (part.ids.clone(), id),
-            false => (part.time.start..part.time.end, point.time),
+            true => (&part.ids, id),
+            false => (&part.time, point.time),
         };
         let bytes: &[u8] = match point.value {
             Value::Float(value) => &value.to_le_bytes(),
@@ -110,8 +112,8 @@ impl Collector for Vec<Slice> {
             Value::String(value) => value,
         };
         self.resize_with(SLICES as usize, Slice::default);
-        let slice =
-            &mut self[(at.abs_diff(range.start) / range.end.abs_diff(range.start).div_ceil(SLICES)) as usize];
+        let width = range.end.abs_diff(range.start).div_ceil(SLICES);
+        let slice = &mut self[(at.abs_diff(range.start) / width) as usize];
         if slice.count == 0 {
             let start = Value::String(bytes[..bytes.len().min(EXAMPLE_BYTES)].to_vec());
             let value = if bytes.len() > EXAMPLE_BYTES { &start } else { point.value };
@@ -120,16 +122,17 @@ impl Collector for Vec<Slice> {
         slice.count += 1;
         slice.sum = slice.sum.wrapping_add(hash(bytes, hash(&[point.value.field_type() as u8], id as u64)));
         slice.bytes += (point.key.len() + point.field.len() + bytes.len()) as u64 + ENTRY_BYTES;
-        slice.extent = Some(span(slice.extent.take(), at..at + 1));
+        slice.extent = span(&slice.extent, &(at..at + 1));
     }
 }
 
-/// How much of a value an example shows.
-pub(super) const EXAMPLE_BYTES: usize = 100;
-
 /// Returns the smallest range that covers both.
-pub(super) fn span(first: Option<Range<i64>>, second: Range<i64>) -> Range<i64> {
-    first.map_or(second.clone(), |first| first.start.min(second.start)..first.end.max(second.end))
+pub(super) fn span(a: &Range<i64>, b: &Range<i64>) -> Range<i64> {
+    match (a.is_empty(), b.is_empty()) {
+        (true, _) => b.clone(),
+        (_, true) => a.clone(),
+        _ => a.start.min(b.start)..a.end.max(b.end),
+    }
 }
 
 pub(super) struct Comparison<'a> {
@@ -175,68 +178,30 @@ impl<'a> Comparison<'a> {
             self.durations.map(|it| if it == 0 { i64::MIN } else { now.saturating_sub(it) });
         // InfluxDB deletes expired shard groups while Tidemark's retention is paused.
         self.report.allows_extra = self.report.mode == Mode::Superset || window.end <= source;
-        let time = TimeRange::new(window.start.max(source.min(target)), window.end);
-        let part = |name: &Vec<u8>| Part { measurement: name.clone(), time, ids: 0..1 << 62 };
+        let time = window.start.max(source.min(target))..window.end;
+        let part = |name: &Vec<u8>| Part { measurement: name.clone(), time: time.clone(), ids: 0..1 << 62 };
         self.measurements.iter().map(part).collect()
     }
 
-    /// Passes the ranges whose checksums differ to `examine`, in batches that fit in memory. If the source
-    /// `is_static`, a range that only one side has needs no closer look.
+    /// Passes the ranges whose checksums differ to `examine`, in batches that fit in memory.
     pub(super) fn narrow<S: Side>(
         &mut self,
-        (source, is_static): (&mut S, bool),
+        source: &mut S,
         mut queue: Vec<Part>,
         examine: impl Fn(&mut Self, &mut S, &[Part]) -> Result<()>,
     ) -> Result<()> {
-        let (mut batch, mut batch_bytes, empty) = (Vec::<Part>::new(), 0, Slice::default());
+        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
         queue.retain(|part| !part.time.is_empty());
         while !queue.is_empty() {
             let parts = queue.split_off(queue.len().saturating_sub(PARTS_MAX));
-            for (part, old, new) in self.read_both::<Vec<Slice>>(source, &parts)? {
-                let mut extends_last = false;
-                for at in 0..old.len().max(new.len()) {
-                    let (old, new) = (old.get(at).unwrap_or(&empty), new.get(at).unwrap_or(&empty));
-                    let Some(extent) =
-                        [old, new].iter().filter_map(|it| it.extent.clone()).reduce(|a, b| span(Some(a), b))
-                    else {
-                        continue;
-                    };
-                    let (mut slice, bytes) = (part.clone(), old.bytes.max(new.bytes));
-                    match part.is_instant() {
-                        true => slice.ids = extent,
-                        false => slice.time = TimeRange::new(extent.start, extent.end),
+            for (part, old, new) in self.read_both(source, &parts)? {
+                for (part, bytes) in self.differing_ranges(part, [old, new], S::IS_STATIC, &mut queue) {
+                    if batch_bytes + bytes > BATCH_BYTES {
+                        examine(self, source, &std::mem::take(&mut batch))?;
+                        batch_bytes = 0;
                     }
-                    let is_adjacent = std::mem::take(&mut extends_last);
-                    if (old.count, old.sum) == (new.count, new.sum) {
-                    } else if is_static && old.count.min(new.count) == 0
-                        || old.count == 0 && self.report.allows_extra
-                    {
-                        for name in old.example.keys().chain(new.example.keys()) {
-                            let (values, count) =
-                                ([old, new].map(|it| it.example.get(name)), old.count + new.count);
-                            self.report.add(
-                                &part.measurement,
-                                Kind::of(values),
-                                (count, slice.time),
-                                name,
-                                values,
-                            );
-                        }
-                    } else if bytes > BATCH_BYTES && slice.ids.end - slice.ids.start > 1 {
-                        queue.push(slice);
-                        continue;
-                    } else {
-                        if batch_bytes + bytes > BATCH_BYTES && !batch.is_empty() {
-                            examine(self, source, &std::mem::take(&mut batch))?;
-                            batch_bytes = 0;
-                        }
-                        match batch.last_mut().filter(|_| is_adjacent) {
-                            Some(last) => (last.time.end, last.ids.end) = (slice.time.end, slice.ids.end),
-                            None => batch.push(slice),
-                        }
-                        (batch_bytes, extends_last) = (batch_bytes + bytes, true);
-                    }
-                    self.report.compared += old.count;
+                    batch.push(part);
+                    batch_bytes += bytes;
                 }
             }
         }
@@ -245,6 +210,44 @@ impl<'a> Comparison<'a> {
         }
         self.report.end_window();
         Ok(())
+    }
+
+    /// Returns the runs of differing slices, with their sizes. Queues a slice that is too large instead.
+    fn differing_ranges(
+        &mut self,
+        part: &Part,
+        [old, new]: [Vec<Slice>; 2],
+        is_static: bool,
+        queue: &mut Vec<Part>,
+    ) -> Vec<(Part, u64)> {
+        let (mut runs, mut is_in_run, empty) = (Vec::<(Part, u64)>::new(), false, Slice::default());
+        let pairs = (0..SLICES as usize).map(|at| [&old, &new].map(|it| it.get(at).unwrap_or(&empty)));
+        for [old, new] in pairs.filter(|[old, new]| old.count + new.count > 0) {
+            let (mut slice, bytes) = (part.clone(), old.bytes.max(new.bytes));
+            *(if part.is_instant() { &mut slice.ids } else { &mut slice.time }) =
+                span(&old.extent, &new.extent);
+            let was_in_run = std::mem::take(&mut is_in_run);
+            if old.count == 0 && self.report.allows_extra || is_static && old.count.min(new.count) == 0 {
+                for name in old.example.keys().chain(new.example.keys()) {
+                    let values = [old.example.get(name), new.example.get(name)];
+                    self.report.add(&slice, old.count + new.count, name, values);
+                }
+            } else if (old.count, old.sum) != (new.count, new.sum) {
+                if bytes > BATCH_BYTES && slice.ids.end - slice.ids.start > 1 {
+                    queue.push(slice);
+                    continue;
+                }
+                is_in_run = true;
+                match runs.last_mut().filter(|run| was_in_run && run.1 + bytes <= BATCH_BYTES) {
+                    Some((run, size)) => {
+                        (run.time.end, run.ids.end, *size) = (slice.time.end, slice.ids.end, *size + bytes)
+                    }
+                    None => runs.push((slice, bytes)),
+                }
+            }
+            self.report.compared += old.count;
+        }
+        runs
     }
 
     /// Reads both sides at once. Reports and omits the parts that one of them cannot read.

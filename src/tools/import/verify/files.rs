@@ -12,7 +12,7 @@ use tidemark_query::plan::compile::compile;
 
 use super::Mode;
 use super::compare::{Collector, Comparison, Part, Point, Side, Values, span};
-use super::report::{Kind, Report};
+use super::report::Report;
 use super::server::Server;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -21,7 +21,7 @@ use crate::common::metadata::{ContinuousQuery, Database};
 use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 use crate::import::archives::{UnpackedShards, unpack};
-use crate::import::merged_input::{self, Diagnostics, Inputs, Series};
+use crate::import::merged_input::{Diagnostics, Inputs, Series, Values as Stored};
 use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
 
@@ -37,13 +37,10 @@ pub(crate) fn files(
     scratch: &Path,
     mode: Mode,
 ) -> Result<bool> {
-    std::fs::create_dir_all(scratch).map_err(crate::failed_to("create directory", scratch))?;
     let (temporary, target) = (TempDir::new_in(scratch)?, Server::new(&client.connection, false));
     let (work, mut report) = (WorkDir::open(&temporary.path().join("work"))?, Report::new(mode));
     let selected = BTreeSet::from_iter(groups.iter().map(|group| group.id));
-    let is_whole =
-        source.importable_groups().all(|it| selected.contains(&it.id) || it.database == MONITOR_DATABASE);
-    source.missing().into_iter().filter(|_| is_whole).for_each(|message| report.fail(message));
+    let is_whole = source.importable_groups().all(|group| selected.contains(&group.id));
     for database in source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE) {
         for policy in &database.policies {
             let names = [database.name.as_str(), &policy.name];
@@ -71,10 +68,7 @@ fn compare_policy(
         comparison.boundaries.extend([group.start, group.end]);
         let mut files = Files::open(&[group], work)?;
         let extent = files.survey(&mut comparison.measurements, group.start..group.end);
-        files
-            .problems()
-            .into_iter()
-            .for_each(|problem| comparison.report.fail(format!("{}: {problem}", group.name())));
+        files.report_problems(comparison.report);
         extents.push((group, TimeRange::new(extent.start, extent.end)));
     }
     let groups_in = |window: &TimeRange| {
@@ -89,16 +83,16 @@ fn compare_policy(
     for windows in windows.chunk_by(|first, second| ids(*first) == ids(*second)) {
         let mut files = Files::open(&groups_in(&windows[0]), work)?;
         // The survey has reported these.
-        files.problems();
+        files.diagnostics = Diagnostics::default();
         for window in windows {
             let mut parts = comparison.parts(*window);
             for part in &mut parts {
                 let starts = recomputed.iter().filter(|it| it.writes(&part.measurement)).map(|it| it.start);
                 part.time.end = starts.fold(part.time.end, i64::min);
             }
-            comparison.narrow((&mut files, true), parts, examine)?;
+            comparison.narrow(&mut files, parts, examine)?;
         }
-        files.problems().into_iter().for_each(|problem| comparison.report.fail(problem));
+        files.report_problems(comparison.report);
     }
     Ok(())
 }
@@ -108,7 +102,7 @@ fn examine(comparison: &mut Comparison<'_>, files: &mut Files<'_>, parts: &[Part
         for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(name))) {
             let values = [old.get(name), new.get(name)];
             if values[0] != values[1] {
-                comparison.report.add_value(part, Kind::of(values), name, values);
+                comparison.report.add(part, 1, name, values);
             }
         }
     }
@@ -135,7 +129,7 @@ impl<'a> Files<'a> {
     fn survey(&mut self, names: &mut BTreeSet<Vec<u8>>, mut extent: Range<i64>) -> Range<i64> {
         let (mut series, mut keys) = (Series::default(), KeyReader::default());
         let mut cursor = self.inputs.series_cursor(&mut self.diagnostics);
-        let mut widen = |time: i64| extent = span(Some(extent.clone()), time..time.saturating_add(1));
+        let mut widen = |time: i64| extent = span(&extent, &(time..time.saturating_add(1)));
         while cursor.next(&mut series, &mut self.diagnostics) {
             match keys.canonical(&series.key) {
                 Some(key) => _ = names.insert(series_key::measurement(key).into_owned()),
@@ -146,27 +140,26 @@ impl<'a> Files<'a> {
             }
             for part in series.fields.iter().flat_map(|field| &field.parts) {
                 match &part.values {
-                    merged_input::Values::Blocks { entries, .. } => {
+                    Stored::Blocks { entries, .. } => {
                         entries.iter().flat_map(|it| [it.min_time, it.max_time]).for_each(&mut widen)
                     }
-                    merged_input::Values::Wal(runs) => {
-                        runs.iter().flat_map(|it| &it.times).copied().for_each(&mut widen)
-                    }
+                    Stored::Wal(runs) => runs.iter().flat_map(|it| &it.times).copied().for_each(&mut widen),
                 }
             }
         }
         extent
     }
 
-    /// Removes and returns the messages about what could not be read.
-    fn problems(&mut self) -> BTreeSet<String> {
+    fn report_problems(&mut self, report: &mut Report) {
         let Diagnostics { corruptions, data_loss_messages, .. } = std::mem::take(&mut self.diagnostics);
         let messages = corruptions.iter().map(ToString::to_string).chain(data_loss_messages);
-        messages.map(|message| self.unpacked.name_archives(message)).collect()
+        BTreeSet::from_iter(messages).into_iter().for_each(|it| report.fail(self.unpacked.name_archives(it)));
     }
 }
 
 impl Side for Files<'_> {
+    const IS_STATIC: bool = true;
+
     fn read<T: Collector>(&mut self, parts: &[Part]) -> Result<Vec<Result<T>>> {
         let (mut states, mut wanted) =
             (vec![T::default(); parts.len()], BTreeMap::<&[u8], Vec<usize>>::new());
@@ -177,27 +170,22 @@ impl Side for Files<'_> {
         while cursor.next(&mut series, diagnostics) {
             let Some(key) = keys.canonical(&series.key) else { continue };
             for &at in wanted.get(&*series_key::measurement(key)).into_iter().flatten() {
-                for (span, field) in spans(&series, parts[at].time)
-                    .into_iter()
-                    .flat_map(|it| series.fields.iter().map(move |field| (it, field)))
-                {
-                    let Some(newest) = field.parts.iter().rev().find_map(|it| it.values.type_within(span))
-                    else {
-                        continue;
-                    };
-                    let mut others = Vec::new();
-                    let read = reader.read_field(&series, field, span, newest, &mut others, diagnostics);
-                    let mut others = BTreeMap::from_iter(others);
-                    others.retain(|time, _| read.times.binary_search(time).is_err());
-                    let column = Column { data: read.values, present: None };
-                    let values = read
-                        .times
-                        .iter()
-                        .enumerate()
-                        .filter_map(|(row, time)| Some((*time, column.get(row)?)));
-                    for (time, value) in values.chain(others) {
-                        parts[at]
-                            .offer(&Point { key, field: &field.name, time, value: &value }, &mut states[at]);
+                let (part, state) = (&parts[at], &mut states[at]);
+                for span in spans(&series, TimeRange::new(part.time.start, part.time.end)) {
+                    for stored in &series.fields {
+                        let mut types = stored.parts.iter().filter_map(|it| it.values.type_within(span));
+                        let Some(newest) = types.next_back() else { continue };
+                        let (field, mut others) = (&stored.name, Vec::new());
+                        let read = reader.read_field(&series, stored, span, newest, &mut others, diagnostics);
+                        // The import skips the values of other types, so they must show as missing.
+                        let mut others = BTreeMap::from_iter(others);
+                        others.retain(|time, _| read.times.binary_search(time).is_err());
+                        let column = Column { data: read.values, present: None };
+                        let values =
+                            read.times.into_iter().zip((0..column.len()).flat_map(|row| column.get(row)));
+                        for (time, value) in values.chain(others) {
+                            part.offer(&Point { key, field, time, value: &value }, state);
+                        }
                     }
                 }
             }
@@ -218,12 +206,8 @@ impl Recomputed {
         let Ok(Statement::CreateContinuousQuery(create)) = parse_statement(&query.query) else { return None };
         let into = &create.select.target.as_ref()?.measurement;
         let policy = into.retention_policy.as_ref().unwrap_or(&database.default_policy);
-        let look_back = compile(&create.select, 0)
-            .ok()?
-            .interval?
-            .every
-            .max(create.resample_every)
-            .max(create.resample_for);
+        let interval = compile(&create.select, 0).ok()?.interval?.every;
+        let look_back = interval.max(create.resample_every).max(create.resample_for);
         let sources = create.select.sources.iter().filter_map(|source| match source {
             ast::Source::Measurement(it) if into.name == MeasurementName::BackReference => {
                 Some(it.name.clone())

@@ -1,18 +1,16 @@
 //! `import-influxdb -verify`: compares the values of InfluxDB with those of Tidemark.
 //!
 //! ```text
-//! files.rs         the source is a directory or a backup
-//! running.rs       the source is a running server
-//! compare.rs       compares checksums, and narrows the differing ranges down to values
-//! policy.rs        reads the values of a retention policy from either server
-//! server.rs        sends queries and writes, with retries
-//! message_pack.rs  decodes the responses
-//! report.rs        counts and prints the differences
+//! files.rs    the source is a directory or a backup
+//! running.rs  the source is a running server
+//! compare.rs  compares checksums, and narrows the differing ranges down to values
+//! policy.rs   reads the values of a retention policy from either server
+//! server.rs   sends queries and writes, with retries
+//! report.rs   counts and prints the differences
 //! ```
 
 mod compare;
 mod files;
-mod message_pack;
 mod policy;
 mod report;
 mod running;

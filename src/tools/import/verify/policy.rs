@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_engine::model::Value;
 use tidemark_engine::model::series_key::SeriesKey;
-use tidemark_engine::model::{TimeRange, Value};
 use tidemark_influxql::quote_ident;
+use tidemark_shell::connection::Node;
 
 use super::compare::{Collector, Part, Point, Side};
-use super::message_pack::Node;
 use super::server::{SERIES_LIMITS, Server, TIME_LIMITS};
 use crate::Result;
 
@@ -48,7 +48,7 @@ impl<'a> PolicyReader<'a> {
         let Some([database, policy]) = &self.names else { return Ok(Ok(T::default())) };
         let from = format!("{database}.{policy}.{}", self.quote_measurement(&part.measurement));
         let (mut state, mut tags, mut pieces) =
-            (T::default(), Vec::new(), vec![(part.time, Vec::<String>::new())]);
+            (T::default(), Vec::new(), vec![(part.time.clone(), Vec::<String>::new())]);
         while let Some((time, filters)) = pieces.pop() {
             let clauses = format!("FROM {from} WHERE time >= {} AND time <= {}", time.start, time.end - 1);
             let error = match self.select(part, &format!("{clauses}{}", filters.concat()), &state)? {
@@ -64,11 +64,11 @@ impl<'a> PolicyReader<'a> {
             }
             if exceeds(TIME_LIMITS) && time.start + 1 < time.end {
                 let middle = time.start.midpoint(time.end);
-                pieces.push((TimeRange::new(middle, time.end), filters.clone()));
-                pieces.push((TimeRange::new(time.start, middle), filters));
+                pieces.push((middle..time.end, filters.clone()));
+                pieces.push((time.start..middle, filters));
             } else if exceeds(SERIES_LIMITS) && filters.len() < tags.len() * SPLITS_PER_TAG {
                 let halves = split_series(&tags, filters.len());
-                pieces.extend(halves.map(|half| (time, [&filters[..], &[half]].concat())));
+                pieces.extend(halves.map(|half| (time.clone(), [&filters[..], &[half]].concat())));
             } else {
                 return Ok(Err(error));
             }
@@ -100,22 +100,24 @@ impl<'a> PolicyReader<'a> {
                     field.escape_ascii()
                 ));
             } else if series.get("name").bytes() != part.measurement {
-                return Ok(());
+                return Err("no query selects only this measurement; compare the files".to_owned());
             }
             let tags = series.get("tags").items().as_chunks().0.iter();
             let tags = Vec::from_iter(tags.map(|[name, value]| (name.bytes(), value.bytes())));
             let key = &SeriesKey::build(&part.measurement, &tags).0;
             for row in series.get("values").items() {
-                let &[Node::Value(Value::Integer(time)), ref cells @ ..] = row.items() else {
+                let &[Node::Integer(time), ref cells @ ..] = row.items() else {
                     return Err("the response has a row without a time".to_owned());
                 };
                 for (field, cell) in fields.iter().zip(cells) {
-                    let value = match cell {
-                        Node::Value(Value::Integer(it)) if unsigned.contains(field) => {
-                            &Value::Unsigned(*it as u64)
-                        }
-                        Node::Value(value) => value,
-                        _ => continue,
+                    let value = &match *cell {
+                        Node::Integer(it) if unsigned.contains(field) => Value::Unsigned(it as u64),
+                        Node::Integer(it) => Value::Integer(it),
+                        Node::Unsigned(it) => Value::Unsigned(it),
+                        Node::Float(it) => Value::Float(it),
+                        Node::Boolean(it) => Value::Boolean(it),
+                        Node::String(ref it) => Value::String(it.clone()),
+                        Node::Null | Node::List(_) => continue,
                     };
                     part.offer(&Point { key, field, time, value }, state);
                 }
@@ -129,10 +131,13 @@ impl<'a> PolicyReader<'a> {
         if let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(char::is_control)) {
             return quote_ident(name);
         }
-        let invalid = if self.server.is_influxdb { r"\x{FFFD}" } else { r"(?-u:[\x80-\xFF])" };
-        let chunks = name.utf8_chunks().map(|chunk| {
+        let invalid = |byte: &u8| match self.server.is_influxdb {
+            true => r"\x{FFFD}".to_owned(),
+            false => format!(r"(?-u:\x{byte:x})"),
+        };
+        let chunks = name.utf8_chunks().flat_map(|chunk| {
             let valid = chunk.valid().chars().map(|it| format!(r"\x{{{:x}}}", u32::from(it)));
-            String::from_iter(valid) + &invalid.repeat(chunk.invalid().len())
+            valid.chain(chunk.invalid().iter().map(invalid))
         });
         format!("/^{}$/", String::from_iter(chunks))
     }

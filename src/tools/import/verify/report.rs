@@ -4,44 +4,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidemark_cli::outln;
-use tidemark_engine::model::TimeRange;
 
 use super::Mode;
-use super::compare::{EXAMPLE_BYTES, Name, Part, span};
+use super::compare::{Name, Part, span};
 use crate::common::units::format_time;
 
 /// How many differences and failures are listed: about one screen.
 const LINES_MAX: usize = 20;
 
-/// A value in the source and on the target.
-type Pair<'a> = [Option<&'a Vec<u8>>; 2];
+/// How much of a value an example shows.
+pub(super) const EXAMPLE_BYTES: usize = 100;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Missing,
-    Different,
-    Extra,
-    /// It kept changing in the source, and was never seen to be equal.
-    Unsettled,
-}
-
-impl Kind {
-    pub(super) fn of(values: Pair<'_>) -> Self {
-        match values {
-            [_, None] => Self::Missing,
-            [None, _] => Self::Extra,
-            _ => Self::Different,
-        }
-    }
-}
-
-#[derive(Default)]
-struct Finding {
-    /// Indexed by [`Kind`].
-    counts: [u64; 4],
-    time: Option<Range<i64>>,
-    example: String,
-}
+/// The numbers of missing values, different ones, and those that only Tidemark has.
+type Counts = [u64; 3];
 
 #[derive(Default)]
 pub(super) struct Report {
@@ -51,10 +26,10 @@ pub(super) struct Report {
     pub compared: u64,
     pub copied: u64,
     policy: String,
-    /// The current window's differences, by measurement.
-    findings: BTreeMap<Vec<u8>, Finding>,
+    /// The current window's differences, by measurement: their number, their times, and an example.
+    findings: BTreeMap<Vec<u8>, (Counts, Range<i64>, String)>,
     lines: Vec<String>,
-    totals: [u64; 4],
+    totals: Counts,
     expected_extra: u64,
     failures: u64,
 }
@@ -76,38 +51,29 @@ impl Report {
         self.policy = name;
     }
 
-    /// Adds `count` differences within `time`. The last arguments describe one of them.
-    pub(super) fn add(
-        &mut self,
-        measurement: &[u8],
-        kind: Kind,
-        (count, time): (u64, TimeRange),
-        name: &Name,
-        values: Pair<'_>,
-    ) {
-        if kind == Kind::Extra && self.allows_extra {
-            return self.expected_extra += count;
+    /// Adds `count` differences of one kind. `values` are the source's and the target's for one of them.
+    pub(super) fn add(&mut self, part: &Part, count: u64, name: &Name, values: [Option<&Vec<u8>>; 2]) {
+        let kind = match values {
+            [_, None] => 0,
+            [Some(_), Some(_)] => 1,
+            _ if self.allows_extra => return self.expected_extra += count,
+            _ => 2,
+        };
+        let (counts, time, example) = self.findings.entry(part.measurement.clone()).or_default();
+        if example.is_empty() {
+            let shorten = |text: &Vec<u8>| show(&text[..text.len().min(EXAMPLE_BYTES)]);
+            let [old, new] = values.map(|it| it.map_or("absent".into(), shorten));
+            let (point, at) = (show(&name.0), format_time(name.1));
+            *example = format!("{point} at {at} is {old} in InfluxDB and {new} in Tidemark");
         }
-        let finding = self.findings.entry(measurement.to_vec()).or_insert_with(|| {
-            let [old, new] =
-                values.map(|it| it.map_or("absent".into(), |it| show(&it[..it.len().min(EXAMPLE_BYTES)])));
-            let point = show(name.0.strip_suffix(b"=").unwrap_or_default());
-            let example =
-                format!("{point} at {} is {old} in InfluxDB and {new} in Tidemark", format_time(name.1));
-            Finding { example, ..Finding::default() }
-        });
-        finding.time = Some(span(finding.time.take(), time.start..time.end));
-        finding.counts[kind as usize] += count;
-        self.totals[kind as usize] += count;
-    }
-
-    pub(super) fn add_value(&mut self, part: &Part, kind: Kind, name: &Name, values: Pair<'_>) {
-        self.add(&part.measurement, kind, (1, TimeRange::new(name.1, name.1 + 1)), name, values);
+        *time = span(time, &if count == 1 { name.1..name.1 + 1 } else { part.time.clone() });
+        counts[kind] += count;
+        self.totals[kind] += count;
     }
 
     pub(super) fn end_window(&mut self) {
-        for (measurement, Finding { counts, time, example }) in std::mem::take(&mut self.findings) {
-            let place = self.place(&measurement, time.unwrap_or_default());
+        for (measurement, (counts, time, example)) in std::mem::take(&mut self.findings) {
+            let place = self.place(&measurement, &time);
             self.list(format!("{place}: {}; for example, {example}", describe(counts)));
         }
     }
@@ -118,15 +84,15 @@ impl Report {
         self.list(message);
     }
 
-    pub(super) fn check<T>(&mut self, part: &Part, read: Result<T, String>) -> Option<T> {
-        let time = part.time.start..part.time.end;
-        read.map_err(|error| {
-            self.fail(format!("{} was not compared: {error}", self.place(&part.measurement, time)))
-        })
-        .ok()
+    pub(super) fn fail_part(&mut self, part: &Part, error: String) {
+        self.fail(format!("{}: {error}", self.place(&part.measurement, &part.time)));
     }
 
-    fn place(&self, measurement: &[u8], time: Range<i64>) -> String {
+    pub(super) fn check<T>(&mut self, part: &Part, read: Result<T, String>) -> Option<T> {
+        read.map_err(|error| self.fail_part(part, format!("not compared: {error}"))).ok()
+    }
+
+    fn place(&self, measurement: &[u8], time: &Range<i64>) -> String {
         let [first, last] = [time.start, time.end - 1].map(format_time);
         format!("{} {} from {first} to {last}", self.policy, show(measurement))
     }
@@ -154,45 +120,25 @@ impl Report {
             return true;
         }
         outln!("not verified: {compared} values compared, {}; {failures} errors", describe(totals));
-        let ([missing, different, extra, unsettled], is_final) = (totals, self.mode == Mode::Superset);
-        let steps = [
-            (
-                missing + different,
-                !is_final && !replace,
-                "to take the values of InfluxDB, add -replace, but only before clients write to Tidemark",
-            ),
-            (
-                missing,
-                is_final,
-                "to add the missing values, import this source without -finish; that also brings deleted points back",
-            ),
-            (
-                different,
-                is_final,
-                "if clients have overwritten the different values since they switched, add -ignore-missing",
-            ),
-            (
-                extra,
-                true,
-                "subscriptions do not forward deletes: unless clients wrote the values that only Tidemark has, repeat InfluxDB's DELETE or DROP statements on Tidemark",
-            ),
-            (
-                unsettled + failures,
-                true,
-                "fix the errors or wait until the unsettled values stop changing, and run the command again",
-            ),
-        ];
-        steps
-            .iter()
-            .filter(|(count, applies, _)| *count > 0 && *applies)
-            .for_each(|(.., step)| outln!("{step}"));
+        // For a superset, the remedy depends on the step, so the caller names it.
+        if totals[0] + totals[1] > 0 && self.mode == Mode::Exact && !replace {
+            outln!("to take InfluxDB's values, add -replace, but only before clients write to Tidemark");
+        }
+        if totals[2] > 0 {
+            outln!(
+                "deletes are neither forwarded nor imported; unless clients wrote the values that only \
+                 Tidemark has, repeat InfluxDB's DELETE or DROP statements on Tidemark"
+            );
+        }
+        if failures > 0 {
+            outln!("fix the errors, and run the command again");
+        }
         false
     }
 }
 
-fn describe([missing, different, extra, unsettled]: [u64; 4]) -> String {
-    let unsettled = if unsettled > 0 { format!(", {unsettled} unsettled") } else { String::new() };
-    format!("{missing} missing, {different} different, {extra} only in Tidemark{unsettled}")
+fn describe([missing, different, extra]: Counts) -> String {
+    format!("{missing} missing, {different} different, {extra} only in Tidemark")
 }
 
 fn show(text: &[u8]) -> String {

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use tidemark_cli::outln;
 use tidemark_influxql::quote_ident;
-use tidemark_shell::connection::{Address, Connection, RequestError, Target};
+use tidemark_shell::connection::{Address, Connection, RequestError, Target, percent_decode};
 use tidemark_shell::socket::WaitHooks;
 
 use super::Mode;
-use super::compare::{Comparison, Name, Part, Values};
+use super::compare::{Comparison, Name, Part, Values, span};
 use super::policy::PolicyReader;
-use super::report::{Kind, Report};
+use super::report::Report;
 use super::server::Server;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -34,19 +34,15 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// How often a value is copied. A copy can overwrite a newer value that was forwarded at the same time.
 const COPIES_MAX: u32 = 3;
 
-/// The size of a write request, far below the default `max-body-size`.
-const WRITE_BYTES: usize = 256 << 10;
+/// Lines per write request: below the default `max-body-size` even if each has a string of 64 KB.
+const WRITE_LINES: usize = 350;
 
 /// How often the comparison starts, because a restart drops writes to ranges that were already compared.
 const PASSES_MAX: u32 = 3;
 
-/// A value that has not yet been seen to be equal.
-struct Suspect {
-    /// The source's value, and when it was first seen or last copied.
-    value: Option<Vec<u8>>,
-    since: Instant,
-    copies: u32,
-}
+/// The values that have not yet been seen to be equal. Each has the source's value, the time when that was
+/// first seen or last copied, and the number of copies.
+type Suspects = HashMap<Name, (Option<Vec<u8>>, Instant, u32)>;
 
 pub(crate) fn is_url(source: &Path) -> bool {
     ["http://", "https://"].iter().any(|scheme| source.to_string_lossy().starts_with(scheme))
@@ -126,7 +122,7 @@ fn compare_policy(
     }
     for window in comparison.windows() {
         let parts = comparison.parts(window);
-        comparison.narrow((&mut reader, false), parts, |comparison, reader, parts| {
+        comparison.narrow(&mut reader, parts, |comparison, reader, parts| {
             settle(comparison, reader, parts, replace.then_some(names))
         })?;
     }
@@ -141,64 +137,34 @@ fn settle(
     copy_to: Option<[&str; 2]>,
 ) -> Result<()> {
     let (Comparison { target, report, .. }, started) = (comparison, Instant::now());
-    let mut pending =
-        Vec::from_iter(parts.iter().map(|part| (part.clone(), HashMap::<Name, Suspect>::new())));
+    let mut pending = Vec::from_iter(parts.iter().map(|part| (part.clone(), Suspects::new())));
     for round in 0.. {
         let is_last = round >= SETTLE_ROUNDS && started.elapsed() > SETTLE_TIME;
         for (mut part, mut suspects) in std::mem::take(&mut pending) {
-            let (read_at, mut lines) = (Instant::now(), Vec::new());
+            let read_at = Instant::now();
             let readings = [source.read_part(&part)?, target.read_part(&part)?, source.read_part(&part)?];
-            let readings = report.check(&part, readings.into_iter().collect::<Result<Vec<Values>>>());
-            let Some([before, found, after]) = readings.as_deref() else { continue };
-            let is_equal = |name: &Name| [before.get(name), after.get(name)].contains(&found.get(name));
+            let Some(readings) = report.check(&part, Result::<Vec<Values>>::from_iter(readings)) else {
+                continue;
+            };
             if round == 0 {
-                let names = before.keys().chain(found.keys()).filter(|name| !is_equal(name));
-                let since = Instant::now();
+                let names = readings[0].keys().chain(readings[1].keys());
                 suspects
-                    .extend(names.map(|it| {
-                        (it.clone(), Suspect { value: before.get(it).cloned(), since, copies: 0 })
-                    }));
+                    .extend(names.map(|it| (it.clone(), (readings[0].get(it).cloned(), Instant::now(), 0))));
             }
-            suspects.retain(|name, suspect| {
-                let values = [after.get(name), found.get(name)];
-                if is_equal(name) {
-                    report.copied += u64::from(suspect.copies > 0);
-                    return false;
-                } else if [before.get(name), values[0]] != [suspect.value.as_ref(); 2] {
-                    (suspect.value, suspect.since) = (values[0].cloned(), Instant::now());
-                }
-                let persists = read_at.saturating_duration_since(suspect.since) >= PERSISTENCE;
-                let copy = values[0].filter(|_| copy_to.is_some() && suspect.copies < COPIES_MAX && !is_last);
-                if persists && let Some(value) = copy {
-                    if lines.last().is_none_or(|it: &Vec<u8>| it.len() > WRITE_BYTES) {
-                        lines.push(Vec::new());
-                    }
-                    let line = [&name.0, value, format!(" {}\n", name.1).as_bytes()].concat();
-                    lines.last_mut().into_iter().for_each(|body| body.extend(&line));
-                    (suspect.copies, suspect.since) = (suspect.copies + 1, Instant::now());
-                } else if persists || is_last {
-                    report.add_value(
-                        &part,
-                        if persists { Kind::of(values) } else { Kind::Unsettled },
-                        name,
-                        values,
-                    );
-                    return false;
-                }
-                true
-            });
-            for ([database, policy], body) in
-                copy_to.into_iter().flat_map(|to| lines.iter().map(move |it| (to, it)))
-            {
-                if let Err(error) = target.server.write(database, policy, body)? {
-                    report.fail(format!("failed to copy values to {database}.{policy}: {error}"));
-                    suspects.values_mut().for_each(|suspect| suspect.copies = COPIES_MAX);
+            let lines =
+                judge(&part, &mut suspects, (&readings, read_at), copy_to.is_some() && !is_last, report);
+            for lines in lines.chunks(WRITE_LINES) {
+                if let Err(error) = target.server.write(copy_to.unwrap_or_default(), &lines.concat())? {
+                    report.fail_part(&part, format!("failed to copy values: {error}"));
                 }
             }
-            let times = suspects.keys().map(|name| name.1);
-            if let Some((first, last)) = times.clone().min().zip(times.max()) {
-                (part.time.start, part.time.end) = (first, last + 1);
-                pending.push((part, suspects));
+            part.time = suspects.keys().fold(0..0, |time, name| span(&time, &(name.1..name.1 + 1)));
+            match suspects.len() {
+                0 => {}
+                count if is_last => {
+                    report.fail_part(&part, format!("{count} values kept changing and did not settle"))
+                }
+                _ => pending.push((part, suspects)),
             }
         }
         if pending.is_empty() {
@@ -209,10 +175,31 @@ fn settle(
     Ok(())
 }
 
-fn percent_decode(text: &str) -> String {
-    let escape = regex::bytes::Regex::new("%([[:xdigit:]]{2})").expect("BUG: invalid pattern");
-    let byte = |it: &regex::bytes::Captures<'_>| {
-        Vec::from_iter(u8::from_str_radix(&String::from_utf8_lossy(&it[1]), 16))
-    };
-    String::from_utf8_lossy(&escape.replace_all(text.as_bytes(), byte)).into_owned()
+/// Removes the suspects that are equal or have been reported. Returns a line for each value to copy.
+fn judge(
+    part: &Part,
+    suspects: &mut Suspects,
+    (readings, read_at): (&[Values], Instant),
+    may_copy: bool,
+    report: &mut Report,
+) -> Vec<Vec<u8>> {
+    let mut lines = Vec::new();
+    suspects.retain(|name, (value, since, copies)| {
+        let [before, found, after] = [0, 1, 2].map(|at| readings[at].get(name));
+        if found == before || found == after {
+            report.copied += u64::from(*copies > 0);
+            return false;
+        } else if [before, after] != [value.as_ref(); 2] {
+            (*value, *since) = (after.cloned(), Instant::now());
+        } else if read_at >= *since + PERSISTENCE {
+            let Some(value) = after.filter(|_| may_copy && *copies < COPIES_MAX) else {
+                report.add(part, 1, name, [after, found]);
+                return false;
+            };
+            lines.push([&name.0[..], b"=", value, format!(" {}\n", name.1).as_bytes()].concat());
+            (*since, *copies) = (Instant::now(), *copies + 1);
+        }
+        true
+    });
+    lines
 }

@@ -1,14 +1,11 @@
 //! Sends queries and writes to InfluxDB or Tidemark. In a nested result, the outer error means that the server
 //! stayed unavailable, and ends the run. The inner one concerns only that request.
 
-use std::io::{BufRead, BufReader};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tidemark_engine::model::Value;
-use tidemark_shell::connection::{Connection, RequestError, WriteTarget};
+use tidemark_shell::connection::{Connection, Node, RequestError, WriteTarget};
 
-use super::message_pack::Node;
 use crate::Result;
 
 /// Rows per chunk: about 64 MB if each has a string of InfluxDB's maximum size.
@@ -45,30 +42,9 @@ impl Server {
         visit: impl Fn(&mut T, &Node) -> Result<()>,
     ) -> Result<Result<T>> {
         self.retry(|| {
-            let (status, body) = self.connection.query_message_pack(statement, CHUNK_ROWS)?;
-            let rejected =
-                |message| RequestError::Rejected { status, message, body: String::new(), retry_after: None };
-            let lost = |error| RequestError::Unreachable(format!("failed to read the response: {error}"));
-            let (mut body, mut state, mut is_complete) = (BufReader::new(body), initial.clone(), false);
-            while !body.fill_buf().map_err(lost)?.is_empty() {
-                let chunk = Node::read(&mut body, 0).map_err(lost)?;
-                let result = chunk.get("results").items().first().unwrap_or(&chunk);
-                let warning = result.get("messages").items().first().map(|it| it.get("text").text());
-                if let Some(problem) =
-                    Some(result.get("error").text()).filter(|it| !it.is_empty()).or(warning)
-                {
-                    return Err(rejected(problem));
-                }
-                let series = result.get("series").items();
-                series.iter().try_for_each(|series| visit(&mut state, series)).map_err(rejected)?;
-                let is_partial = |it: &Node| matches!(it.get("partial"), Node::Value(Value::Boolean(true)));
-                is_complete = !is_partial(result) && !series.last().is_some_and(is_partial);
-            }
-            if is_complete && status == 200 {
-                Ok(state)
-            } else {
-                Err(rejected("the response is incomplete".into()))
-            }
+            let mut state = initial.clone();
+            self.connection.query_exact(statement, CHUNK_ROWS, |series| visit(&mut state, series))?;
+            Ok(state)
         })
     }
 
@@ -82,8 +58,8 @@ impl Server {
         rows?.map_err(|error| format!("failed to run {statement}: {error}"))
     }
 
-    pub(super) fn write(&self, database: &str, policy: &str, lines: &[u8]) -> Result<Result<()>> {
-        let (database, retention_policy) = (database.to_owned(), policy.to_owned());
+    pub(super) fn write(&self, names: [&str; 2], lines: &[u8]) -> Result<Result<()>> {
+        let [database, retention_policy] = names.map(str::to_owned);
         let target = WriteTarget { database, retention_policy, ..WriteTarget::default() };
         self.retry(|| self.connection.with_timeout(OUTAGE_MAX).write(&target, lines))
     }
