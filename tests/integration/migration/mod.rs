@@ -1,8 +1,10 @@
 //! Moving data from and to InfluxDB.
 
 mod export;
+mod guide;
 mod import;
 pub mod import_metadata;
 pub mod import_schema_changes;
 pub mod import_sources;
 pub mod move_in;
+mod verify;
