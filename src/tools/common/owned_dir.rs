@@ -59,30 +59,38 @@ pub(crate) struct OwnedDirectory {
 }
 
 impl OwnedDirectory {
-    /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
-    /// belongs to something else.
-    pub(crate) fn claim(path: &Path, layout: &Layout) -> Result<Self> {
-        let anchored =
-            |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern");
-        let directory = Self {
-            path: path.to_owned(),
-            marker: layout.marker,
-            files: anchored(&layout.files),
-            directories: anchored(&layout.directories),
-        };
-        let is_new = create_private_directory(path).map_err(failed_to("create directory", path))?;
-        let listing = directory.list("")?;
-        let marker = path.join(layout.marker);
-        if fs::symlink_metadata(&marker).is_ok_and(|metadata| metadata.is_file()) {
-            return Ok(directory);
-        }
-        let first = listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next();
-        if let Some(entry) = first.filter(|_| !(layout.can_adopt)(path, &listing)) {
-            return Err(format!(
+    fn new(path: &Path, layout: &Layout) -> Self {
+        let [files, directories] = [&layout.files, &layout.directories]
+            .map(|pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern"));
+        Self { path: path.to_owned(), marker: layout.marker, files, directories }
+    }
+
+    fn has_marker(&self) -> bool {
+        fs::symlink_metadata(self.path.join(self.marker)).is_ok_and(|metadata| metadata.is_file())
+    }
+
+    /// Lists a directory, which need not exist. Fails if it belongs to something else.
+    pub(crate) fn inspect(path: &Path, layout: &Layout) -> Result<Listing> {
+        let directory = Self::new(path, layout);
+        let listing = if path.exists() { directory.list("")? } else { Listing::default() };
+        match listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next() {
+            Some(entry) if !directory.has_marker() && !(layout.can_adopt)(path, &listing) => Err(format!(
                 "{} is not a {} and is not empty (it contains {entry}); choose a new or empty directory",
                 path.display(),
                 layout.description
-            ));
+            )),
+            _ => Ok(listing),
+        }
+    }
+
+    /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
+    /// belongs to something else.
+    pub(crate) fn claim(path: &Path, layout: &Layout) -> Result<Self> {
+        let is_new = create_private_directory(path).map_err(failed_to("create directory", path))?;
+        Self::inspect(path, layout)?;
+        let (directory, marker) = (Self::new(path, layout), path.join(layout.marker));
+        if directory.has_marker() {
+            return Ok(directory);
         }
         let content = if is_new { CREATED } else { ADOPTED };
         let mut file = File::create_new(&marker).map_err(failed_to("create", &marker))?;

@@ -6,11 +6,10 @@ use tidemark_engine::binary_struct;
 use tidemark_meta::ClusterMeta;
 
 use super::metadata::Schema;
-use super::work_dir::{NAMES, WorkDir};
 use crate::Result;
 
 /// The ids of databases and retention policies, which share one sequence, with their earlier names.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct PinnedNames {
     cluster_id: u64,
     names: Vec<(u64, String)>,
@@ -46,28 +45,8 @@ impl PinnedNames {
         }
     }
 
-    pub(crate) fn load(work: &WorkDir) -> Result<Self> {
-        work.load_or_default(NAMES).map_err(|error| {
-            format!(
-                "{error}; check that no database or retention policy was renamed since the import began, \
-                 then delete the file and run the same command again"
-            )
-        })
-    }
-
-    /// Returns the cluster for which earlier runs have saved names.
-    pub(super) fn cluster(work: &WorkDir) -> Option<u64> {
-        Self::load(work).ok().filter(|it| !it.names.is_empty()).map(|it| it.cluster_id)
-    }
-
-    /// Adds the names to those in the work directory durably.
-    pub(crate) fn save(mut self, work: &WorkDir) -> Result<()> {
-        self.merge(Self::load(work)?);
-        work.save(NAMES, &self)
-    }
-
-    /// Keeps the objects of `target` whose pinned or current name is in `schema`.
-    fn restrict(mut self, schema: &Schema, target: &ClusterMeta) -> Self {
+    /// Like [`check`](Self::check), for the objects whose pinned or current name is in `schema`.
+    pub(crate) fn check_names_in(&self, schema: &Schema, target: &ClusterMeta) -> Result<()> {
         let (pinned, mut ids) = (BTreeSet::from_iter(self.names.iter().cloned()), BTreeSet::new());
         let is_named =
             |id: u64, current: &str, name: &str| current == name || pinned.contains(&(id, name.to_owned()));
@@ -81,19 +60,8 @@ impl PinnedNames {
                 }
             }
         }
-        self.names.retain(|(id, _)| ids.contains(id));
-        self
-    }
-
-    /// Like [`check`](Self::check), for the names in `schema` that earlier runs have saved.
-    pub(crate) fn check_saved(work: &WorkDir, schema: &Schema, target: &ClusterMeta) -> Result<()> {
-        Self::load(work)?.restrict(schema, target).check(target).map_err(|error| {
-            format!(
-                "{error}, or delete {} to import under the source's names, which brings deleted points \
-                 back and ends this check for every source",
-                work.path().join(NAMES).display()
-            )
-        })
+        let names = pinned.into_iter().filter(|(id, _)| ids.contains(id)).collect();
+        Self { cluster_id: self.cluster_id, names, databases: Vec::new() }.check(target)
     }
 
     /// Returns whether `database`, or its `policy` if one is given, was pinned.
@@ -132,20 +100,13 @@ mod tests {
     fn import_does_not_resume_after_its_target_is_renamed() {
         let policies = vec![Policy { name: "r".into(), ..Policy::default() }];
         let databases = vec![Database { name: "a".into(), policies, ..Database::default() }];
-        let dir = tempfile::tempdir().unwrap();
-        let work = WorkDir::open(&dir.path().join("work")).unwrap();
         let schema = Schema { databases, ..Schema::default() };
-        PinnedNames::new(&schema, &meta("a1.r2 b3")).save(&work).unwrap();
-        let check = |target: &str| PinnedNames::check_saved(&work, &schema, &meta(target));
+        let pinned = PinnedNames::new(&schema, &meta("a1.r2 b3"));
+        let check = |target: &str| pinned.check_names_in(&schema, &meta(target));
         assert!(check("b1.r2 a3").unwrap_err().starts_with("database a was renamed to b"));
         assert!(check("a1.s2.r4").unwrap_err().starts_with("retention policy a.r was renamed to s"));
         assert_eq!(check("a1.r2 c3"), Ok(()));
         assert_eq!(check("a4.r5"), Ok(()));
-        assert_eq!(
-            PinnedNames::check_saved(&work, &schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }),
-            Ok(())
-        );
-        std::fs::write(work.path().join(NAMES), "").unwrap();
-        assert!(check("a1.r2").unwrap_err().contains("delete the file"));
+        assert_eq!(pinned.check_names_in(&schema, &ClusterMeta { cluster_id: 2, ..meta("b1") }), Ok(()));
     }
 }

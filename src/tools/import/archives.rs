@@ -1,5 +1,7 @@
-//! Unpacks the tar archives of a backup into the work directory. A file from a later archive replaces an
-//! earlier one of the same name.
+//! Unpacks the tar archives of a backup into the work directory.
+//!
+//! TSM files of the same name in several archives are all kept, because a backup of a time range has only a
+//! part of each file. They share the newest tombstone file of that name.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,8 +23,8 @@ const TAR_BLOCK_BYTES: usize = 512;
 /// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
 pub(crate) struct UnpackedShards<'a> {
     pub shards: Vec<ShardFiles>,
-    /// The archive of each unpacked file.
-    origins: BTreeMap<PathBuf, PathBuf>,
+    /// Describes the archive and the entry of each unpacked file.
+    origins: BTreeMap<PathBuf, String>,
     work: &'a WorkDir,
     /// The subdirectory of the work directory that holds the files.
     name: String,
@@ -31,10 +33,9 @@ pub(crate) struct UnpackedShards<'a> {
 impl UnpackedShards<'_> {
     /// Replaces the temporary paths in a message with the names of the archive and its entry.
     pub(crate) fn name_archives(&self, message: String) -> String {
-        self.origins.iter().fold(message, |message, (path, archive)| {
-            let entry = path.file_name().unwrap_or_default().display();
-            message.replace(&path.display().to_string(), &format!("{}, entry {entry}", archive.display()))
-        })
+        self.origins
+            .iter()
+            .fold(message, |text, (path, origin)| text.replace(&*path.to_string_lossy(), origin))
     }
 }
 
@@ -73,9 +74,9 @@ pub(crate) fn unpack<'a>(
         }
         let dir = work.path().join(&unpacked.name).join(at.to_string());
         fs::create_dir_all(&dir).map_err(failed_to("create directory", &dir))?;
-        for archive in std::mem::take(&mut shard.archives) {
-            match unpack_archive(&archive, &dir) {
-                Ok(files) => unpacked.origins.extend(files.into_iter().map(|file| (file, archive.clone()))),
+        for (number, archive) in std::mem::take(&mut shard.archives).iter().enumerate() {
+            match unpack_archive(archive, number, &dir) {
+                Ok(files) => unpacked.origins.extend(files),
                 Err(UnpackError::Read(error)) => diagnostics
                     .data_loss_messages
                     .push(format!("{}: failed to unpack the archive: {error}", archive.display())),
@@ -92,8 +93,9 @@ fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension == expected)
 }
 
-/// Unpacks the TSM and tombstone files of an archive, and returns their new paths.
-fn unpack_archive(archive: &Path, dir: &Path) -> Result<Vec<PathBuf>, UnpackError> {
+/// Unpacks the TSM and tombstone files of a shard's archive with this `number`. Returns their new paths, each
+/// with its origin.
+fn unpack_archive(archive: &Path, number: usize, dir: &Path) -> Result<Vec<(PathBuf, String)>, UnpackError> {
     let file = BufReader::new(File::open(archive)?);
     let reader: Box<dyn Read> =
         if has_extension(archive, "gz") { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
@@ -104,11 +106,14 @@ fn unpack_archive(archive: &Path, dir: &Path) -> Result<Vec<PathBuf>, UnpackErro
         let path = entry.path()?.into_owned();
         let Some(name) = path.file_name().filter(|_| entry.header().entry_type().is_file()) else { continue };
         if has_extension(&path, "tsm") || has_extension(&path, "tombstone") {
-            let destination = dir.join(name);
+            let mut destination = dir.join(name);
+            if has_extension(&path, "tsm") {
+                destination.set_extension(format!("{number:06}.tsm"));
+            }
             if copy(&mut entry, &destination, &mut buffer)? != entry.size() {
                 return Err(io::Error::other(format!("{} is incomplete", path.display())).into());
             }
-            files.push(destination);
+            files.push((destination, format!("{}, entry {}", archive.display(), name.display())));
         }
     }
     check_end(tar.into_inner(), &mut buffer)?;

@@ -5,17 +5,20 @@
 //! portable   TIME.manifest (JSON) · TIME.meta · TIME.s<shard>.tar.gz
 //! legacy     meta.NN · <database>.<policy>.<shard>.NN, each a tar
 //! ```
-//! Neither format records its filters. A manifest at least lists the archives. A legacy backup is assumed to
-//! cover every retention policy of which it has an archive. If it has none, all shards count as lost.
+//! Neither format records its filters, so a shard without an archive counts as lost. The exception is another
+//! database than the only one of which a backup has archives, which shows that it was made with `-database`.
+//! Tidemark's own manifests account for every selected shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::QUERY_DELAY_NS;
-use super::inventory::{Absence, FoundShards, Inventory, ListedShard, listed_shards, location};
-use super::source::{entries, modified_at, read_metadata_file};
+use super::inventory::{
+    Absence, EMPTY_TAR_BYTES, FoundShards, Inventory, ListedShard, listed_shards, location,
+};
+use super::source::{entries, modified_at, read_metadata_file, reject_version_2};
+use crate::common::metadata::QUERY_DELAY_NS;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
 use crate::{Result, failed_to};
 
@@ -36,7 +39,7 @@ struct Manifest {
     #[serde(default)]
     missing_shards: Vec<MissingShard>,
     #[serde(default)]
-    empty_shards: Vec<u64>,
+    empty_shards: Option<Vec<u64>>,
     #[serde(default)]
     omits_users: bool,
 }
@@ -129,6 +132,7 @@ pub(crate) fn is_influxdb_backup(dir: &Path) -> bool {
 /// Lists the backups in a directory. If `database` is given, the metadata is the newest that has it. Portable
 /// backups from after `until` are ignored.
 pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Result<Inventory> {
+    reject_version_2(dir)?;
     let entries = entries(dir)?;
     let files = entries.iter().filter_map(|(name, path)| Some((Name::parse(name)?, path.as_path())));
     let (mut portable, legacy): (Vec<_>, Vec<_>) =
@@ -145,7 +149,7 @@ pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Re
         false => list_portable(dir, &portable, database)?,
     };
     if let Some((_, path)) = legacy.first().filter(|_| !portable.is_empty()) {
-        inventory.notes.push(format!(
+        missing_elsewhere(&mut inventory.shards).push(format!(
             "ignored {} files of a legacy backup, such as {}; to use them, move them to another directory",
             legacy.len(),
             path.display()
@@ -157,6 +161,11 @@ pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Re
             .push("merging several backups: data that was deleted between them may reappear".into());
     }
     Ok(inventory)
+}
+
+/// Returns the messages about what is missing and belongs to no shard. No shard has the id 0.
+fn missing_elsewhere(shards: &mut FoundShards) -> &mut Vec<String> {
+    &mut shards.entry((String::new(), 0)).or_default().files.missing
 }
 
 /// Reads the last of `paths` that has `database`, or else the last one. Returns its index too.
@@ -196,18 +205,21 @@ fn read_manifest(path: &Path) -> Result<Manifest> {
 fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
     let (mut manifests, mut metadata_paths, mut incomplete) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let mut empty_shards = Vec::new();
+    // Tidemark's archives of whole shards, and the database of each of influxd's backups (`None` is all).
+    let (mut empty_shards, mut whole, mut scopes) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for (name, path) in files {
         let Name::Manifest { time } = name else { continue };
         let manifest = read_manifest(path)?;
-        if manifest.limited {
-            notes.push(format!(
-                "{} is a partial backup; data that it excludes is not imported",
-                path.display()
-            ));
+        let (files, is_own) = (manifest.files.unwrap_or_default(), manifest.empty_shards.is_some());
+        if !is_own && !manifest.limited {
+            let first = files.first().map(|file| file.database.clone());
+            scopes.insert(first.filter(|name| files.iter().all(|file| file.database == *name)));
         }
-        for file in manifest.files.unwrap_or_default() {
+        for file in files {
             let archive = dir.join(&file.file_name);
+            if is_own && !manifest.missing_shards.iter().any(|it| it.shard == file.shard) {
+                whole.insert(archive.clone());
+            }
             incomplete.remove(&file.shard);
             let shard = shards.entry((location(&file.database, &file.policy), file.shard)).or_default();
             shard.origin = format!("{} (listed in {})", archive.display(), path.display());
@@ -219,8 +231,8 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
                 shard.files.missing.push(format!("{} does not exist", shard.origin));
             }
         }
-        manifest.empty_shards.iter().for_each(|id| _ = incomplete.remove(id));
-        empty_shards.push(manifest.empty_shards);
+        manifest.empty_shards.iter().flatten().for_each(|id| _ = incomplete.remove(id));
+        empty_shards.push(manifest.empty_shards.unwrap_or_default());
         incomplete.extend(manifest.missing_shards.into_iter().map(|it| (it.shard, (*path, it))));
         metadata_paths.push(dir.join(&manifest.meta.file_name));
         manifests.push((*time, *path, manifest.omits_users));
@@ -259,12 +271,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
                     metadata.users = found.map(|(_, metadata)| metadata.users).unwrap_or_default();
                     notes.push(format!("users and grants are from {}", manifests[older].1.display()));
                 }
-                Err(error) if database.is_some() => notes.push(format!("no grants are restored: {error}")),
-                Err(error) => {
-                    // No shard has the id 0.
-                    let missing = &mut shards.entry((String::new(), 0)).or_default().files.missing;
-                    missing.push(format!("no users are restored: {error}"));
-                }
+                Err(error) => missing_elsewhere(&mut shards).push(format!("no users or grants: {error}")),
             }
         }
         Some(_) => {}
@@ -294,17 +301,25 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         shard.origin = path.display().to_string();
         if is_older {
             notes.push(message);
+            // Its size is unknown, so it does not count as empty.
+            shard.files.unpacked_bytes = shard.files.unpacked_bytes.saturating_add(2 * EMPTY_TAR_BYTES);
             shard.files.archives.push(path.to_owned());
             shard.files.archives.sort();
         } else {
             shard.files.missing.push(message);
         }
     }
+    for archives in shards.values_mut().map(|shard| &mut shard.files.archives) {
+        archives.drain(..archives.iter().rposition(|it| whole.contains(it)).unwrap_or(0));
+    }
     let empty = BTreeSet::from_iter(empty_shards.swap_remove(at));
-    let written_at = parse_time(time).or_else(|| modified_at(manifest));
+    let (written_at, manifest) = (parse_time(time).or_else(|| modified_at(manifest)), manifest.to_owned());
     let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
         _ if empty.contains(&shard.id) => Absence::Empty,
         true => Absence::NeverWritten,
+        false if scopes.iter().any(|scope| scope.as_ref().is_none_or(|name| name == shard.database)) => {
+            Absence::Lost(manifest.with_extension(format!("s{}.tar.gz", shard.id)))
+        }
         false => Absence::NotBackedUp,
     });
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
@@ -395,10 +410,12 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
     }
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
     let (written_at, dir) = (modified_at(&metadata_path), dir.to_owned());
-    let covered: BTreeSet<String> = shards.keys().map(|(location, _)| location.clone()).collect();
+    let archived =
+        listed_shards(&metadata).filter(|it| shards.contains_key(&(location(it.database, it.policy), it.id)));
+    let covered = BTreeSet::from_iter(archived.map(|shard| shard.database.to_owned()));
     let explain_absence = Box::new(move |shard: ListedShard<'_>| {
         let location = location(shard.database, shard.policy);
-        match (starts_after(shard, written_at), covered.is_empty() || covered.contains(&location)) {
+        match (starts_after(shard, written_at), covered.is_empty() || covered.contains(shard.database)) {
             (true, _) => Absence::NeverWritten,
             (false, true) => Absence::Lost(dir.join(format!("{location}.{:05}.00", shard.id))),
             (false, false) => Absence::NotBackedUp,

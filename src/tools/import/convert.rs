@@ -3,170 +3,118 @@
 //! 1. Scan the index for fields and their types. The server decides the final types.
 //! 2. Convert each series and write it to Tidemark TSM files.
 //! 3. Read the new files back and verify that they contain exactly the values that were read.
-//! 4. Upload the files and record the task as done.
+//! 4. Upload the files.
 //!
 //! A task that meets corruption uploads nothing. The unreadable part may overwrite or delete readable values,
-//! and a later run could not correct them, because imported points never replace existing ones.
+//! which only `-replace` could correct later.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
 use smallvec::SmallVec;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, TimeRange, series_key};
+use tidemark_engine::model::{Column, FieldType, TimeRange, series_key};
+use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{ShardGroupInfo, ShardInfo, shard_group};
 
 use super::archives::{UnpackedShards, unpack};
 use super::fields::{Checksum, Fields};
-use super::merged_input::{Diagnostics, Inputs, Series, Values};
+use super::merged_input::{Diagnostics, Inputs, Series};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
+use super::state::{MeasurementTotals, TaskId, TaskRecord};
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
+use crate::common::shard_groups::subtract;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
-use crate::common::work_dir::{Completion, MeasurementTotals, SamplePoint, TaskRecord, WorkDir, task_name};
-use crate::tsm1::tsm_file::ReadAheadBuffer;
+use crate::common::work_dir::WorkDir;
 use crate::{Result, failed_to};
 
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
 
-/// The note for a task whose values differ from those that an earlier run imported. Checksums cannot tell
-/// added values, which are imported, from changed ones.
-const SOURCE_CHANGED: &str = "the source changed since an earlier import; new values were imported, but any \
-     that were overwritten or deleted in the source since then are not updated";
-
-/// The note for a completed task that ran again without `-reimport`.
-const IMPORTED_AGAIN: &str =
-    "imported again because its files changed; repeat any delete that you ran between the two imports";
-
-pub(crate) enum TaskOutcome {
+pub(super) enum TaskOutcome {
     Imported(TaskRecord),
-    /// Nothing was imported or recorded. Holds a message for each unreadable part of the source.
+    /// The source's files were only copied or touched since the task was done, so it did not run again.
+    Unchanged(TaskRecord),
+    /// Nothing was imported. Holds a message for each unreadable part of the source.
     Corrupt(Vec<String>),
 }
 
-pub(crate) struct ImportTask {
+pub(super) struct ImportTask {
+    pub id: TaskId,
     pub group: SourceGroup,
     pub target: Arc<ShardGroupInfo>,
     /// The time range to import, which lies within the target shard group's range.
     pub time: TimeRange,
+    /// Whether its values win over the target's.
+    pub replace: bool,
 }
 
 impl ImportTask {
     /// Returns the prefix for this task's work files.
-    pub(crate) fn name(&self) -> String {
-        task_name(&self.legacy_name(), self.group.server_id)
+    pub(super) fn name(&self) -> String {
+        format!(
+            "{}-{}-{:x}-{:016x}",
+            self.group.id, self.target.id.0, self.time.start as u64, self.group.server_id
+        )
     }
 
-    /// Returns the name under which to look for an earlier result. Under the legacy name, it may be that of
-    /// another source.
-    pub(crate) fn recorded_name(&self, work: &WorkDir) -> String {
-        if work.has_record(&self.name()) { self.name() } else { self.legacy_name() }
-    }
-
-    /// Returns the prefix that earlier releases used.
-    fn legacy_name(&self) -> String {
-        format!("{}-{}-{:x}", self.group.id, self.target.id.0, self.time.start as u64)
+    /// Returns the file that lists the skipped values, if there are any.
+    pub(super) fn skipped_path(&self, work: &WorkDir) -> PathBuf {
+        work.path().join(format!("{}.skipped", self.name()))
     }
 }
 
-/// The verified files of a task, before they are uploaded.
-struct Converted {
-    files: Vec<ShardFile>,
-    record: TaskRecord,
-    completion: Completion,
-}
-
-impl Converted {
-    /// Returns whether an earlier run imported the same values.
-    fn matches(&self, record: &TaskRecord, completion: &Completion) -> bool {
-        // The checksums do not cover field names, but the samples do.
-        self.record.measurements == record.measurements
-            && (completion.samples.is_empty() || self.completion.samples == completion.samples)
-    }
-}
-
-/// Runs a task and records its result in the work directory.
-pub(crate) fn convert(
+/// Runs a task. `earlier` is its result in an earlier run.
+pub(super) fn convert(
     task: &ImportTask,
+    earlier: Option<TaskRecord>,
     target: &AdminClient,
-    meta: &ClusterMeta,
     work: &WorkDir,
 ) -> Result<TaskOutcome> {
-    let earlier = work.load_record(&task.recorded_name(work))?;
-    // A record that still has its legacy name is already known not to match.
-    if let Some((record, Some(completion))) = &earlier
-        && work.has_record(&task.name())
-    {
-        // The comparison rewrites the list of skipped values, so an interrupted one must run again.
-        let outdated = TaskRecord { fingerprint: 0, ..record.clone() };
-        work.save_record(&task.name(), &outdated, Some(completion.clone()))?;
-        // Source files that were only copied or touched must bring back neither deleted points nor types.
-        let converted =
-            match write_files(task, work, SkippedList::Replace, &|_| Ok(completion.types.clone()))? {
-                Ok(converted) => converted,
-                Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
-            };
-        remove_files(&converted.files, work);
-        if converted.matches(record, completion) {
-            let record = TaskRecord { notes: record.notes.clone(), ..converted.record };
-            work.save_record(&task.name(), &record, Some(converted.completion))?;
-            return Ok(TaskOutcome::Imported(record));
-        }
-    }
-    let mut notes = Vec::from_iter(matches!(earlier, Some((_, Some(_)))).then_some(IMPORTED_AGAIN));
-    let register = |fields: &[FieldDefinition]| target.register_fields(&task.target, fields);
-    let Converted { files, mut record, completion } =
-        match write_files(task, work, SkippedList::Replace, &register)? {
+    // Source files that were only copied or touched must bring back neither deleted points nor types.
+    if let Some(earlier) = earlier.as_ref().filter(|it| it.is_done) {
+        let (files, record) = match write_files(task, work, &|_| Ok(earlier.types.clone()))? {
             Ok(converted) => converted,
             Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
         };
-    upload(task, &files, target, meta, work)?;
-    if earlier.is_some_and(|(it, _)| has_stale_values(&it, record.fingerprint, &record.measurements)) {
-        notes.push(SOURCE_CHANGED);
+        remove_files(&files, work);
+        let _ = std::fs::remove_file(task.skipped_path(work));
+        if record.has_values_of(earlier) {
+            return Ok(TaskOutcome::Unchanged(TaskRecord { may_differ: earlier.may_differ, ..record }));
+        }
     }
-    record.notes.extend(notes.iter().map(|note| format!("{}: {note}", task.group.name())));
-    work.save_record(&task.name(), &record, Some(completion))?;
+    let (files, mut record) = match write_files(task, work, &|it| target.register_fields(&task.target, it))? {
+        Ok(converted) => converted,
+        Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+    };
+    upload(task, &files, target, work)?;
     remove_files(&files, work);
+    record.may_differ = !task.replace
+        && earlier.is_some_and(|it| {
+            it.may_differ || it.fingerprint != record.fingerprint && !record.has_values_of(&it)
+        });
     Ok(TaskOutcome::Imported(record))
-}
-
-/// Converts a completed task again, without changing the target. Returns `None` unless that yields the values
-/// that `record` describes.
-pub(super) fn recover_completion(
-    task: &ImportTask,
-    work: &WorkDir,
-    record: &TaskRecord,
-    completion: &Completion,
-    decide_types: &DecideTypes<'_>,
-) -> Result<Option<Completion>> {
-    let Ok(converted) = write_files(task, work, SkippedList::Keep, decide_types)? else { return Ok(None) };
-    remove_files(&converted.files, work);
-    Ok(converted.matches(record, completion).then_some(converted.completion))
-}
-
-/// What a conversion does with the task's list of skipped values.
-enum SkippedList {
-    Replace,
-    Keep,
 }
 
 /// Maps the field types of the source to those to import.
 type DecideTypes<'a> = dyn Fn(&[FieldDefinition]) -> Result<Vec<FieldDefinition>> + 'a;
 
-/// Converts the task's values. The inner error has a message for each unreadable part of the source.
+/// Converts the task's values to verified files, newest first. The inner error has a message for each
+/// unreadable part of the source.
 fn write_files(
     task: &ImportTask,
     work: &WorkDir,
-    skipped_list: SkippedList,
     decide_types: &DecideTypes<'_>,
-) -> Result<std::result::Result<Converted, Vec<String>>> {
+) -> Result<Result<(Vec<ShardFile>, TaskRecord), Vec<String>>> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
     let mut diagnostics = Diagnostics::default();
     let scratch = work.path().join(&name);
@@ -181,12 +129,9 @@ fn write_files(
 
     let disk = BlockingDisk::new(work.path());
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
-    let skipped_path = work.path().join(format!("{name}.txt"));
-    let mut skipped = SkippedWriter::new(match skipped_list {
-        SkippedList::Replace => work.remove_skipped(&name).map(|()| Some(skipped_path.as_path()))?,
-        SkippedList::Keep => None,
-    });
-    let samples = block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
+    let skipped_path = task.skipped_path(work);
+    let mut skipped = SkippedWriter::new(&skipped_path);
+    block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
     if !diagnostics.corruptions.is_empty() {
@@ -195,16 +140,18 @@ fn write_files(
     }
     block_on(verify(&disk, &files, &fields))?;
 
-    let mut bytes = 0;
-    for file in &files {
-        let path = work.path().join(&file.name);
-        bytes += std::fs::metadata(&path).map_err(failed_to("stat", &path))?.len();
-    }
-    let (measurements, data_loss_messages) =
-        (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
-    let notes = truncate_messages(diagnostics.notes.into_iter());
-    let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
-    Ok(Ok(Converted { files, record, completion: Completion { samples, types } }))
+    let record = TaskRecord {
+        is_done: true,
+        may_differ: false,
+        fingerprint,
+        measurements: measurement_totals(&fields),
+        field_checksum: Some(fields.checksum()),
+        types,
+        data_loss_messages: loss_messages(&diagnostics, &unpacked),
+        notes: truncate_messages(diagnostics.notes.into_iter()),
+        has_out_of_range,
+    };
+    Ok(Ok((files, record)))
 }
 
 fn remove_files(files: &[ShardFile], work: &WorkDir) {
@@ -212,19 +159,23 @@ fn remove_files(files: &[ShardFile], work: &WorkDir) {
 }
 
 /// Installs the files on every owner of their shards.
-fn upload(
-    task: &ImportTask,
-    files: &[ShardFile],
-    target: &AdminClient,
-    meta: &ClusterMeta,
-    work: &WorkDir,
-) -> Result<()> {
+fn upload(task: &ImportTask, files: &[ShardFile], target: &AdminClient, work: &WorkDir) -> Result<()> {
     let mut install = |position, shard: &ShardInfo, owner, import: &Import| {
         let (replica, mut next) = (ShardReplica::new(&task.target, shard, owner), import.position.clone());
         let files = Vec::from_iter(files.iter().filter(|file| file.shard == position));
+        let send =
+            |file: &ShardFile, id| target.upload(replica, id, &work.path().join(&file.name)).map(|()| id);
+        if task.replace {
+            // Random IDs keep concurrent restores apart.
+            let oldest_first =
+                files.iter().rev().map(|file| send(file, RandomState::new().hash_one(&file.name)));
+            let (uploads, import_id) = (oldest_first.collect::<Result<_>>()?, import.id);
+            let request =
+                RestoreRequest { uploads, import_id, position: next, replace: true, ..Default::default() };
+            return Ok(target.restore(replica, &request)?.position.into());
+        }
         for (remaining, file) in (0..files.len() as u64).rev().zip(files) {
-            let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
-            target.upload(replica, id, &work.path().join(&file.name))?;
+            let id = send(file, series_key::hash(format!("{} {}", task.id.cluster, file.name).as_bytes()))?;
             // The last file has the ID that is marked as complete. The IDs are far apart, because a repeated
             // request takes the next free one.
             let import = Import { id: import.id ^ remaining << 32, position: next.take() };
@@ -238,13 +189,6 @@ fn upload(
     };
     let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
     deliver(target, &task.target, &positions, &mut install).into_iter().collect()
-}
-
-/// Returns whether an earlier run of a task may have imported values that the source no longer has.
-fn has_stale_values(earlier: &TaskRecord, fingerprint: u64, current: &[MeasurementTotals]) -> bool {
-    earlier.fingerprint != fingerprint
-        && earlier.measurements.iter().any(|totals| totals.values > 0 && !current.contains(totals))
-        || earlier.notes.iter().any(|note| note.ends_with(SOURCE_CHANGED))
 }
 
 pub(super) fn loss_messages(diagnostics: &Diagnostics, unpacked: &UnpackedShards<'_>) -> Vec<String> {
@@ -317,8 +261,7 @@ fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fie
     (fields, has_out_of_range)
 }
 
-/// Converts every series in the task's time range and writes it to `writers`. Returns the points that hold
-/// the first value of each field.
+/// Converts every series in the task's time range and writes it to `writers`.
 async fn write(
     task: &ImportTask,
     inputs: &Inputs,
@@ -326,8 +269,7 @@ async fn write(
     writers: &mut ShardWriters,
     skipped: &mut SkippedWriter,
     diagnostics: &mut Diagnostics,
-) -> Result<Vec<SamplePoint>> {
-    let mut samples = BTreeMap::<(Vec<u8>, i64), Vec<Vec<u8>>>::new();
+) -> Result<()> {
     let (mut reader, mut keys, mut last_measurement_index) = (Reader::new(inputs), KeyReader::default(), 0);
     let (mut cursor, mut series, mut rejected) =
         (inputs.series_cursor(diagnostics), Series::default(), Vec::new());
@@ -366,9 +308,6 @@ async fn write(
                 if decoded.times.is_empty() {
                     continue;
                 }
-                if state.checksum.values == 0 {
-                    samples.entry((key.to_vec(), decoded.times[0])).or_default().push(field.name.clone());
-                }
                 let column = Column { data: decoded.values, present: None };
                 state.checksum.add(hash, &decoded.times, &column);
                 decoded.values = column.data;
@@ -391,7 +330,7 @@ async fn write(
             writers.write(&rows.times, &named_columns).await?;
         }
     }
-    Ok(samples.into_iter().map(|((key, time), fields)| SamplePoint { key, time, fields }).collect())
+    Ok(())
 }
 
 /// Reads the new files back and compares each field's count and checksum with the source.
@@ -448,52 +387,25 @@ async fn read_back(
     Ok(())
 }
 
-/// Returns the timestamp of a value that is outside both its source group and all `covered` ranges.
-pub(crate) fn find_timestamp_without_shard_group(
-    group: &SourceGroup,
-    work: &WorkDir,
-    task: &str,
-    covered: &[TimeRange],
-) -> Result<Option<i64>> {
-    let unpacked = unpack(&group.shards, work, task, &mut Diagnostics::default())?;
-    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Diagnostics::default())?;
-    Ok(find_uncovered_timestamp(&inputs, group.time_range(), covered))
-}
-
-fn find_uncovered_timestamp(inputs: &Inputs, group_range: TimeRange, covered: &[TimeRange]) -> Option<i64> {
-    let is_uncovered =
-        |time: &i64| !group_range.contains(*time) && !covered.iter().any(|group| group.contains(*time));
-    let (mut diagnostics, mut series) = (Diagnostics::default(), Series::default());
-    let (mut buffers, mut times) = (HashMap::<usize, ReadAheadBuffer>::new(), Vec::new());
-    let mut cursor = inputs.series_cursor(&mut diagnostics);
-    while cursor.next(&mut series, &mut diagnostics) {
-        for part in series.fields.iter().flat_map(|field| &field.parts) {
-            match &part.values {
-                Values::Blocks { entries, .. } => {
-                    for entry in entries {
-                        if group_range.contains(entry.min_time) && group_range.contains(entry.max_time) {
-                            continue;
-                        }
-                        if let Some(time) = [entry.min_time, entry.max_time].into_iter().find(is_uncovered) {
-                            return Some(time);
-                        }
-                        times.clear();
-                        let buffer = buffers.entry(part.input).or_default();
-                        if inputs.times(part.input, entry, buffer, &mut times).is_ok()
-                            && let Some(time) = times.iter().copied().find(is_uncovered)
-                        {
-                            return Some(time);
-                        }
-                    }
-                }
-                Values::Wal(parts) => {
-                    let times = parts.iter().flat_map(|part| &part.times);
-                    if let Some(time) = times.copied().find(is_uncovered) {
-                        return Some(time);
-                    }
-                }
+/// Returns the ranges of the shard groups of this `duration` that the values outside the task's source group
+/// belong to.
+pub(super) fn stray_ranges(task: &ImportTask, duration: i64, work: &WorkDir) -> Result<Vec<TimeRange>> {
+    // The tasks have reported any corruption.
+    let (diagnostics, range) = (&mut Diagnostics::default(), task.group.time_range());
+    let unpacked = unpack(&task.group.shards, work, &task.name(), diagnostics)?;
+    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task.name()), diagnostics)?;
+    let (mut cursor, mut series) = (inputs.series_cursor(diagnostics), Series::default());
+    let (mut reader, mut rejected, mut groups) = (Reader::new(&inputs), Vec::new(), BTreeSet::new());
+    let outside = subtract(TimeRange::ALL, [range]);
+    while cursor.next(&mut series, diagnostics) {
+        for span in outside.iter().flat_map(|time| series_reader::spans(&series, *time)) {
+            for field in &series.fields {
+                let read =
+                    reader.read_field(&series, field, span, FieldType::Float, &mut rejected, diagnostics);
+                let times = read.times.into_iter().chain(rejected.drain(..).map(|(time, _)| time));
+                groups.extend(times.map(|time| shard_group::bounds(time, duration)));
             }
         }
     }
-    None
+    Ok(groups.into_iter().map(|(start, end)| TimeRange::new(start, end)).collect())
 }

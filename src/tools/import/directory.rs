@@ -1,10 +1,13 @@
 //! Lists the shards of a stopped InfluxDB 1.x, given its root directory or its configuration file. As in
 //! influxd, files with other names are ignored.
 
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::inventory::{Absence, FoundShard, FoundShards, Inventory, ListedShard, location};
-use super::source::{ShardFiles, entries, modified_at, read_metadata_file};
+use super::source::{ShardFiles, Source, entries, modified_at, read_metadata_file, reject_version_2};
 use crate::tsm1::meta::InfluxMeta;
 use crate::{Result, failed_to};
 
@@ -48,15 +51,29 @@ pub(super) fn list(path: &Path) -> Result<Inventory> {
     })
 }
 
+/// Returns the process ID of an influxd that has a file of `source` open. InfluxDB takes no lock, so this finds
+/// only the processes of this machine that the user may inspect.
+pub(super) fn running_influxd(source: &Source) -> Option<String> {
+    // A server in a container has other paths.
+    let identity = |path: &PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let files = HashSet::<_>::from_iter(source.groups.iter().flat_map(|it| it.files()).filter_map(identity));
+    let is_source = |(_, path): &(String, PathBuf)| identity(path).is_some_and(|it| files.contains(&it));
+    let process = entries(Path::new("/proc")).ok()?.into_iter().find(|(_, dir)| {
+        fs::read_to_string(dir.join("comm")).is_ok_and(|name| name.starts_with("influxd"))
+            && entries(&dir.join("fd")).is_ok_and(|open| open.iter().any(is_source))
+    });
+    process.map(|(id, _)| id)
+}
+
 impl Dirs {
     fn find(path: &Path) -> Result<Self> {
         if path.is_file() {
             return Self::from_config(path);
         }
-        // Report a wrong path or a lack of permission as such.
-        entries(path)?;
         let subpath = |name: &str| path.join(name);
         if !subpath("meta/meta.db").is_file() {
+            // This also reports a wrong path or a lack of permission as such.
+            reject_version_2(path)?;
             return Err(format!(
                 "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
                  its configuration file, or a backup directory",

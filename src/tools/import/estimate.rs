@@ -1,19 +1,18 @@
-//! Estimates the number of values in a source from its TSM indexes, and detects corrupt indexes. Backup
-//! archives are not checked until they are unpacked. Also estimates the disk space that an import needs.
+//! Estimates the time and the disk space that an import needs, and finds corrupt TSM indexes. Backup archives
+//! are not checked until they are unpacked.
 
 use std::path::Path;
+use std::time::Duration;
 
+use super::importer::worker_count;
 use super::source::SourceGroup;
+use crate::common::plan::{Line, Plan};
+use crate::common::units::{format_duration, format_size};
 use crate::tsm1::Corruption;
-use crate::tsm1::block::{Block, Decoder};
-use crate::tsm1::tsm_file::{ReadAheadBuffer, TsmFile};
+use crate::tsm1::tsm_file::TsmFile;
 
-/// Values in a full block. All blocks of a key except the last are assumed to be full.
-const BLOCK_VALUES: u64 = 1000;
-
-/// The number of keys per file whose last block is decoded, to estimate how many values a last block holds on
-/// average.
-const SAMPLES: u64 = 64;
+/// A conservative import rate per core: 8 million values, which take about a byte each if they compress well.
+const BYTES_PER_SECOND: u64 = 8_000_000;
 
 /// The size of the new files relative to the source, in percent. Most data shrinks to less than half, but
 /// random values do not compress, and each shard group also gets an index.
@@ -22,56 +21,31 @@ const SIZE_PERCENT: u64 = 125;
 /// Allowance for the directories and small files of a shard group.
 const GROUP_OVERHEAD_BYTES: u64 = 256 << 10;
 
-/// Upper estimates of the disk space that an import needs.
-pub(crate) struct Space {
-    /// For one replica of the data.
-    pub data_bytes: u64,
-    /// For the tasks that run at once.
-    pub work_bytes: u64,
-}
-
-pub(crate) fn estimate_space(groups: &[SourceGroup], workers: usize) -> Space {
+/// `free_bytes` is the target's free disk space, if that is known.
+pub(super) fn plan(groups: &[&SourceGroup], free_bytes: Option<u64>, plan: &mut Plan) {
+    let files = groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm);
+    plan.extend(Line::Missing, files.filter_map(|path| Some(check_index(path).err()?.to_string())));
     let (mut data_bytes, mut task_bytes) = (0u64, Vec::new());
-    for group in groups.iter().filter(|group| !group.is_empty()) {
+    for group in groups {
         let converted = group.bytes().saturating_mul(SIZE_PERCENT) / 100 + GROUP_OVERHEAD_BYTES;
         data_bytes = data_bytes.saturating_add(converted);
-        let unpacked = group.shards.iter().map(|shard| shard.unpacked_bytes);
-        task_bytes.push(unpacked.fold(converted, u64::saturating_add));
+        task_bytes
+            .push(group.shards.iter().map(|shard| shard.unpacked_bytes).fold(converted, u64::saturating_add));
     }
     task_bytes.sort_unstable();
-    Space { data_bytes, work_bytes: task_bytes.into_iter().rev().take(workers).fold(0, u64::saturating_add) }
+    let work_bytes = task_bytes.into_iter().rev().take(worker_count()).fold(0, u64::saturating_add);
+    let time =
+        format_duration(Duration::from_secs(data_bytes / BYTES_PER_SECOND / worker_count() as u64 + 1));
+    let [data, work] = [data_bytes, work_bytes].map(format_size);
+    let text = format!("needs up to {data} per replica, {work} in the work directory, and about {time}");
+    plan.push(Line::Note, text);
+    let warning = |free| format!("the target may run out of disk space; {} is free", format_size(free));
+    plan.extend(Line::Note, free_bytes.filter(|free| *free < data_bytes).map(warning));
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct Estimate {
-    pub values: u64,
-    pub corruptions: Vec<Corruption>,
-}
-
-pub(crate) fn estimate_size(groups: &[SourceGroup]) -> Estimate {
-    let mut estimate = Estimate::default();
-    for path in groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm) {
-        match estimate_values(path) {
-            Ok(values) => estimate.values += values,
-            Err(corruption) => estimate.corruptions.push(corruption),
-        }
-    }
-    estimate
-}
-
-fn estimate_values(path: &Path) -> Result<u64, Corruption> {
-    let (file, mut buffer, mut times) = (TsmFile::open(path)?, ReadAheadBuffer::default(), Vec::new());
+fn check_index(path: &Path) -> Result<(), Corruption> {
+    let file = TsmFile::open(path)?;
     let mut keys = file.keys();
-    let (mut full_blocks, mut key_count, mut sampled) = (0, 0, 0);
-    while keys.next()? {
-        full_blocks += keys.entries.len() as u64 - 1;
-        key_count += 1;
-        if let Some(entry) = keys.entries.last().filter(|_| key_count <= SAMPLES) {
-            // Ignore corrupt blocks here, because the import reports them.
-            let block = buffer.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
-            let read = block.map(|block| Decoder::default().times(block.times, &mut times));
-            sampled += u64::from(read.is_some_and(|read| read.is_ok()));
-        }
-    }
-    Ok(full_blocks * BLOCK_VALUES + key_count * times.len() as u64 / sampled.max(1))
+    while keys.next()? {}
+    Ok(())
 }

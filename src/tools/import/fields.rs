@@ -127,6 +127,13 @@ impl Fields {
         sorted_definitions
     }
 
+    /// Returns a checksum of all values that also covers the names of their fields.
+    pub(crate) fn checksum(&self) -> u64 {
+        let fields = self.measurements.iter().flat_map(|measurement| &measurement.fields);
+        let hashes = fields.map(|(name, state)| hash_point(series_key::hash(name), 0, state.checksum.hash));
+        hashes.fold(0, u64::wrapping_add)
+    }
+
     /// Applies the field types that the server decided.
     pub(crate) fn apply_types(&mut self, accepted: &[FieldDefinition]) {
         let mut last_index = 0;

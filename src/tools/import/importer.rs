@@ -1,46 +1,55 @@
 //! Imports the values of a source into retention policies that exist on the target.
+//!
+//! Values outside their shard group's time range come last and only add, so they never replace an in-range
+//! value with the same series, field and timestamp.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tidemark_cli::outln;
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
-use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
+use super::convert::{ImportTask, TaskOutcome, convert, stray_ranges};
 use super::hidden_values::InitialTypes;
-use super::legacy_records::upgrade_records;
-use super::progress::{self, Totals};
-use super::resume::{Resumed, resume};
+use super::progress::Totals;
+use super::skipped::SkippedFile;
 use super::source::{Source, SourceGroup};
-use super::target_check::unreadable_shards;
+use super::state::{State, TaskId, TaskRecord};
+use super::target_check::{unreadable_shards, wait_for_deletes};
+use super::verify::{self, Mode};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::pinned_names::PinnedNames;
-use crate::common::shard_groups::ensure_shard_groups;
-use crate::common::work_dir::{TaskRecord, WorkDir};
+use crate::common::shard_groups::{RequiredRange, ensure_shard_groups, subtract};
+use crate::common::units::format_duration;
+use crate::common::work_dir::WorkDir;
 
 pub(super) struct Importer<'a> {
     pub source: &'a Source,
     pub target: &'a AdminClient,
     pub work: &'a WorkDir,
-    /// Where to list the skipped values, if there are any.
-    pub skipped_path: PathBuf,
-    /// Whether to accept that values of an earlier run have been deleted.
+    pub state: &'a mut State,
+    pub skipped: SkippedFile,
+    pub replace: bool,
+    /// Whether to accept that the target keeps values that the source has changed since an earlier import.
     pub ignore_missing: bool,
 }
 
-/// The tasks that did not import their values.
+pub(super) struct Completed {
+    pub task: ImportTask,
+    pub record: TaskRecord,
+    /// Whether an earlier run did it. The target may have lost its values since.
+    pub is_kept: bool,
+}
+
 #[derive(Default)]
-struct Failures {
-    /// The ids of their source groups.
-    groups: BTreeSet<u64>,
-    /// A message for each unreadable part of the source.
-    corruptions: BTreeSet<String>,
-    /// A note for each group of an earlier run whose values the target may lack.
-    resume_notes: BTreeSet<String>,
+struct Results {
+    completed: Vec<Completed>,
+    /// The IDs of the source groups that have a failed task.
+    failed: BTreeSet<u64>,
+    missing: BTreeSet<String>,
 }
 
 /// Returns the number of tasks that run at once.
@@ -49,213 +58,197 @@ pub(super) fn worker_count() -> usize {
 }
 
 impl Importer<'_> {
-    /// Imports all values and prints what is missing. A group whose retention policy could not be created is
-    /// left out, and counts as missing.
-    pub(super) fn import_values(&self) -> Result<Totals> {
+    /// Imports all values, and prints what is missing unless the plan has. A group whose retention policy could
+    /// not be created counts as missing.
+    pub(super) fn import_values(mut self) -> Result<Totals> {
         let (initial_fingerprint, before) = (self.source.fingerprint(), self.target.metadata()?);
         let pinned = PinnedNames::new(&self.source.schema, &before);
         let types = InitialTypes::read(&self.source.schema, self.target, &before);
-        let (tasks, meta) = self.in_range_tasks()?;
-        pinned.check(&meta)?;
-        let (mut failures, mut missing) = (Failures::default(), self.source.missing());
-        let mut completed = self.run_tasks(tasks, &meta, &mut failures)?;
-        if failures.groups.is_empty()
-            && self.source.groups.iter().all(|group| group.missing().next().is_none())
-        {
-            let (extra_tasks, meta) = self.out_of_range_tasks(&completed, &pinned)?;
-            if !extra_tasks.is_empty() {
-                outln!("importing values outside their shard group's time range:");
-                completed.extend(self.run_tasks(extra_tasks, &meta, &mut failures)?);
-            }
-        } else if completed.iter().any(|(_, record)| record.has_out_of_range) {
+        if self.replace {
+            wait_for_deletes(self.source, self.target)?;
+        }
+        let mut results = Results::default();
+        self.run_tasks(self.in_range_tasks(&pinned)?, &mut results)?;
+        if results.failed.is_empty() && self.source.missing_ranges().is_empty() {
+            self.run_tasks(self.out_of_range_tasks(&results.completed, &pinned)?, &mut results)?;
+        } else {
             // Imported now, they would take precedence over the values of a repaired group.
-            missing
-                .push("values outside their shard group's time range wait for the other groups".to_owned());
-            let waiting = completed.iter().filter(|(_, record)| record.has_out_of_range);
-            failures.groups.extend(waiting.map(|(task, _)| task.group.id));
+            for Completed { task, .. } in results.completed.iter().filter(|it| it.record.has_out_of_range) {
+                let group = task.group.name();
+                results
+                    .missing
+                    .insert(format!("{group}: values outside its time range wait for the other groups"));
+                results.failed.insert(task.group.id);
+            }
         }
         let meta = self.target.metadata()?;
         pinned.check(&meta)?;
-        for (task, record) in &completed {
-            if !is_live(task, &meta) {
-                missing.push(format!("{} expired or was removed during the import", task.group.name()));
-            } else if record.data_loss_messages.is_empty() {
-                continue;
+        for Completed { task, record, .. } in &results.completed {
+            let removed = || format!("{} expired or was removed during the import", task.group.name());
+            for message in (!is_live(task, &meta)).then(removed).iter().chain(&record.data_loss_messages) {
+                results.missing.insert(message.clone());
+                results.failed.insert(task.group.id);
             }
-            failures.groups.insert(task.group.id);
         }
         if self.source.fingerprint() != initial_fingerprint {
-            missing
-                .push("the source changed during the import; stop influxd and run the import again".into());
+            results
+                .missing
+                .insert("the source changed during the import; stop influxd, and import again".into());
         }
-        missing.extend(unreadable_shards(self.source, self.target, &before)?);
-
-        let skipped_values = progress::print_summary(&completed);
-        failures.resume_notes.iter().for_each(|note| outln!("note: {note}"));
-        missing.iter().for_each(|message| outln!("MISSING: {message}"));
-        progress::print_corruptions(&failures.corruptions);
+        results.missing.extend(unreadable_shards(self.source, self.target, &before)?);
+        self.compare_changed_groups(&mut results)?;
+        let notes = BTreeSet::from_iter(results.completed.iter().flat_map(|it| &it.record.notes));
+        notes.iter().for_each(|note| outln!("note: {note}"));
         types.note_changes(self.target);
-        self.save_skipped_values(&completed)?;
-        let imported = completed.iter().map(|(task, _)| task.group.id);
-        let imported = imported.filter(|id| !failures.groups.contains(id)).collect();
-        let mut totals = Totals::new(self.source, &imported, skipped_values, !missing.is_empty());
-        totals.has_deleted_values = !failures.resume_notes.is_empty();
+        results.missing.iter().for_each(|message| outln!("MISSING: {message}"));
+        let mut totals = Totals::print(self.source, &results.completed, &results.failed);
+        totals.has_missing_data |= !results.missing.is_empty();
         Ok(totals)
     }
 
+    /// Checks that the target has the new values of the groups that have changed since an earlier import.
+    fn compare_changed_groups(&mut self, results: &mut Results) -> Result<()> {
+        let changed = results.completed.iter().filter(|it| it.record.may_differ);
+        let ids = BTreeSet::from_iter(changed.clone().map(|it| it.task.group.id));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        outln!(
+            "note: {} shard groups changed after an earlier import; deletes in the source are not repeated",
+            ids.len()
+        );
+        let groups = Vec::from_iter(self.source.groups.iter().filter(|group| ids.contains(&group.id)));
+        if self.ignore_missing
+            || verify::files(self.source, &groups, self.target, self.work.path(), Mode::Superset)?
+        {
+            let settled =
+                changed.map(|it| (it.task.id, TaskRecord { may_differ: false, ..it.record.clone() }));
+            return self.state.save_tasks(settled.collect());
+        }
+        results.missing.insert(
+            "Tidemark kept other values than the source has now; add -replace to take the source's, unless clients \
+             already write to Tidemark, or -ignore-missing to keep Tidemark's"
+                .to_owned(),
+        );
+        Ok(())
+    }
+
     /// Returns tasks for the values within their shard group's time range, creating target groups as needed.
-    fn in_range_tasks(&self) -> Result<(Vec<ImportTask>, ClusterMeta)> {
+    fn in_range_tasks(&self, pinned: &PinnedNames) -> Result<Vec<ImportTask>> {
         let meta = self.target.metadata()?;
         let has_policy =
             |group: &&SourceGroup| meta.retention_policy(&group.database, &group.policy).is_some();
         let groups: Vec<&SourceGroup> = self.source.importable_groups().filter(has_policy).collect();
         let ranges = groups.iter().map(|group| group.required_range());
         let meta = ensure_shard_groups(self.target, &Vec::from_iter(ranges))?;
-        let mut tasks = Vec::new();
-        for group in groups {
-            let Some(policy) = meta.retention_policy(&group.database, &group.policy) else { continue };
-            tasks.extend(tasks_within(group, policy, group.time_range()));
-        }
-        Ok((tasks, meta))
-    }
-
-    fn save_skipped_values(&self, completed: &[(ImportTask, TaskRecord)]) -> Result<()> {
-        let names: Vec<String> = completed.iter().map(|(task, _)| task.name()).collect();
-        if let Some(path) = self.work.collect_skipped(&names, &self.skipped_path)? {
-            outln!("skipped values and the reasons are listed in {}", path.display());
-        }
-        Ok(())
+        pinned.check(&meta)?;
+        Ok(groups.into_iter().flat_map(|group| tasks_on_target(group, &meta, self.replace)).collect())
     }
 
     /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
-    fn out_of_range_tasks(
-        &self,
-        completed: &[(ImportTask, TaskRecord)],
-        pinned: &PinnedNames,
-    ) -> Result<(Vec<ImportTask>, ClusterMeta)> {
-        let mut meta = self.target.metadata()?;
-        let mut tasks = Vec::new();
-        let mut seen_groups = BTreeSet::new();
-        for (task, _) in completed.iter().filter(|(_, record)| record.has_out_of_range) {
-            let group = &task.group;
-            if !seen_groups.insert(group.id) {
-                continue;
-            }
-            loop {
-                pinned.check(&meta)?;
-                let policy = meta.retention_policy(&group.database, &group.policy);
-                let policy = policy.ok_or_else(|| {
-                    format!("retention policy {}.{} no longer exists", group.database, group.policy)
-                })?;
-                let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
-                let Some(timestamp) =
-                    find_timestamp_without_shard_group(group, self.work, &task.name(), &covered)?
-                else {
-                    let before = TimeRange::new(i64::MIN, group.start);
-                    let after = TimeRange::new(group.end, i64::MAX);
-                    tasks.extend(tasks_within(group, policy, before));
-                    tasks.extend(tasks_within(group, policy, after));
-                    break;
-                };
-                self.target.propose(&Command::CreateShardGroup {
-                    database: group.database.clone(),
-                    retention_policy: group.policy.clone(),
-                    timestamp,
-                    shards_per_node: 0,
-                    unreachable: Vec::new(),
-                })?;
-                meta = self.target.metadata()?;
-            }
+    fn out_of_range_tasks(&self, completed: &[Completed], pinned: &PinnedNames) -> Result<Vec<ImportTask>> {
+        let (before, mut tasks, mut seen_groups) = (self.target.metadata()?, Vec::new(), BTreeSet::new());
+        let strays =
+            completed.iter().filter(|it| it.record.has_out_of_range && seen_groups.insert(it.task.group.id));
+        for Completed { task: task @ ImportTask { group, .. }, .. } in strays {
+            let policy = before.retention_policy(&group.database, &group.policy);
+            let Some(duration) = policy.map(|it| it.shard_group_duration) else { continue };
+            let ranges = stray_ranges(task, duration, self.work)?;
+            let required =
+                ranges.iter().map(|time| RequiredRange::new(&group.database, &group.policy, *time));
+            let meta = ensure_shard_groups(self.target, &Vec::from_iter(required))?;
+            pinned.check(&meta)?;
+            let outside = subtract(TimeRange::ALL, [group.time_range()]).into_iter();
+            let candidates = outside.flat_map(|time| tasks_within(group, &meta, time, false));
+            tasks.extend(candidates.filter(|task| ranges.iter().any(|time| time.overlaps(&task.time))));
         }
-        Ok((tasks, meta))
+        Ok(tasks)
     }
 
-    /// Runs tasks in parallel. Tasks with a valid record from an earlier run are not repeated. Returns the
-    /// completed tasks, and adds those that met corruption to `failures`.
-    fn run_tasks(
-        &self,
-        tasks: Vec<ImportTask>,
-        meta: &ClusterMeta,
-        failures: &mut Failures,
-    ) -> Result<Vec<(ImportTask, TaskRecord)>> {
-        let task_count = tasks.len();
+    /// Runs tasks in parallel, except for those that are done and whose source files are the same.
+    fn run_tasks(&mut self, tasks: Vec<ImportTask>, results: &mut Results) -> Result<()> {
         let (jobs, job_queue) = flume::unbounded();
-        let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
-        let mut completed = Vec::with_capacity(task_count);
-        upgrade_records(&tasks, self.work, worker_count())?;
         for task in tasks {
-            let Resumed { record, note } = resume(&task, self.target, self.work, self.ignore_missing)?;
-            failures.resume_notes.extend(note);
-            match record {
-                Some(record) => completed.push((task, record)),
-                None => _ = jobs.send(task),
+            match self.state.task(task.id).cloned() {
+                Some(record) if record.is_done && record.fingerprint == task.group.fingerprint() => {
+                    results.completed.push(Completed { task, record, is_kept: true });
+                }
+                earlier => _ = jobs.send((task, earlier)),
             }
         }
-        drop(jobs);
-        if !completed.is_empty() {
-            outln!("resuming: {} of {task_count} tasks were already completed", completed.len());
-        }
+        let (target, work, count) = (self.target, self.work, job_queue.len());
+        let (outcomes, finished) = flume::unbounded();
         let mut first_error = None;
         std::thread::scope(|scope| {
-            for _ in 0..worker_count().min(job_queue.len()) {
-                let (job_queue, results) = (job_queue.clone(), results.clone());
+            for _ in 0..worker_count().min(count) {
+                let (job_queue, outcomes) = (&job_queue, outcomes.clone());
                 scope.spawn(move || {
-                    while let Ok(task) = job_queue.try_recv() {
-                        let started = Instant::now();
-                        let converted = convert(&task, self.target, meta, self.work);
-                        let _ = results.send((task, converted, started.elapsed()));
+                    for (task, earlier) in job_queue.try_iter() {
+                        let (started, outcome) = (Instant::now(), convert(&task, earlier, target, work));
+                        let _ = outcomes.send((task, outcome, started.elapsed()));
                     }
                 });
             }
-            drop(results);
-            while let Ok((task, converted, elapsed)) = finished.recv() {
-                match converted {
-                    Ok(TaskOutcome::Corrupt(messages)) => {
-                        let group = task.group.name();
-                        failures.groups.insert(task.group.id);
-                        failures.corruptions.extend(
-                            messages.iter().map(|message| format!("{group} was not imported: {message}")),
-                        );
-                    }
-                    Ok(TaskOutcome::Imported(record)) => {
-                        progress::print_progress(
-                            completed.len() + 1,
-                            task_count,
-                            &task.group,
-                            &record,
-                            elapsed,
-                        );
-                        completed.push((task, record));
-                    }
-                    Err(error) => {
-                        // Let running tasks finish, but start no more.
-                        drop(job_queue.drain());
-                        first_error.get_or_insert(format!("{}: {error}", task.group.name()));
+            drop(outcomes);
+            for (number, (task, outcome, elapsed)) in (1..).zip(&finished) {
+                let group = task.group.name();
+                // After a failed task, the running ones are still recorded. After a failed write, nothing is.
+                let recorded = outcome.map(|outcome| self.record(task, outcome, results));
+                if let Ok(Ok(result)) = &recorded {
+                    outln!("[{number}/{count}] {group}: {result} in {}", format_duration(elapsed));
+                } else if let Ok(Err(error)) | Err(error) = &recorded {
+                    drop(job_queue.drain());
+                    first_error
+                        .get_or_insert(format!("{group}: {error}\nrun the same command again to resume"));
+                    if recorded.is_ok() {
+                        break;
                     }
                 }
             }
         });
-        match first_error {
-            None => Ok(completed),
-            Some(error) => Err(format!("{error}\nrun the same command again to resume")),
-        }
+        first_error.map_or(Ok(()), Err)
+    }
+
+    /// Saves the outcome of a task, and describes it.
+    fn record(&mut self, task: ImportTask, outcome: TaskOutcome, results: &mut Results) -> Result<String> {
+        let (record, is_kept) = match outcome {
+            TaskOutcome::Imported(record) => (record, false),
+            TaskOutcome::Unchanged(record) => (record, true),
+            TaskOutcome::Corrupt(messages) => {
+                let group = task.group.name();
+                results.failed.insert(task.group.id);
+                results.missing.extend(messages.iter().map(|it| format!("{group} was not imported: {it}")));
+                return Ok("found corruption".to_owned());
+            }
+        };
+        self.skipped.take(&task.skipped_path(self.work), self.work)?;
+        self.state.save_tasks(vec![(task.id, record.clone())])?;
+        let values: u64 = record.measurements.iter().map(|totals| totals.values).sum();
+        results.completed.push(Completed { task, record, is_kept });
+        Ok(format!("{values} {}values", if is_kept { "unchanged " } else { "" }))
     }
 }
 
-/// Returns one task for each target shard group that overlaps `time`.
-fn tasks_within(group: &SourceGroup, policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<ImportTask> {
-    let task = |target: &Arc<tidemark_meta::ShardGroupInfo>| ImportTask {
-        group: group.clone(),
-        target: Arc::clone(target),
-        time: target.range().intersect(&time),
+/// Returns a task for each of the target's shard groups that overlaps `group`. A partial group only adds.
+pub(super) fn tasks_on_target(group: &SourceGroup, meta: &ClusterMeta, replace: bool) -> Vec<ImportTask> {
+    tasks_within(group, meta, group.time_range(), replace && !group.is_partial())
+}
+
+fn tasks_within(group: &SourceGroup, meta: &ClusterMeta, time: TimeRange, replace: bool) -> Vec<ImportTask> {
+    let task = |target: &Arc<ShardGroupInfo>| {
+        let (time, cluster, server) =
+            (target.range().intersect(&time), meta.cluster_id, Some(group.server_id));
+        let id =
+            TaskId { cluster, server, source_group: group.id, target_group: target.id.0, start: time.start };
+        ImportTask { id, group: group.clone(), target: Arc::clone(target), time, replace }
     };
-    policy.groups_in(time).map(task).collect()
+    let policy = meta.retention_policy(&group.database, &group.policy);
+    policy.into_iter().flat_map(|policy| policy.groups_in(time)).map(task).collect()
 }
 
 /// Returns whether the target still has the shards that received a task's values.
 fn is_live(task: &ImportTask, meta: &ClusterMeta) -> bool {
-    let shard_ids =
-        |group: &tidemark_meta::ShardGroupInfo| Vec::from_iter(group.shards.iter().map(|shard| shard.id));
+    let shard_ids = |group: &ShardGroupInfo| Vec::from_iter(group.shards.iter().map(|shard| shard.id));
     let policy = meta.retention_policy(&task.group.database, &task.group.policy);
     policy.is_some_and(|policy| {
         policy.groups_in(task.time).any(|group| shard_ids(group) == shard_ids(&task.target))

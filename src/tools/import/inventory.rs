@@ -3,7 +3,7 @@
 //! ```text
 //! in the metadata  has files
 //! yes              yes        imported
-//! yes              no         missing, unless the source shows that it never had files
+//! yes              no         missing, unless the source shows that it never had files or was not selected
 //! deleted          yes        skipped with a note
 //! no               yes        unlisted, unless a later backup in the same directory has dropped it
 //! ```
@@ -19,6 +19,9 @@ use crate::tsm1::meta::{Group, InfluxMeta};
 
 /// Maximum number of shard ids in a note.
 const IDS_SHOWN: usize = 10;
+
+/// The size of a tar archive without entries.
+pub(super) const EMPTY_TAR_BYTES: u64 = 1024;
 
 /// The shards that have files, by [`location`] and shard id.
 pub(super) type FoundShards = BTreeMap<(String, u64), FoundShard>;
@@ -45,7 +48,7 @@ pub(super) enum Absence {
     NeverWritten,
     /// The backup lists it as empty.
     Empty,
-    /// The backup does not claim to have it.
+    /// The backup shows that its filters excluded it.
     NotBackedUp,
     /// It should be at this path.
     Lost(PathBuf),
@@ -89,7 +92,9 @@ fn groups(metadata: &InfluxMeta) -> impl Iterator<Item = (&str, &str, &Group)> {
 
 impl Inventory {
     pub(super) fn into_source(mut self) -> Source {
-        let mut groups = self.take_listed_shards();
+        self.repair_time_ranges();
+        let mut left_out = Vec::new();
+        let mut groups = self.take_listed_shards(&mut left_out);
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let (deleted, live): (Vec<_>, Vec<_>) =
             listed_shards(&self.metadata).partition(|shard| shard.group.deleted_at != 0);
@@ -108,37 +113,54 @@ impl Inventory {
                      backups, `restore -time` selects an older one"
                 ));
             } else {
-                let unlisted_message =
-                    || format!("{origin} is not imported, because {metadata_path} lacks it");
-                let message = files.missing.into_iter().next().unwrap_or_else(unlisted_message);
-                unlisted.push(UnlistedShard { location, id, message });
+                let lacks_it = || format!("{origin} is not imported, because {metadata_path} lacks it");
+                let messages = if files.missing.is_empty() { vec![lacks_it()] } else { files.missing };
+                let shard = |message| UnlistedShard { location: location.clone(), id, message };
+                unlisted.extend(messages.into_iter().map(shard));
             }
         }
         let schema = to_schema(&self.metadata, self.written_at);
-        Source { schema, groups, unlisted, skipped_shards, ignores_missing: false, notes: self.notes }
+        Source { schema, groups, unlisted, skipped_shards, left_out, notes: self.notes }
+    }
+
+    /// The start of InfluxDB's earliest group, in 1677, overflows. A group with any other empty range is
+    /// corrupt, so its shards count as unlisted.
+    fn repair_time_ranges(&mut self) {
+        for policy in self.metadata.databases.iter_mut().flat_map(|it| &mut it.policies) {
+            policy
+                .groups
+                .iter_mut()
+                .filter(|it| it.end < 0 && it.start > 0)
+                .for_each(|it| it.start = i64::MIN);
+            policy.groups.retain(|group| group.start < group.end);
+        }
     }
 
     /// Returns the groups that are not deleted, and moves their files out of `self.shards`.
-    fn take_listed_shards(&mut self) -> Vec<SourceGroup> {
+    fn take_listed_shards(&mut self, left_out: &mut Vec<String>) -> Vec<SourceGroup> {
         let mut result = Vec::new();
         let mut without_files = BTreeMap::<_, Vec<u64>>::new();
         for (database, policy, group) in groups(&self.metadata).filter(|(.., group)| group.deleted_at == 0) {
             let mut shards = Vec::new();
             for id in group.shards.iter().map(|shard| shard.id) {
                 let location = location(database, policy);
-                if let Some(found) = self.shards.remove(&(location.clone(), id)) {
-                    shards.push(ShardFiles { id, ..found.files });
+                if let Some(FoundShard { origin, mut files }) = self.shards.remove(&(location.clone(), id)) {
+                    let count = files.archives.len() as u64;
+                    if count > 0 && files.unpacked_bytes <= count * EMPTY_TAR_BYTES {
+                        files.missing.push(format!(
+                            "{origin} has no data; the shard is empty, or the backup was made with -since, \
+                             -start or -end and needs the other backups in its directory"
+                        ));
+                    }
+                    shards.push(ShardFiles { id, ..files });
                     continue;
                 }
                 let mut files = ShardFiles { id, ..ShardFiles::default() };
-                let mut note = |reason| without_files.entry((location.clone(), reason)).or_default().push(id);
+                let mut note = |kind| without_files.entry((location.clone(), kind)).or_default().push(id);
                 match (self.explain_absence)(ListedShard { database, policy, group, id }) {
-                    Absence::NeverWritten => note("that InfluxDB created in advance have no files"),
+                    Absence::NeverWritten => note(false),
                     Absence::Empty => {}
-                    Absence::NotBackedUp => {
-                        note("are not in the backup");
-                        files.is_left_out = true;
-                    }
+                    Absence::NotBackedUp => note(true),
                     Absence::Lost(path) => files.missing.push(format!(
                         "{} does not exist, but {} lists the shard; it is lost, or was never written to",
                         path.display(),
@@ -158,11 +180,15 @@ impl Inventory {
                 shards,
             });
         }
-        self.notes.extend(without_files.into_iter().map(|((location, reason), ids)| {
+        for ((location, is_left_out), ids) in without_files {
+            let (lines, reason) = match is_left_out {
+                true => (&mut *left_out, "are not in the backup"),
+                false => (&mut self.notes, "that InfluxDB created in advance have no files"),
+            };
             let shown = Vec::from_iter(ids.iter().take(IDS_SHOWN).map(u64::to_string)).join(", ");
             let more = if ids.len() > IDS_SHOWN { ", ..." } else { "" };
-            format!("{location}: {} shards {reason} ({shown}{more})", ids.len())
-        }));
+            lines.push(format!("{location}: {} shards {reason} ({shown}{more})", ids.len()));
+        }
         result
     }
 }

@@ -9,8 +9,7 @@ use smallvec::SmallVec;
 use tidemark_engine::model::{FieldType, TimeRange};
 
 use super::source::ShardFiles;
-use crate::tsm1::block::{Block, Decoder};
-use crate::tsm1::tsm_file::{BlockEntry, Keys, ReadAheadBuffer, TsmFile};
+use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
 use crate::tsm1::{Corruption, key, tombstone};
@@ -142,20 +141,6 @@ impl Inputs {
 
     pub(crate) fn count(&self) -> usize {
         self.inputs.len()
-    }
-
-    /// Appends the timestamps of a block to `out`.
-    pub(crate) fn times(
-        &self,
-        input: usize,
-        entry: &BlockEntry,
-        buffer: &mut ReadAheadBuffer,
-        out: &mut Vec<i64>,
-    ) -> Result<(), Corruption> {
-        let Input::File { file, .. } = &self.inputs[input] else { return Ok(()) };
-        let bytes = buffer.block(file, entry)?;
-        let read = Block::open(bytes).and_then(|block| Decoder::default().times(block.times, out));
-        read.map_err(|error| Corruption::new(file.path(), entry.offset, error.0))
     }
 
     pub(crate) fn series_cursor(&self, diagnostics: &mut Diagnostics) -> MergedSeriesCursor<'_> {

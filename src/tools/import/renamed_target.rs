@@ -26,44 +26,28 @@ pub(super) fn check(
     if cluster_id != target.cluster_id {
         return Ok(());
     }
-    for group in selected {
-        let Some((database, policy)) = current_names(group, target) else { continue };
-        if args.newdb.is_none() && database != group.database {
-            return Err(format!(
-                "database {0} seems to have been renamed to {database} after the backup; choose the target \
-                 with -db {0} and either -newdb {0} or -newdb {database}",
-                group.database
-            ));
-        }
-        let is_same_database = args.newdb.as_ref().is_none_or(|it| it == database);
-        if is_same_database && args.newrp.is_none() && policy != group.policy {
-            return Err(format!(
-                "retention policy {0}.{1} seems to have been renamed to {policy} after the backup; choose \
-                 the target with -db {0} -rp {1} and either -newrp {1} or -newrp {policy}",
-                group.database, group.policy
-            ));
-        }
-    }
     let selected = BTreeSet::from_iter(selected.iter().map(|it| (it.database.as_str(), it.policy.as_str())));
     for group in all {
         let Some((database, policy)) = current_names(group, target) else { continue };
-        if args.newdb.is_none() && database != group.database && selected.iter().any(|it| it.0 == database) {
-            return Err(format!(
-                "database {} seems to have been renamed to {database} after the backup; restore the former \
-                 {database} with -db {database} -newdb NAME",
-                group.database
-            ));
-        }
-        let is_destination = database == args.newdb.as_ref().unwrap_or(&group.database);
-        if is_destination
-            && args.newrp.is_none()
-            && policy != group.policy
-            && selected.contains(&(group.database.as_str(), policy))
+        let (old_database, old_policy) = (group.database.as_str(), group.policy.as_str());
+        if args.newdb.is_none()
+            && database != old_database
+            && let Some((name, _)) = selected.iter().find(|it| [old_database, database].contains(&it.0))
         {
             return Err(format!(
-                "retention policy {0}.{1} seems to have been renamed to {policy} after the backup; restore \
-                 the former {policy} with -db {0} -rp {policy} -newrp NAME",
-                group.database, group.policy
+                "database {old_database} seems to have been renamed to {database} after the backup; choose the \
+                 target with -db {name} -newdb NAME"
+            ));
+        }
+        if args.newrp.is_none()
+            && policy != old_policy
+            && database == args.newdb.as_deref().unwrap_or(old_database)
+            && let Some(name) =
+                [old_policy, policy].into_iter().find(|it| selected.contains(&(old_database, it)))
+        {
+            return Err(format!(
+                "retention policy {old_database}.{old_policy} seems to have been renamed to {policy} after the \
+                 backup; choose the target with -db {old_database} -rp {name} -newrp NAME"
             ));
         }
     }

@@ -2,7 +2,6 @@
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
@@ -11,25 +10,23 @@ use tidemark_meta::ClusterMeta;
 use super::importer::Importer;
 use super::inventory::location;
 use super::retention::{expired_groups, is_expired};
+use super::skipped::SkippedFile;
 use super::source::{Source, SourceGroup};
-use super::{backups, progress, renamed_target};
+use super::state::State;
+use super::step::Pass;
+use super::target_check::wait_for_deletes;
+use super::{act, backups, progress, renamed_target};
 use crate::Result;
-use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
 use crate::common::plan::{Line, Plan};
 use crate::common::restore_target::{retention_time, subscription_choice, with_client};
 use crate::common::target::Target;
-use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_time, parse_time};
 use crate::common::work_dir::WorkDir;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
-
-/// How long to wait for the owners to apply the earlier deletes.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores the backup in `args.dir`. Returns whether everything that was selected has been restored.
 pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Result<bool> {
@@ -40,7 +37,6 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
         ("measurement", args.measurement.is_some()),
         ("start", args.start.is_some()),
         ("end", args.end.is_some()),
-        ("replace", args.replace),
     ];
     if let Some((name, _)) = unsupported.into_iter().find(|(_, is_given)| *is_given) {
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
@@ -54,94 +50,41 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     if args.ignore_missing {
         source.ignore_missing();
     }
-    let selected_groups = source.groups.clone();
     let mut plan = Plan::default();
     plan.push(Line::Source, format!("the backups of server {cluster_id} in {}", args.dir.display()));
     plan.push(Line::Target, target.to_string());
-    let check = renamed_target::check(cluster_id, &all_groups, &selected_groups, args, &target.meta);
+    let check = renamed_target::check(cluster_id, &all_groups, &source.groups, args, &target.meta);
     plan.extend(Line::Conflict, check.err());
     plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
     check_retention(&mut source, &target.meta, retention_time(target, args)?, args, &mut plan);
+    let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
+    progress::plan_points(&source, pass, target, &state, &mut plan)?;
     let containers = Containers::plan(&source.schema, &target.meta, &mut plan);
-    let queries = Queries::plan(&source.schema, target, ExistingResults::Keep, &[], &mut plan);
+    let queries =
+        Queries::plan(&source.schema, target, ExistingResults::Keep, &source.missing_ranges(), &mut plan);
     let choice = subscription_choice(target, cluster_id, args);
     let subscriptions = Subscriptions::plan(&source.schema, target, choice, &mut plan);
-    let is_useful = plan.print()?;
-    if args.dry_run {
-        return Ok(progress::print_dry_run(&source) && is_useful);
-    }
-    with_client(target, args, |client, temp| {
-        restore(&source, (containers, queries, subscriptions), client, temp, is_useful)
+    let (source, state, replace) = (&source, &mut state, args.replace);
+    act(plan, args.dry_run, |mut is_complete| {
+        with_client(target, args, |target, temp| {
+            let work = &WorkDir::open(&temp.path().join("work"))?;
+            let skipped = SkippedFile::new(temp.path().with_file_name(SKIPPED_FILE));
+            wait_for_deletes(source, target)?;
+            let mut metadata = containers.create(target)?;
+            let totals = Importer { source, target, work, state, skipped, replace, ignore_missing: false }
+                .import_values()?;
+            metadata.merge(queries.create(target, &totals.missing_groups)?);
+            metadata.merge(subscriptions.create(target)?);
+            is_complete &= metadata.print() && totals.is_complete();
+            outln!("{}", metadata.totals());
+            totals.print_result("restore", source, pass, is_complete);
+            Ok(is_complete)
+        })
     })
 }
 
 fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
-}
-
-fn restore(
-    source: &Source,
-    (containers, queries, subscriptions): (Containers, Queries, Subscriptions),
-    target: &AdminClient,
-    temp: &TempDir,
-    is_useful: bool,
-) -> Result<bool> {
-    let work = &WorkDir::open(&temp.path().join("work"))?;
-    let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
-    progress::print_plan(source, Some(target.free_space()?));
-    wait_for_deletes(source, target)?;
-    let mut metadata = containers.create(target)?;
-    metadata.print();
-    let totals = Importer { source, target, work, skipped_path, ignore_missing: false }.import_values()?;
-    let mut services = queries.create(target, &totals.missing_groups)?;
-    services.merge(subscriptions.create(target)?);
-    services.print();
-    metadata.merge(services);
-    totals.print();
-    outln!("{}", metadata.totals());
-    let is_complete = totals.is_complete() && metadata.failures.is_empty() && is_useful;
-    match is_complete {
-        true if source.is_partial() => outln!(
-            "restore complete, except for the shards and files that the notes name; existing values were kept"
-        ),
-        true => outln!("restore complete: existing values were kept"),
-        false if source.missing().is_empty() => outln!("restore incomplete: see the lines above"),
-        false => outln!(
-            "restore incomplete: put the missing files back, or add -ignore-missing to do without them"
-        ),
-    }
-    Ok(is_complete)
-}
-
-/// Waits until every replica has applied the earlier deletes, which would otherwise remove restored points.
-fn wait_for_deletes(source: &Source, target: &AdminClient) -> Result<()> {
-    let started = Instant::now();
-    target.backup_point()?;
-    loop {
-        let meta = target.metadata()?;
-        let restored = source.schema.databases.iter().filter_map(|database| meta.database(&database.name));
-        let mut deletes = meta
-            .pending_deletes
-            .iter()
-            .filter(|delete| restored.clone().any(|database| database.id == delete.target.database));
-        let lagging_owner = deletes.find_map(|delete| {
-            delete.remaining.iter().copied().find(|node| {
-                delete
-                    .target
-                    .groups(&meta)
-                    .any(|(_, group)| group.shards.iter().any(|it| it.has_replica_on(*node)))
-            })
-        });
-        match lagging_owner {
-            None => return Ok(()),
-            Some(node) if started.elapsed() > DELETE_TIMEOUT => {
-                return Err(format!(
-                    "node {node} has not yet applied a delete; start it or remove it from the cluster"
-                ));
-            }
-            Some(_) => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
 }
 
 /// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.
@@ -174,11 +117,17 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
     if source.schema.databases.is_empty() {
         return Err(format!("the backup has no {selection}"));
     }
+    let is_selected = |place: &str| {
+        database.as_ref().is_none_or(|name| place.starts_with(&location(name, "")))
+            && policy.as_ref().is_none_or(|name| place.ends_with(&location("", name)))
+    };
+    // Each begins with its location.
+    source.left_out.retain(|text| is_selected(text.split(": ").next().unwrap_or_default()));
     // Their missed windows may need the points of other shards.
     for database in source.schema.databases.iter_mut().filter(|_| args.shard.is_some()) {
-        source.notes.extend(database.continuous_queries.drain(..).map(|query| {
+        source.left_out.extend(database.continuous_queries.drain(..).map(|query| {
             format!(
-                "skipped continuous query {} of {}, because -shard restores only some points",
+                "continuous query {} of {}, because -shard restores only some points",
                 query.name, database.name
             )
         }));
@@ -188,10 +137,8 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
         return Err(format!("the backup has the metadata of {selection}, but none of its shards"));
     }
     source.unlisted.retain(|shard| {
-        let is_selected =
-            database.as_ref().is_none_or(|name| shard.location.starts_with(&location(name, "")))
-                && policy.as_ref().is_none_or(|name| shard.location.ends_with(&location("", name)));
-        (is_selected || shard.location.is_empty()) && args.shard.is_none_or(|id| id == shard.id)
+        (is_selected(&shard.location) || shard.location.is_empty())
+            && args.shard.is_none_or(|id| id == shard.id)
     });
     Ok(())
 }
@@ -223,7 +170,7 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
 
 /// Leaves out the groups that retention would delete at once.
 fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs, plan: &mut Plan) {
-    let expired = expired_groups(source, target, now);
+    let expired = expired_groups(&source.groups, &source.schema, target, now);
     let remaining =
         source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
     let remaining = remaining.map(|group| (&*group.database, &*group.policy)).collect();

@@ -4,151 +4,109 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_cli::outln;
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
-use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange};
 
 use super::source::{Source, SourceGroup};
+use super::state::Progress;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::{Containers, Outcome, Policy, Schema};
-use crate::common::pinned_names::PinnedNames;
-use crate::common::plan::Plan;
-use crate::common::work_dir::{PausedPolicy, WorkDir};
-use crate::repository::scope::policies;
+use crate::common::metadata::{Outcome, Policy, Schema};
+use crate::common::plan::{Line, Plan};
 
-pub(super) struct Retention<'a> {
-    pub source: &'a Source,
-    pub target: &'a AdminClient,
-    pub work: &'a WorkDir,
+/// Returns the schema with an infinite duration for the policies that are paused. With `pause`, these include
+/// the new ones.
+pub(super) fn plan_pause(
+    source: &Source,
+    pause: bool,
+    progress: &mut Progress,
+    meta: &ClusterMeta,
+    plan: &mut Plan,
+) -> Schema {
+    let mut schema = source.schema.clone();
+    for database in &mut schema.databases {
+        for policy in database.policies.iter_mut().filter(|policy| policy.duration != 0) {
+            match meta.retention_policy(&database.name, &policy.name) {
+                Some(existing) if progress.paused.contains(&existing.id.0) => {}
+                None if pause => progress.planned.push((database.name.clone(), policy.name.clone())),
+                _ => continue,
+            }
+            policy.duration = 0;
+            let text = || format!("retention of {}.{} is paused until -finish", database.name, policy.name);
+            plan.extend(Line::Note, pause.then(text));
+        }
+    }
+    schema
 }
 
-impl Retention<'_> {
-    /// Creates databases, retention policies and users. With `pause`, new policies are paused.
-    pub(super) fn create_containers(&self, pause: bool) -> Result<Outcome> {
-        let (meta, paused) = (self.target.metadata()?, self.work.paused_policies()?);
-        let (mut schema, mut planned) = (self.source.schema.clone(), Vec::new());
-        for database in &mut schema.databases {
-            for policy in database.policies.iter_mut().filter(|policy| policy.duration != 0) {
-                match meta.retention_policy(&database.name, &policy.name) {
-                    Some(existing) if paused.contains(&paused_id(&meta, existing)) => policy.duration = 0,
-                    None if pause => {
-                        planned.push((database.name.clone(), policy.name.clone()));
-                        policy.duration = 0;
-                    }
-                    _ => {}
-                }
-            }
+/// Lists as paused the policies that this or a killed run planned to create. Another client may have created
+/// one, so it must look like the import's, and the source's duration must expire none of its own groups.
+pub(super) fn record_paused(source: &Source, progress: &mut Progress, meta: &ClusterMeta, now: i64) {
+    let may_have_paused = std::mem::take(&mut progress.may_have_paused);
+    for (database, policy) in finite_policies(&source.schema) {
+        let is_planned =
+            progress.planned.extract_if(.., |it| it.0 == database && it.1 == policy.name).count() > 0;
+        let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
+        let imported = source.groups.iter().filter(|it| it.database == database && it.policy == policy.name);
+        let mut expiring =
+            current.live_groups().filter(|group| group.end < now.saturating_sub(policy.duration));
+        if (is_planned || may_have_paused)
+            && (current.duration, current.shard_group_duration) == (0, policy.shard_group_duration)
+            && expiring.all(|group| imported.clone().any(|it| it.time_range().overlaps(&group.range())))
+        {
+            progress.paused.push(current.id.0);
         }
-        self.work.set_planned_policies(meta.cluster_id, planned)?;
-        let mut plan = Plan::default();
-        let containers = Containers::plan(&schema, &meta, &mut plan);
-        let is_complete = plan.print()?;
-        let mut outcome = containers.create(self.target)?;
-        outcome.failures.extend((!is_complete).then(|| "see the lines above".to_owned()));
-        PinnedNames::new(&schema, &self.target.metadata()?).save(self.work)?;
-        self.record_new_policies()?;
-        Ok(outcome)
     }
+}
 
-    /// Adds the policies that were created paused to the work directory's list. The candidates are those that
-    /// this or a killed run planned to create, or all if the release built from commit 7031218 began the
-    /// import. Another client may have created a candidate, so both of these must also hold:
-    /// - It has an infinite duration and the source's shard group duration, as the import would create it.
-    /// - Restoring the source's duration would not expire a shard group that only the target has.
-    pub(super) fn record_new_policies(&self) -> Result<()> {
-        let meta = self.target.metadata()?;
-        let is_legacy = self.work.has_legacy_migration(meta.cluster_id);
-        let planned = self.work.planned_policies(meta.cluster_id)?;
-        if !is_legacy && planned.is_empty() {
-            return Ok(());
-        }
-        let mut paused = Vec::new();
-        for (database, policy) in finite_policies(&self.source.schema) {
-            let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
-            if (is_legacy || planned.contains(&(database.to_owned(), policy.name.clone())))
-                && current.duration == 0
-                && current.shard_group_duration == policy.shard_group_duration
-                && !self.has_own_history(database, policy, current)
-            {
-                paused.push((paused_id(&meta, current), policy.duration));
-            }
-        }
-        self.work.add_paused_policies(&paused)?;
-        self.work.set_planned_policies(meta.cluster_id, Vec::new())
+/// Adds a line for each policy that has an infinite duration only on the target.
+pub(super) fn plan_resume(
+    source: &Source,
+    progress: &Progress,
+    meta: &ClusterMeta,
+    now: i64,
+    plan: &mut Plan,
+) {
+    let expired = expired_groups(&source.groups, &source.schema, &ClusterMeta::default(), now);
+    for (database, Policy { name, duration, .. }) in finite_policies(&source.schema) {
+        let Some(current) = meta.retention_policy(database, name).filter(|it| it.duration == 0) else {
+            continue;
+        };
+        let (duration, count) =
+            (format_duration_go(*duration), expired.get(&(database, name.as_str())).unwrap_or(&0));
+        let text = match progress.paused.contains(&current.id.0) {
+            true => format!(
+                "resumes with a duration of {duration}, and deletes {count} of the source's shard groups"
+            ),
+            false => format!(
+                "keeps an infinite duration, because the work directory does not list it as created by an import; \
+                 to delete old data as the source does, run: ALTER RETENTION POLICY {} ON {} DURATION {duration}",
+                quote_ident(name),
+                quote_ident(database)
+            ),
+        };
+        plan.push(Line::Note, format!("retention of {database}.{name} {text}"));
     }
+}
 
-    /// Returns whether the source's duration would expire a shard group that only the target has.
-    fn has_own_history(&self, database: &str, policy: &Policy, current: &RetentionPolicyInfo) -> bool {
-        let groups = self.source.groups.iter();
-        let imported = groups.filter(|group| group.database == database && group.policy == policy.name);
-        current.live_groups().any(|target_group| {
-            target_group.end < self.target.now_ns().saturating_sub(policy.duration)
-                && !imported.clone().any(|group| group.time_range().overlaps(&target_group.range()))
-        })
-    }
-
-    /// Gives the paused policies the source's durations.
-    pub(super) fn resume(&self) -> Result<Outcome> {
-        let (meta, mut outcome) = (self.target.metadata()?, Outcome::default());
-        for (database, policy) in finite_policies(&self.source.schema) {
-            let Some(current) = meta.retention_policy(database, &policy.name) else { continue };
-            let id = paused_id(&meta, current);
-            let is_paused = self.work.paused_policies()?.contains(&id);
-            if current.duration == 0 && is_paused {
-                let change = RetentionPolicyChange { duration: Some(policy.duration), ..Default::default() };
-                let (database_name, name) = (database.to_owned(), policy.name.clone());
-                let command = Command::AlterRetentionPolicy { database: database_name, name, change };
-                if let Err(error) = self.target.propose(&command) {
-                    let failure = format!("the duration of retention policy {database}.{}", policy.name);
-                    outcome.failures.push(format!("{failure}: {error}"));
-                    continue;
-                }
-            } else if current.duration == 0 {
-                outln!(
-                    "note: retention policy {database}.{} keeps an infinite duration, because the work directory \
-                     {} does not list it as created by this import. To delete old data as the source \
-                     does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
-                    policy.name,
-                    self.work.path().display(),
-                    quote_ident(&policy.name),
-                    quote_ident(database),
-                    format_duration_go(policy.duration)
-                );
-            }
-            if is_paused {
-                self.work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
-            }
-        }
-        self.note_still_paused(&meta)?.iter().for_each(|note| outln!("note: {note}"));
-        Ok(outcome)
-    }
-
-    /// Returns a note for each policy that remains paused, for example because it was renamed or belongs to
-    /// another source. Forgets those that have been given a duration.
-    fn note_still_paused(&self, meta: &ClusterMeta) -> Result<Vec<String>> {
-        let (paused, durations) = (self.work.paused_policies()?, self.work.paused_durations());
-        let mut notes = Vec::new();
-        for (database, policy) in policies(meta).filter(|(_, it)| paused.contains(&paused_id(meta, it))) {
-            let id = paused_id(meta, policy);
-            if policy.duration != 0 {
-                self.work.update_paused_policies(|policies| policies.retain(|it| *it != id))?;
+/// Gives the paused policies the source's durations.
+pub(super) fn resume(source: &Source, progress: &mut Progress, target: &AdminClient) -> Result<Outcome> {
+    let (meta, mut outcome) = (target.metadata()?, Outcome::default());
+    for (database, Policy { name, duration, .. }) in finite_policies(&source.schema) {
+        let Some(current) = meta.retention_policy(database, name) else { continue };
+        if current.duration == 0 && progress.paused.contains(&current.id.0) {
+            let change = RetentionPolicyChange { duration: Some(*duration), ..Default::default() };
+            let command =
+                Command::AlterRetentionPolicy { database: database.to_owned(), name: name.clone(), change };
+            if let Err(error) = target.propose(&command) {
+                outcome.failures.push(format!("the duration of retention policy {database}.{name}: {error}"));
                 continue;
             }
-            let duration = durations.iter().find(|it| it.0 == id).map(|it| format_duration_go(it.1));
-            notes.push(format!(
-                "retention policy {}.{} is still paused by an import. To delete old data as its source \
-                 does, run: ALTER RETENTION POLICY {} ON {} DURATION {}",
-                database.name,
-                policy.name,
-                quote_ident(&policy.name),
-                quote_ident(&database.name),
-                duration.as_deref().unwrap_or("<the source's duration>")
-            ));
         }
-        Ok(notes)
+        progress.paused.retain(|id| *id != current.id.0);
     }
+    Ok(outcome)
 }
 
 /// Returns whether retention would delete a group's values at its next check. The target's policy applies if
@@ -178,27 +136,16 @@ pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterM
 
 /// Returns the number of expired groups with data, by database and retention policy.
 pub(super) fn expired_groups<'a>(
-    source: &'a Source,
+    groups: &'a [SourceGroup],
+    schema: &Schema,
     target: &ClusterMeta,
     now: i64,
 ) -> BTreeMap<(&'a str, &'a str), usize> {
     let mut counts = BTreeMap::new();
-    for group in source
-        .groups
-        .iter()
-        .filter(|group| !group.is_empty() && is_expired(group, &source.schema, target, now))
-    {
+    for group in groups.iter().filter(|group| !group.is_empty() && is_expired(group, schema, target, now)) {
         *counts.entry((group.database.as_str(), group.policy.as_str())).or_default() += 1;
     }
     counts
-}
-
-/// Returns a note for each policy that is about to delete imported values.
-pub(super) fn expiry_notes(source: &Source, target: &ClusterMeta, now: i64) -> Vec<String> {
-    let note = |((database, policy), count)| {
-        format!("{count} shard groups of {database}.{policy} have expired, and retention will delete them")
-    };
-    expired_groups(source, target, now).into_iter().map(note).collect()
 }
 
 /// Returns the policies that have a finite duration, each with the name of its database.
@@ -207,8 +154,4 @@ fn finite_policies(schema: &Schema) -> impl Iterator<Item = (&str, &Policy)> {
         let finite = database.policies.iter().filter(|policy| policy.duration != 0);
         finite.map(|policy| (database.name.as_str(), policy))
     })
-}
-
-fn paused_id(meta: &ClusterMeta, policy: &RetentionPolicyInfo) -> PausedPolicy {
-    PausedPolicy { cluster_id: meta.cluster_id, policy_id: policy.id.0 }
 }

@@ -1,18 +1,21 @@
 //! Saves values that cannot be imported as line protocol, with the reason in a preceding comment.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use tidemark_cli::outln;
 use tidemark_engine::model::Value;
 use tidemark_line_protocol::format::{put_field_key, put_value};
 
 use super::source::SourceGroup;
+use crate::common::owned_dir::private_file;
+use crate::common::work_dir::WorkDir;
+use crate::{Result, failed_to};
 
 /// Writes skipped values to a file, which is created on first use.
 pub(crate) struct SkippedWriter {
-    /// `None` discards the values.
-    path: Option<PathBuf>,
+    path: PathBuf,
     file: Option<BufWriter<File>>,
     /// The reason most recently written. It is not repeated for consecutive values.
     last_reason: String,
@@ -20,8 +23,8 @@ pub(crate) struct SkippedWriter {
 }
 
 impl SkippedWriter {
-    pub(crate) fn new(path: Option<&Path>) -> Self {
-        Self { path: path.map(Path::to_owned), file: None, last_reason: String::new(), line: Vec::new() }
+    pub(crate) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), file: None, last_reason: String::new(), line: Vec::new() }
     }
 
     /// Appends one value. `point` is its series key, field name and timestamp.
@@ -33,8 +36,8 @@ impl SkippedWriter {
         reason: &str,
     ) -> io::Result<()> {
         let (series, field, time) = point;
-        if let (None, Some(path)) = (&self.file, &self.path) {
-            let mut file = BufWriter::new(File::create(path)?);
+        if self.file.is_none() {
+            let mut file = BufWriter::new(File::create(&self.path)?);
             writeln!(file, "# DML\n# CONTEXT-DATABASE:{}", group.database)?;
             writeln!(file, "# CONTEXT-RETENTION-POLICY:{}", group.policy)?;
             self.file = Some(file);
@@ -59,9 +62,45 @@ impl SkippedWriter {
     }
 
     pub(crate) fn finish(self) -> io::Result<()> {
-        match self.file {
-            Some(file) => file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all(),
-            None => Ok(()),
-        }
+        self.file.map_or(Ok(()), |mut file| file.flush())
+    }
+}
+
+/// The file in which a run collects the values that its tasks have skipped.
+pub(super) struct SkippedFile {
+    path: PathBuf,
+    file: Option<File>,
+}
+
+impl SkippedFile {
+    /// On first use, it creates `NAME.txt` at `path`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that
+    /// does not exist. A user may have edited the file of an earlier run.
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, file: None }
+    }
+
+    /// Durably moves the values of a task here. Does nothing if `list` does not exist.
+    pub(super) fn take(&mut self, list: &Path, work: &WorkDir) -> Result<()> {
+        let mut input = match File::open(list) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            result => result.map_err(failed_to("open", list))?,
+        };
+        let mut file = self.file.take().map_or_else(|| self.create(work), Ok)?;
+        io::copy(&mut input, &mut file)
+            .and_then(|_| file.sync_all())
+            .map_err(failed_to("write", &self.path))?;
+        self.file = Some(file);
+        std::fs::remove_file(list).map_err(failed_to("delete", list))
+    }
+
+    fn create(&mut self, work: &WorkDir) -> Result<File> {
+        let numbered = (1..).map(|number| self.path.with_extension(format!("{number}.txt")));
+        let unused =
+            [self.path.clone()].into_iter().chain(numbered).find(|it| it.symlink_metadata().is_err());
+        self.path = unused.unwrap_or_default();
+        let file =
+            private_file().create_new(true).open(&self.path).map_err(failed_to("create", &self.path))?;
+        outln!("skipped values and the reasons are listed in {}", self.path.display());
+        work.give_away(&self.path).map(|()| file)
     }
 }

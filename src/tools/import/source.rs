@@ -1,6 +1,5 @@
 //! An import source: the metadata of an InfluxDB 1.x directory or backup, and the files of its shard groups.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -23,10 +22,10 @@ pub(crate) struct Source {
     pub groups: Vec<SourceGroup>,
     /// The shards that have files but are not in the metadata.
     pub unlisted: Vec<UnlistedShard>,
-    /// The number of shards with files that are left out on purpose. A note gives the reason.
+    /// The number of shards with files that are left out on purpose.
     pub skipped_shards: usize,
-    /// Whether messages about missing files were turned into notes.
-    pub ignores_missing: bool,
+    /// Describes the data that InfluxDB may have had, and that is left out on purpose.
+    pub left_out: Vec<String>,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
@@ -59,8 +58,8 @@ pub(crate) struct ShardFiles {
     /// Messages about files that should exist but do not. The shard's group is not imported while there are
     /// any, because those files may overwrite or delete values of the others.
     pub missing: Vec<String>,
-    /// Whether the source is a backup that does not claim to have the shard.
-    pub is_left_out: bool,
+    /// Whether it is imported although files are missing. Its values may then be outdated.
+    pub is_partial: bool,
 }
 
 /// Files that belong to no shard of the metadata.
@@ -75,11 +74,6 @@ impl SourceGroup {
     pub(crate) fn name(&self) -> String {
         let start = chrono::DateTime::from_timestamp_nanos(self.start).format("%Y-%m-%dT%H:%M:%SZ");
         format!("{}.{} from {start}", self.database, self.policy)
-    }
-
-    /// Returns a name that no group of another server has.
-    pub(crate) fn unique_name(&self) -> String {
-        format!("{} (InfluxDB server {:016x})", self.name(), self.server_id)
     }
 
     pub(crate) fn time_range(&self) -> TimeRange {
@@ -101,6 +95,10 @@ impl SourceGroup {
     /// Returns whether the group neither has files nor lacks any.
     pub(crate) fn is_empty(&self) -> bool {
         self.files().next().is_none() && self.missing().next().is_none()
+    }
+
+    pub(crate) fn is_partial(&self) -> bool {
+        self.shards.iter().any(|shard| shard.is_partial)
     }
 
     /// Returns the total size of the group's files, with archives unpacked.
@@ -140,18 +138,23 @@ impl ShardFiles {
 }
 
 impl Source {
-    /// Returns whether a note reports data that InfluxDB may have had, but that this source cannot supply.
-    pub(crate) fn is_partial(&self) -> bool {
-        self.ignores_missing || self.groups.iter().flat_map(|group| &group.shards).any(|it| it.is_left_out)
+    /// Leaves out the absent and unlisted files, instead of the groups that lack them.
+    pub(crate) fn ignore_missing(&mut self) {
+        for shard in self.groups.iter_mut().flat_map(|group| &mut group.shards) {
+            shard.is_partial = !shard.missing.is_empty();
+            self.left_out.append(&mut shard.missing);
+        }
+        self.skipped_shards += self.unlisted.len();
+        self.left_out.extend(self.unlisted.drain(..).map(|shard| shard.message));
     }
 
-    /// Turns the messages about absent and unlisted files into notes.
-    pub(crate) fn ignore_missing(&mut self) {
-        self.ignores_missing |= !self.missing().is_empty();
-        let shards = self.groups.iter_mut().flat_map(|group| &mut group.shards);
-        self.notes.extend(shards.flat_map(|shard| shard.missing.drain(..)));
-        self.skipped_shards += self.unlisted.len();
-        self.notes.extend(self.unlisted.drain(..).map(|shard| shard.message));
+    /// Returns the groups that lack files.
+    pub(crate) fn missing_ranges(&self) -> Vec<RequiredRange> {
+        self.groups
+            .iter()
+            .filter(|it| it.missing().next().is_some())
+            .map(SourceGroup::required_range)
+            .collect()
     }
 
     /// Returns a message for each absent or unlisted file.
@@ -165,10 +168,6 @@ impl Source {
     /// Returns the groups that have files and lack none.
     pub(crate) fn importable_groups(&self) -> impl Iterator<Item = &SourceGroup> {
         self.groups.iter().filter(|group| !group.is_empty() && group.missing().next().is_none())
-    }
-
-    pub(crate) fn non_empty_group_names(&self) -> BTreeSet<String> {
-        self.groups.iter().filter(|group| !group.is_empty()).map(SourceGroup::unique_name).collect()
     }
 
     /// Returns a hash that changes if any source file changes.
@@ -194,6 +193,18 @@ pub(super) fn read_metadata_file(path: &Path) -> Result<Vec<u8>> {
     match bytes.len() as u64 > METADATA_BYTES_MAX {
         true => Err(format!("{} exceeds the size limit of {} MiB", path.display(), METADATA_BYTES_MAX >> 20)),
         false => Ok(bytes),
+    }
+}
+
+/// Fails if `dir` is the directory or a backup of InfluxDB 2.x, which keeps its metadata in a Bolt database.
+pub(super) fn reject_version_2(dir: &Path) -> Result<()> {
+    match entries(dir)?.iter().any(|(name, _)| name.ends_with(".bolt") || name.ends_with(".bolt.gz")) {
+        true => Err(format!(
+            "{} is from InfluxDB 2.x, whose files are not supported; export each bucket with `influxd inspect \
+             export-lp`, and load it with `tidemark -import -database NAME -path FILE`",
+            dir.display()
+        )),
+        false => Ok(()),
     }
 }
 

@@ -1,13 +1,22 @@
-//! Checks that the imported points are not in shards that were already corrupt on the server.
+//! Checks the shards that the target already has.
 
 use std::collections::BTreeSet;
 
 use tidemark_engine::store::RestoreRequest;
 use tidemark_meta::ClusterMeta;
 
+use super::importer::tasks_on_target;
 use super::source::Source;
 use crate::Result;
 use crate::common::admin_client::{AdminClient, ShardReplica};
+use crate::restore::replicas::{obstacle, wait_for_replicas};
+
+/// Waits until every replica has applied the earlier deletes, which would otherwise remove imported points.
+pub(super) fn wait_for_deletes(source: &Source, target: &AdminClient) -> Result<()> {
+    let (meta, point) = wait_for_replicas(target)?;
+    let mut tasks = source.importable_groups().flat_map(|group| tasks_on_target(group, &meta, false));
+    tasks.find_map(|task| obstacle(&task.target, &meta, &point.unreachable)).map_or(Ok(()), Err)
+}
 
 /// Has the server verify the shards that it had `before` and that were imported into, because a query that
 /// reaches a corrupt file fails. Returns a message for each that cannot be verified.
@@ -17,11 +26,8 @@ pub(super) fn unreadable_shards(
     before: &ClusterMeta,
 ) -> Result<Vec<String>> {
     let (meta, mut problems) = (target.metadata()?, Vec::new());
-    let existing = source.groups.iter().filter(|group| !group.is_empty()).flat_map(|group| {
-        let policy = before.retention_policy(&group.database, &group.policy);
-        policy.into_iter().flat_map(|policy| policy.groups_in(group.time_range())).map(|group| group.id)
-    });
-    let existing: BTreeSet<_> = existing.collect();
+    let tasks = source.importable_groups().flat_map(|group| tasks_on_target(group, before, false));
+    let existing = BTreeSet::from_iter(tasks.map(|task| task.target.id));
     if existing.is_empty() || target.is_previous_release()? {
         return Ok(problems);
     }

@@ -14,7 +14,7 @@
 mod data;
 mod destination;
 mod field_types;
-mod replicas;
+pub(crate) mod replicas;
 mod schema;
 mod tasks;
 

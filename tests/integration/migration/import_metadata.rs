@@ -101,8 +101,8 @@ fn rerun_completes_an_import_that_was_killed_after_any_command() {
         let totals =
             format!("metadata: {} objects created, {applied} already existed, 0 failed", 6 - applied);
         let output = import(&node, &["-meta-only"]);
-        assert!(output.contains(&totals) && !output.contains("note:"), "{output}");
-        import(&node, &["-finish"]);
+        assert!(output.contains(&totals) && !output.contains("keep:"), "{output}");
+        import(&node, &["-finish", "-ignore-missing"]);
         assert_shows(&node, "SHOW GRANTS FOR u", r#"["d","READ"]"#);
         assert_shows(&node, "SHOW RETENTION POLICIES ON d", r#"1,true],["month","672h0m0s""#);
     }
@@ -115,7 +115,7 @@ fn settings_of_the_target_win_and_grants_return_after_a_drop() {
     import(&node, &["-meta-only"]);
     node.client().query("", "REVOKE READ ON d FROM u; ALTER RETENTION POLICY month ON d DURATION 9w DEFAULT");
     let output = import(&node, &["-meta-only"]);
-    assert_eq!(output.matches("was not changed").count(), 3, "{output}");
+    assert_eq!(output.matches("keep: ").count(), 3, "{output}");
     assert_shows(&node, "SHOW GRANTS FOR u", "NO PRIVILEGES");
     assert_shows(&node, "SHOW RETENTION POLICIES ON d", r#"["month","1512h0m0s","168h0m0s",1,true]"#);
     node.client().query("", "DROP DATABASE d");
@@ -138,7 +138,7 @@ fn failed_object_does_not_stop_the_others() {
     node.stop();
     let output = command(&node, &["import-influxdb", "source"]).output().expect("failed to run the import");
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.code() == Some(1) && text.contains("0 already existed, 3 failed"), "{output:?}");
+    assert!(output.status.code() == Some(1) && text.matches("MISSING: ").count() == 3, "{output:?}");
     node.restart();
     assert_shows(&node, "SHOW GRANTS FOR u", r#"["d","READ"]"#);
     assert_shows(&node, "SHOW CONTINUOUS QUERIES", "good");

@@ -1,12 +1,9 @@
-//! Tests imports and portable restores into a server on which objects were renamed or dropped.
+//! Tests imports and portable restores after the source or the target has changed.
 
-use std::path::Path;
-
-use tidemark_engine::model::binary::decode_exact;
-
+use crate::backups::backup::command;
 use crate::support::Node;
-use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::repository::{Repository, Run, path_str, read_tree};
+use crate::support::points::{QUIET, assert_points, execute, node_with, points, write};
+use crate::support::repository::{Repository, Run, read_tree};
 
 pub fn portable_backup(node: &Node) -> Repository {
     let backup = Repository::new();
@@ -30,9 +27,9 @@ fn reimport_restores_the_values_that_a_drop_removed() {
         execute(&node, statement);
         // A forwarded write creates the fields again.
         write(&node, "d", &["m k=4,v=4 2"]);
-        import(&backup, &node, "").fails_with("values were gone");
+        import(&backup, &node, "").fails_with("were not checked");
         let text = import(&backup, &node, "-reimport").succeeds().text;
-        assert!(!text.contains("skipped values") && !text.contains("source changed"), "{text}");
+        assert!(!text.contains("skipped values") && !text.contains("changed after"), "{text}");
         assert_points(&node, "d", &[lines[0], lines[1], lines[2], "m k=4,v=4 2"]);
     }
 }
@@ -50,7 +47,7 @@ fn resumed_import_brings_no_deleted_point_back() {
     let other = node_with(&["m v=1 1"]);
     execute(&other, "ALTER DATABASE d RENAME TO e");
     let flags = format!("-reimport -work {}", backup.sibling("tidemark-move-in").display());
-    import(&portable_backup(&other), &node, &flags).succeeds().prints("was kept");
+    import(&portable_backup(&other), &node, &flags).succeeds();
     for name in ["repository", "moved"] {
         std::fs::rename(&backup.path, backup.sibling(name)).expect("failed to move the backup");
         backup.path = backup.sibling(name);
@@ -109,61 +106,9 @@ fn import_of_another_source_keeps_the_progress() {
     let unfinished = UnfinishedImport::new();
     // This server has the same names, shard group ids and time ranges.
     let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
-    let newer_group = Repository::new();
-    newer_group.backup(&unfinished.source, "-portable -start 1970-02-01T00:00:00Z").succeeds();
-    for other in [twin, newer_group] {
-        unfinished.migrate(&other, &unfinished.target);
-        unfinished.assert_resume_keeps_deletes();
-    }
+    unfinished.migrate(&twin, &unfinished.target);
+    unfinished.assert_resume_keeps_deletes();
     import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
-    assert!(!unfinished.backup.sibling("tidemark-move-in").exists());
-}
-
-/// Rewrites the records and skipped values in `work` as release 7031218 wrote them.
-fn downgrade_records(work: &Path) {
-    type Record = ((u64, Vec<((Vec<u8>, u64), (u64, u64))>), ((Vec<String>, Vec<String>), (u64, bool)));
-    for (path, mut bytes) in read_tree(work) {
-        let Some(extension @ ("record" | "txt")) = path.extension().and_then(|it| it.to_str()) else {
-            continue;
-        };
-        if extension == "record" {
-            let length = (0..bytes.len()).find(|length| decode_exact::<Record>(&bytes[..*length]).is_ok());
-            bytes.truncate(length.expect("invalid record"));
-        } else {
-            let text = String::from_utf8_lossy(&bytes).replace("field type conflict", "of another type");
-            bytes = text.replace("on the target", "here").into_bytes();
-        }
-        let (name, _) = path_str(&path).rsplit_once('-').expect("the name has no server id");
-        std::fs::write(format!("{name}.{extension}"), bytes).expect("failed to write the file");
-        std::fs::remove_file(&path).expect("failed to remove the file");
-    }
-}
-
-#[test]
-fn groups_that_an_earlier_release_imported_are_checked_but_not_repeated() {
-    let mut unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    for path in ["repository", "./repository"] {
-        downgrade_records(&work);
-        unfinished.backup.path = unfinished.backup.sibling(path);
-        unfinished.assert_resume_keeps_deletes();
-    }
-    // With another path, nothing proves that the records are from this source.
-    import(&unfinished.backup, &unfinished.target, "-finish").succeeds().prints("was kept");
-    let mut unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    for path in ["./repository", "repository"] {
-        unfinished.backup.path = unfinished.backup.sibling(path);
-        unfinished.assert_resume_keeps_deletes();
-    }
-    import(&unfinished.backup, &unfinished.target, "-finish").succeeds();
-    assert!(!work.exists());
-    let unfinished = UnfinishedImport::new();
-    downgrade_records(&unfinished.backup.sibling("tidemark-move-in"));
-    execute(&unfinished.target, "DROP FIELD k FROM m");
-    import(&unfinished.backup, &unfinished.target, "").fails_with("values were gone");
-    assert_points(&unfinished.target, "d", &["m v=true 4"]);
 }
 
 #[test]
@@ -178,103 +123,110 @@ fn import_of_another_server_does_not_complete_an_incomplete_one() {
         let flags = format!("-work {} {step}", backup.sibling("tidemark-move-in").display());
         import(&twin, &node, &flags).succeeds();
     }
-    import(&backup, &node, "-finish").fails_with("the last import of this source");
+    import(&backup, &node, "-finish").fails_with("no complete import");
 }
 
 #[test]
-fn records_of_an_earlier_release_stay_with_their_source() {
-    let unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    let twin = portable_backup(&node_with(&["m k=1 1", "m k=1 1001"]));
-    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
-    run("-finish").succeeds().prints("(databases: d)");
-    run("").fails_with("does not match this source");
-    run("-reimport").succeeds();
-    unfinished.assert_resume_keeps_deletes();
-}
-
-#[test]
-fn server_with_the_same_values_leaves_the_records_of_an_earlier_release() {
-    let unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    let twin = portable_backup(&node_with(&UnfinishedImport::LINES));
-    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
-    run("").fails_with("skipped values");
-    run("-finish").succeeds();
-    unfinished.assert_resume_keeps_deletes();
-}
-
-#[test]
-fn record_of_an_earlier_release_outlasts_a_corrupt_copy() {
-    let mut unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    let originals = read_tree(&work);
-    unfinished.backup.path = unfinished.backup.sibling("./repository");
-    unfinished.assert_resume_keeps_deletes();
-    let mut copies = read_tree(&work);
-    copies.retain(|path, _| path_str(path).ends_with(".record") && !originals.contains_key(path));
-    copies.keys().for_each(|path| std::fs::write(path, "").expect("failed to empty the record"));
-    unfinished.backup.path = unfinished.backup.sibling("repository");
-    import(&unfinished.backup, &unfinished.target, "").fails_with("is corrupt");
-    copies.keys().for_each(|path| std::fs::remove_file(path).expect("failed to remove the record"));
-    unfinished.assert_resume_keeps_deletes();
-}
-
-#[test]
-fn server_with_other_field_names_leaves_the_records_of_an_earlier_release() {
-    let unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    let twin = portable_backup(&node_with(&["m j=1 1", "m j=2 2", "m v=3 3", "m j=1 1001", "m j=2 1002"]));
-    let run = |step: &str| import(&twin, &unfinished.target, &format!("-work {} {step}", work.display()));
-    run("").fails_with("values were gone");
-    run("-reimport").fails_with("skipped values");
-    execute(&unfinished.target, "DROP FIELD j FROM m");
-    unfinished.assert_resume_keeps_deletes();
-}
-
-#[test]
-fn finish_needs_a_flag_if_a_record_of_an_earlier_release_suggests_a_rename() {
-    let (unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
-    execute(&other, "ALTER DATABASE d RENAME TO e");
-    let (backup, work) = (portable_backup(&other), unfinished.backup.sibling("tidemark-move-in"));
-    import(&backup, &unfinished.target, "").succeeds();
-    downgrade_records(&work);
-    let finish =
-        |flag: &str| import(&backup, &unfinished.target, &format!("-finish -work {} {flag}", work.display()));
-    finish("").fails_with("so add -ignore-missing");
-    finish("-ignore-missing").succeeds().prints("suggests that e.autogen");
-}
-
-#[test]
-fn copied_records_stop_neither_another_source_nor_a_reimport() {
-    let (mut unfinished, other) = (UnfinishedImport::new(), node_with(&["m v=1 1"]));
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    unfinished.backup.path = unfinished.backup.sibling("./repository");
-    unfinished.assert_resume_keeps_deletes();
-    execute(&other, "ALTER DATABASE d RENAME TO e");
-    unfinished.migrate(&portable_backup(&other), &unfinished.target);
-    execute(&unfinished.target, "DROP DATABASE e; DROP FIELD v FROM m");
-    for step in ["-reimport", "-finish"] {
-        import(&unfinished.backup, &unfinished.target, step).succeeds();
+fn changed_source_fails_until_its_values_are_taken_or_declined() {
+    let (source, target) = (node_with(&["m v=1 1", "m a=1,b=2 2"]), node_with(&["own v=1 1"]));
+    let first = portable_backup(&source);
+    let run = |backup: &Repository, flags: &str| {
+        import(backup, &target, &format!("-work {} {flags}", first.sibling("work").display()))
+    };
+    run(&first, "").succeeds();
+    write(&source, "d", &["m v=3 3"]);
+    run(&portable_backup(&source), "").succeeds();
+    write(&source, "d", &["m a=2,b=1 2"]);
+    let swapped = portable_backup(&source);
+    for _ in 0..2 {
+        run(&swapped, "").fails_with("add -replace");
     }
-    assert_points(&unfinished.target, "d", &UnfinishedImport::LINES);
+    run(&swapped, "-finish").fails_with("no complete import");
+    run(&swapped, "-replace").succeeds();
+    assert_points(&target, "d", &["m v=1 1", "m a=2,b=1 2", "m v=3 3", "own v=1 1"]);
+    run(&first, "").fails_with("add -replace");
+    run(&first, "-ignore-missing").succeeds();
+    run(&first, "-finish").succeeds();
+    run(&first, "-replace").fails_with("conflict: -finish has run");
 }
 
 #[test]
-fn repeating_a_group_of_an_earlier_release_is_noted() {
-    for (flag, note) in [("-ignore-missing", "repeat any delete"), ("-reimport", "are not updated")] {
-        let UnfinishedImport { source, backup, target } = UnfinishedImport::new();
-        let work = backup.sibling("tidemark-move-in");
-        downgrade_records(&work);
-        write(&source, "d", &["m k=5 1001"]);
-        import(&portable_backup(&source), &target, &format!("-work {} {flag}", work.display()))
-            .fails_with(note);
+fn stopped_target_notices_a_changed_source_and_can_be_verified() {
+    let (source, mut target) = (node_with(&["m v=1 1"]), node_with(&["m v=1 1"]));
+    target.stop();
+    let run = |flags: &[&str]| {
+        let backup = portable_backup(&source);
+        Run::of(command(&target, &[&["import-influxdb"], flags].concat()).arg(&backup.path))
+    };
+    run(&[]).succeeds();
+    write(&source, "d", &["m v=2 1"]);
+    run(&["-verify"]).fails_with("MISSING");
+    run(&[]).fails_with("add -replace");
+    run(&["-verify", "-replace"]).succeeds();
+    run(&["-verify"]).succeeds();
+}
+
+#[test]
+fn finish_with_verify_needs_every_value_and_creates_only_new_objects() {
+    let (source, target) = (node_with(&["m v=1 1"]), Node::start(QUIET));
+    execute(&source, "CREATE USER dropped WITH PASSWORD 'p'");
+    let first = portable_backup(&source);
+    import(&first, &target, "").succeeds();
+    execute(&target, "DROP USER dropped");
+    write(&target, "d", &["m v=9 9"]);
+    write(&source, "d", &["m v=2 1000"]);
+    execute(
+        &source,
+        "CREATE USER late WITH PASSWORD 'p'; CREATE RETENTION POLICY r ON d DURATION 2d REPLICATION 1",
+    );
+    let last = portable_backup(&source);
+    let run = |flags: &str| {
+        import(&last, &target, &format!("-work {} {flags}", first.sibling("tidemark-move-in").display()))
+    };
+    run("-finish").fails_with("no complete import of 1 shard groups");
+    run("-finish -verify").fails_with("nothing was changed");
+    assert!(!execute(&target, "SHOW USERS").contains("late"));
+    write(&target, "d", &["m v=2 1000"]);
+    run("-finish -verify").succeeds().prints("left out: user dropped");
+    let metadata = execute(&target, "SHOW USERS; SHOW RETENTION POLICIES");
+    assert!(metadata.contains(r#"[["late",false]]"#) && metadata.contains(r#"["r","48h0m0s""#), "{metadata}");
+}
+
+#[test]
+fn dry_run_and_refusal_change_nothing() {
+    let (source, mut target) = (node_with(&["m v=1 1"]), Node::start(QUIET));
+    execute(&source, "CREATE RETENTION POLICY r ON d DURATION 2d REPLICATION 1");
+    let backup = portable_backup(&source);
+    let run =
+        import(&backup, &target, "-dry-run").succeeds().prints("create: database d").prints("add: d.autogen");
+    run.prints("retention of d.r is paused");
+    for flags in ["-finish", "-finish -replace", "-meta-only -replace", "-meta-only -verify"] {
+        import(&backup, &target, flags).fails_with("-");
     }
+    assert!(
+        !backup.sibling("tidemark-move-in").exists() && !execute(&target, "SHOW DATABASES").contains("\"d\"")
+    );
+    target.stop();
+    let before = read_tree(target.data_root());
+    Run::of(command(&target, &["import-influxdb", "-dry-run"]).arg(&backup.path))
+        .succeeds()
+        .prints("stopped");
+    assert!(read_tree(target.data_root()) == before, "the dry run changed files");
+}
+
+#[test]
+fn corrupt_state_file_is_reported_and_a_torn_one_resumes() {
+    let unfinished = UnfinishedImport::new();
+    let path = unfinished.backup.sibling("tidemark-move-in/import.state");
+    let mut bytes = std::fs::read(&path).expect("failed to read the file");
+    bytes.extend([1; 9]);
+    for is_intact in [false, true] {
+        bytes[60] ^= 1;
+        std::fs::write(&path, &bytes).expect("failed to write the file");
+        let expected = if is_intact { "2 tasks were already completed" } else { "import.state is corrupt" };
+        import(&unfinished.backup, &unfinished.target, "").fails_with(expected);
+    }
+    unfinished.assert_resume_keeps_deletes();
 }
 
 #[test]
@@ -292,51 +244,22 @@ fn rename_stops_only_the_imports_that_use_the_name() {
 }
 
 #[test]
-fn import_of_an_earlier_release_does_not_resume_after_a_rename() {
-    let mut unfinished = UnfinishedImport::new();
-    let work = unfinished.backup.sibling("tidemark-move-in");
-    downgrade_records(&work);
-    std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
-    execute(&unfinished.target, "ALTER DATABASE d RENAME TO e");
-    for (path, is_certain) in [("repository", true), ("./repository", false)] {
-        unfinished.backup.path = unfinished.backup.sibling(path);
-        let run = import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
-        assert_eq!(run.text.contains("another -work"), !is_certain, "{}", run.text);
-    }
-    // One unchanged archive is enough to prove the rename.
-    unfinished.backup.path = unfinished.backup.sibling("repository");
-    for archive in unfinished.backup.files("gz") {
-        let file = std::fs::File::open(archive).expect("failed to open the archive");
-        let modified = file.metadata().and_then(|it| it.modified()).expect("failed to read the time");
-        file.set_modified(std::time::UNIX_EPOCH).expect("failed to set the time");
-        import(&unfinished.backup, &unfinished.target, "").fails_with("was renamed to e.autogen during");
-        file.set_modified(modified).expect("failed to set the time");
-    }
-    let mut records = read_tree(&work);
-    records.retain(|path, _| path_str(path).ends_with(".record"));
-    records.keys().for_each(|path| std::fs::write(path, "").expect("failed to empty the record"));
-    import(&unfinished.backup, &unfinished.target, "").fails_with("renamed to e.autogen");
-    records.iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("failed to write the record"));
-    execute(&unfinished.target, "ALTER DATABASE e RENAME TO d");
-    unfinished.assert_resume_keeps_deletes();
-}
-
-#[test]
-fn resumed_import_reports_deleted_values_until_they_are_accepted() {
+fn resumed_import_neither_repeats_nor_counts_earlier_groups() {
     let node = node_with(&["m v=1 1", "m v=2 1000"]);
-    let mut backup = portable_backup(&node);
+    let backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d");
     let (archive, aside) = (backup.files("gz").remove(0), backup.sibling("aside"));
     std::fs::rename(&archive, &aside).expect("failed to move the archive");
     import(&backup, &node, "").fails_with("MISSING");
     execute(&node, "DROP MEASUREMENT m");
     std::fs::rename(&aside, &archive).expect("failed to move the archive");
-    import(&backup, &node, "").fails_with("add -ignore-missing to accept that");
-    execute(&node, "DROP MEASUREMENT m");
-    backup.path = backup.sibling("./repository");
-    import(&backup, &node, "-ignore-missing").succeeds().prints("complete, except for");
-    assert_points(&node, "d", &[]);
-    write(&node, "d", &["m v=true 1"]);
+    let run = import(&backup, &node, "").succeeds().prints("keep: d.autogen: 1 shard groups");
+    run.prints("shards: 1 imported").prints("were not checked");
+    assert_eq!(points(&node, "d").len(), 1);
+    import(&backup, &node, "-verify").fails_with("MISSING");
+    // The import has succeeded, so the next one starts afresh.
+    import(&backup, &node, "").succeeds().prints("points that were deleted since come back");
+    assert_points(&node, "d", &["m v=1 1", "m v=2 1000"]);
 }
 
 #[test]
@@ -368,71 +291,22 @@ fn import_detects_a_rename_until_it_is_finished() {
 }
 
 #[test]
-fn rename_is_detected_after_losing_the_target_file_and_using_another_server() {
-    let [node, other] = [(); 2].map(|()| node_with(&["m v=1 1"]));
-    let backup = portable_backup(&node);
-    import(&backup, &node, "").succeeds();
-    std::fs::remove_file(backup.sibling("tidemark-move-in/target")).expect("failed to remove the file");
-    import(&backup, &other, "").succeeds();
-    execute(&node, "ALTER DATABASE d RENAME TO e");
-    import(&backup, &node, "").fails_with("d was renamed to e");
-}
-
-#[test]
-fn finish_needs_each_database_and_policy_that_was_not_dropped() {
-    let node = node_with(&["m v=1 1"]);
-    let backup = portable_backup(&node);
-    execute(&node, "ALTER RETENTION POLICY autogen ON d RENAME TO r");
-    // A dropped policy of the same name in another database does not count.
-    let other = node_with(&["m v=1 1"]);
-    execute(&other, "ALTER DATABASE d RENAME TO c");
-    let flags = format!("-work {}", backup.sibling("tidemark-move-in").display());
-    import(&portable_backup(&other), &node, &flags).succeeds();
-    execute(&node, "DROP DATABASE c");
-    import(&backup, &node, "-finish").fails_with("lacks retention policy d.autogen");
-    import(&backup, &node, "-finish -ignore-missing").succeeds();
-    execute(&node, "ALTER DATABASE d RENAME TO e");
-    for flags in ["-finish", "-finish -ignore-missing"] {
-        import(&backup, &node, flags).fails_with("lacks database d");
-    }
-    for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
-        import(&backup, &node, "").succeeds();
-        execute(&node, statement);
-        import(&backup, &node, "-finish").succeeds();
-    }
-}
-
-#[test]
-fn finish_reports_a_query_whose_database_or_policy_was_dropped() {
+fn finish_leaves_out_what_was_dropped_after_the_import() {
     let node = node_with(&["m v=1 1"]);
     execute(&node, "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT sum(v) INTO o FROM m GROUP BY time(1h) END");
     let backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d");
-    for statement in ["DROP RETENTION POLICY autogen ON d", "DROP DATABASE d"] {
+    for (statement, object) in
+        [("DROP RETENTION POLICY autogen ON d", "retention policy d"), ("DROP DATABASE d", "database d")]
+    {
         import(&backup, &node, "").succeeds();
         execute(&node, statement);
-        import(&backup, &node, "-finish").fails_with("MISSING: continuous query c");
+        import(&backup, &node, "-finish").succeeds().prints(&format!("left out: {object}"));
+        assert!(!execute(&node, "SHOW CONTINUOUS QUERIES").contains("QUERY c"));
     }
-}
-
-#[test]
-fn finish_reports_a_renamed_policy_that_stays_paused() {
-    let node = node_with(&["m v=1 1"]);
-    execute(&node, "CREATE RETENTION POLICY r ON d DURATION 30d REPLICATION 1");
-    let backup = portable_backup(&node);
-    execute(&node, "DROP DATABASE d");
+    // The earlier import is no evidence for a new policy of the same name.
     import(&backup, &node, "-meta-only").succeeds();
-    execute(&node, "ALTER DATABASE d RENAME TO e");
-    let work = backup.sibling("tidemark-move-in");
-    std::fs::remove_file(work.join("target-names")).expect("failed to remove the file");
-    import(&backup, &node, "").succeeds();
-    let statement = "ALTER RETENTION POLICY r ON e DURATION 720h0m0s";
-    import(&backup, &node, "-finish").succeeds().prints(statement);
-    std::fs::write(work.join("paused-durations"), "").expect("failed to empty the file");
-    import(&backup, &node, "-finish").succeeds().prints("<the source's duration>");
-    execute(&node, statement);
-    import(&backup, &node, "-finish").succeeds();
-    assert!(!work.exists());
+    import(&backup, &node, "-finish").fails_with("no complete import");
 }
 
 #[test]

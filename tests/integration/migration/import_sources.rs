@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
 use flate2::Compression;
@@ -15,6 +16,7 @@ use crate::backups::backup::tidemarkd;
 use crate::migration::move_in::{WEEK, group, policy, write_tsm};
 use crate::oracle::random::env_number;
 use crate::support::Node;
+use crate::support::repository::Process;
 use crate::tools::foreign_files::{ONE_CORE, path_str, read_tree, run_script};
 use crate::tools::reruns::{import_influxdb, wal_entry};
 
@@ -228,7 +230,59 @@ fn absent_and_unlisted_shards_fail_unless_they_are_ignored() {
     check(Format::Legacy, "rm d.autogen.*", "d.autogen.00001.00", 0);
     check(Format::Legacy, "cp d.autogen.00002.00 d.autogen.00003.00", "d.autogen.00003.00", 2);
     check(Format::Legacy, "cp meta.00 meta.01; mv d.autogen.00002.00 d.autogen.00002.01", "00002.00", 1);
+    check(Format::Legacy, "head -c 1024 /dev/zero >d.autogen.00002.00", "00002.00 has no data", 1);
+    let unlist = r#"rm *.s2.tar.gz; sed -i 's/,{[^{]*s2.tar.gz[^}]*}//' *.manifest"#;
+    check(Format::Portable, unlist, "s2.tar.gz does not exist", 1);
     check(Format::Portable, "cp *.s2.tar.gz 20250102T030405Z.s2.tar.gz", "20250102T030405Z.manifest", 1);
+}
+
+#[test]
+fn archives_of_time_ranges_add_up() {
+    let node = Node::start(ONE_CORE);
+    let source = node.data_root().join("source");
+    create_source(&source, Format::Legacy, &metadata());
+    // The second backup has another part of the file that the first has, under the same name.
+    write_tsm(&source.join(TSM), &[(KEY, vec![WEEK + 1], ColumnData::Integer(vec![50]))]);
+    let script = format!("cp meta.00 meta.01; tar cf d.autogen.00002.01 {TSM}");
+    assert!(run_script(&source, &script).status.success());
+    assert!(import_again(&node, &[]).0);
+    assert_eq!(values(&node, "d"), ALL_VALUES.replace("]]", &format!("],[{},50]]", WEEK + 1)));
+}
+
+#[test]
+fn earliest_group_is_imported_although_its_start_overflows() {
+    let node = Node::start(ONE_CORE);
+    let (source, mut metadata, time) = (node.data_root().join("source"), metadata(), i64::MIN + 2);
+    let earliest = &mut metadata.databases[0].policies[0].groups[1];
+    (earliest.start, earliest.end) = (time.wrapping_sub(WEEK / 2), time + WEEK / 2);
+    create_source(&source, Format::Directory, &metadata);
+    let path = source.join("data/d/autogen/2").join(TSM);
+    fs::remove_file(&path).expect("failed to remove the file");
+    write_tsm(&path, &[(KEY, vec![time], ColumnData::Integer(vec![7]))]);
+    let (is_complete, output) = import_again(&node, &[]);
+    assert!(is_complete, "{output}");
+    assert_eq!(values(&node, "d"), format!("[[{time},7],[1,10],[3,31]]"));
+}
+
+#[test]
+fn running_or_unsupported_source_is_refused() {
+    let node = Node::start(ONE_CORE);
+    let source = node.data_root().join("source");
+    for names in [&["influxd.bolt"][..], &["20240102T030405Z.bolt.gz", "20240102T030405Z.manifest"]] {
+        names.iter().for_each(|name| write_file(&source.join(name), b"{}"));
+        assert!(import_again(&node, &[]).1.contains("is from InfluxDB 2.x"), "{names:?}");
+        create_source(&source, Format::Legacy, &metadata());
+    }
+    create_source(&source, Format::Directory, &metadata());
+    // A process of that name that has a TSM file open stands for the server.
+    let program = node.data_root().join("influxd");
+    std::os::unix::fs::symlink("/bin/sh", &program).expect("failed to create the symlink");
+    let file = File::open(source.join("data/d/autogen/2").join(TSM)).expect("failed to open the file");
+    let child = Command::new(program).stdin(Stdio::piped()).stdout(file).spawn();
+    let _server = Process(child.expect("failed to start the process"));
+    let (is_complete, output) = import_again(&node, &[]);
+    assert!(!is_complete && output.contains("conflict: influxd (process"), "{output}");
+    assert!(import_again(&node, &["-dry-run"]).0 && import_again(&node, &["-meta-only"]).0);
 }
 
 #[test]

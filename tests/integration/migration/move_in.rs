@@ -147,7 +147,7 @@ fn influxdb_data_survives_import_and_export() {
         &node,
         &["import-influxdb", "-dry-run", from.to_str().expect("path is not UTF-8")],
     ));
-    assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
+    assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("create: user root"), "{plan}");
     let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("path is not UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // The two boolean values of `two.v` are skipped, because they conflict with its integer type.
@@ -155,7 +155,7 @@ fn influxdb_data_survives_import_and_export() {
     let skipped = fs::read_to_string(node.data_root().join("data/move-in-left-out.txt"))
         .expect("failed to read the skipped values");
     assert!(skipped.contains("two v=true 1\n") && skipped.contains("two v=false 2\n"), "{skipped}");
-    assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
+    assert!(out.contains("MISSING: 2 skipped values") && out.matches("MISSING:").count() == 1, "{out}{err}");
 
     node.restart();
     check_values(&node);
@@ -337,8 +337,8 @@ fn an_existing_infinite_policy_is_not_shortened() {
         assert!(policies.contains(r#"["year long","0s","168h0m0s",1,true]"#), "{policies}");
     };
     stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-meta-only", from]));
-    let finished =
-        stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
+    let finish = ["import-influxdb", "-host", &client.address, "-finish", "-ignore-missing", from];
+    let finished = stdout_of_success(&tidemarkd(&node, &finish));
     check();
     assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
     node.stop();
@@ -346,45 +346,6 @@ fn an_existing_infinite_policy_is_not_shortened() {
     assert!(String::from_utf8_lossy(&output.stdout).contains("keeps an infinite duration"), "{output:?}");
     node.restart();
     check();
-}
-
-#[test]
-fn finish_completes_a_migration_that_the_previous_release_began() {
-    // `is_legacy`: the previous release started the import, so the work directory does not list the policies
-    // that it created. `has_own_history`: the policy holds old points that did not come from the import.
-    // `duration`: the policy's expected duration after `-finish`.
-    let check = |is_legacy: bool, has_own_history: bool, duration: &str| {
-        let node = Node::start("[engine]\ncores = 1");
-        let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data_root().join(name));
-        create_source(&from);
-        let (from, client) = (from.to_str().expect("invalid UTF-8"), node.client());
-        if !is_legacy {
-            client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
-        }
-        // Some values have the wrong type, so the work directory is not removed.
-        assert_eq!(
-            tidemarkd(&node, &["import-influxdb", "-host", &client.address, from]).status.code(),
-            Some(1)
-        );
-        if is_legacy {
-            for name in [".tidemark-work", "paused"] {
-                fs::remove_file(work.join(name)).expect("failed to remove the file");
-            }
-            // An import into another, stopped server must not disturb the migration.
-            let mut other = Node::start("[engine]\ncores = 1");
-            other.stop();
-            let work = work.to_str().expect("invalid UTF-8");
-            stdout_of_success(&tidemarkd(&other, &["import-influxdb", "-meta-only", "-work", work, from]));
-        }
-        let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };
-        assert_eq!(client.write("db=plant&rp=year%20long", line).status, 204);
-        stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
-        let policies = client.query("plant", "SHOW RETENTION POLICIES");
-        assert!(policies.contains(&format!(r#"["year long","{duration}","#)), "{policies}");
-    };
-    check(true, false, "8760h0m0s");
-    check(true, true, "0s");
-    check(false, false, "0s");
 }
 
 #[test]

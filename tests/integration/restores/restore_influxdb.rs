@@ -39,7 +39,7 @@ fn restore_selects_and_renames() {
         check("-db d -rp autogen -newdb f -newrp raw", "f", ALL_VALUES);
         assert_shows(&node, "SHOW RETENTION POLICIES ON f", r#"[["raw","0s","168h0m0s",1,true]]"#);
         let output = check("-shard 2", "d", &format!("[[{WEEK},40]]"));
-        assert!(output.contains("skipped continuous query daily of d"), "{output}");
+        assert!(output.contains("left out: continuous query daily of d"), "{output}");
     }
     for (flags, error) in [
         ("-db x", r#"no database "x""#),
@@ -113,10 +113,19 @@ fn restore_refuses_data_that_would_expire_at_once() {
 fn flags_that_need_a_repository_are_rejected() {
     let node = Node::start(ONE_CORE);
     create_source(&node.data_root().join("source"), Format::Portable, &metadata());
-    for flags in ["-replace", "-measurement m", "-snapshot 0123", "-end 2020-01-01T00:00:00Z"] {
+    for flags in ["-measurement m", "-snapshot 0123", "-end 2020-01-01T00:00:00Z"] {
         assert!(stderr_of_failure(&restore(&node, flags)).contains("needs a repository"), "{flags}");
     }
     assert!(values(&node, "d").contains("database not found"));
+}
+
+#[test]
+fn replace_restores_overwritten_values() {
+    let (node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    backups.backup(&node, "-portable").succeeds();
+    write(&node, "d", &["m v=2 1", "m v=2 2"]);
+    backups.restore(&node, "-replace").succeeds().prints("replace: d.autogen");
+    assert_points(&node, "d", &["m v=1 1", "m v=2 2"]);
 }
 
 #[test]
@@ -184,8 +193,8 @@ fn portable_backup_of_one_database_does_not_hide_the_users_of_an_older_one() {
     assert_shows(&node, "SHOW GRANTS FOR bob", r#"["d","READ"]"#);
 
     Fault::Remove.apply(&backups.files("meta")[0]);
-    backups.restore(&node, "").fails_with("no users are restored");
-    backups.restore(&node, "-db d -newdb e").succeeds().prints("no grants are restored");
+    backups.restore(&node, "").fails_with("no users or grants");
+    backups.restore(&node, "-db d -newdb e").fails_with("no users or grants");
     assert_points(&node, "e", &["m v=1 1"]);
 }
 

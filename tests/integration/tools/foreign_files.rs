@@ -75,41 +75,15 @@ fn import_rejects_a_foreign_work_directory() {
 
 #[test]
 fn import_removes_only_a_work_directory_that_it_created() {
-    let node = Node::start(ONE_CORE);
-    let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data_root().join(name));
-    create_weekly_source(&source, 1);
-    let migrate = |work: &Path| {
-        stdout_of_success(&run_import(&node, work, &source));
-        let address = node.client().address;
-        let finish =
-            ["import-influxdb", "-host", &address, "-finish", "-work", path_str(work), path_str(&source)];
-        stdout_of_success(&tidemarkd(&node, &finish));
-    };
-    migrate(&new);
-    assert!(!new.exists(), "{:?}", read_tree(&new).keys());
-    fs::create_dir(&empty).expect("failed to create the directory");
-    migrate(&empty);
-    assert_eq!(fs::read_dir(&empty).expect("the directory was removed").count(), 0);
-}
-
-#[test]
-fn import_resumes_unmarked_work_directory_and_keeps_other_files() {
-    let node = Node::start(ONE_CORE);
-    let [source, work] = ["source", "work"].map(|name| node.data_root().join(name));
-    create_weekly_source(&source, 2);
-    // A value of the wrong type makes the import fail, which leaves the work directory behind.
-    node.client().query("", "CREATE DATABASE d");
-    assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    let mut user_files = vec![create_user_file(node.data_root().join("work-left-out.txt"))];
-    stderr_of_failure(&run_import(&node, &work, &source));
-    let _ = fs::remove_file(work.join(".tidemark-work"));
-    user_files
-        .extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| create_user_file(work.join(name))));
-    let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("invalid UTF-8");
-    assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
-    create_weekly_source(&node.data_root().join("nothing"), 0);
-    stdout_of_success(&run_import(&node, &work, &node.data_root().join("nothing")));
-    user_files.iter().for_each(|path| assert_unchanged(path));
+    let mut node = Node::start(ONE_CORE);
+    node.stop();
+    create_weekly_source(&node.data_root().join("source"), 1);
+    let work = node.data_root().join("data/move-in");
+    stdout_of_success(&tidemarkd(&node, &["import-influxdb", "source"]));
+    assert!(!work.exists(), "{:?}", read_tree(&work).keys());
+    fs::create_dir(&work).expect("failed to create the directory");
+    stdout_of_success(&tidemarkd(&node, &["import-influxdb", "source"]));
+    assert_eq!(fs::read_dir(&work).expect("the directory was removed").count(), 0);
 }
 
 #[test]
@@ -117,17 +91,9 @@ fn import_keeps_other_files_among_unpacked_archives() {
     let node = Node::start(ONE_CORE);
     let [source, work] = ["source", "work"].map(|name| node.data_root().join(name));
     create_weekly_source(&source, 1);
-    // A value of the wrong type makes the import fail, which leaves the work directory behind.
-    node.client().query("", "CREATE DATABASE d");
-    assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    stderr_of_failure(&run_import(&node, &work, &source));
-    let record = read_tree(&work)
-        .into_keys()
-        .find(|path| path_str(path).ends_with(".record"))
-        .expect("no record file found");
-    fs::remove_file(&record).expect("failed to remove the file");
-    let user_file = create_user_file(record.with_extension("unpacked").join("0/notes.txt"));
-    stderr_of_failure(&run_import(&node, &work, &source));
+    stdout_of_success(&run_import(&node, &work, &source));
+    let user_file = create_user_file(work.join("1-1-0-0000000000000000.unpacked/0/notes.txt"));
+    stdout_of_success(&run_import(&node, &work, &source));
     assert_unchanged(&user_file);
 }
 

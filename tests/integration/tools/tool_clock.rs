@@ -109,5 +109,5 @@ fn import_is_not_finished_before_its_data() {
     repository.backup(&source, "-portable").succeeds();
     execute(&target, "CREATE DATABASE d WITH DURATION 30d");
     let finish = format!("import-influxdb -finish -work work -host {}", target.client().address);
-    run_ahead(365, &repository, &finish).fails_with("need values that the server lacks");
+    run_ahead(365, &repository, &finish).fails_with("no complete import");
 }

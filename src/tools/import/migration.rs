@@ -1,0 +1,229 @@
+//! Plans and runs the steps of `import-influxdb` that change the target.
+//!
+//! Databases, retention policies and users come first, and then the points. Continuous queries follow, then
+//! subscriptions, and retention resumes only if nothing is missing.
+
+use std::collections::BTreeSet;
+
+use tidemark_cli::outln;
+use tidemark_cli::server::{ImportArgs, SubscriptionChoice};
+use tidemark_meta::ClusterMeta;
+
+use super::importer::Importer;
+use super::progress::Totals;
+use super::skipped::SkippedFile;
+use super::source::Source;
+use super::state::State;
+use super::step::{Pass, Step};
+use super::verify::{self, Mode};
+use super::{finish, progress, released, retention};
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+use crate::common::metadata::{Containers, ExistingResults, Outcome, Queries, Subscriptions};
+use crate::common::pinned_names::PinnedNames;
+use crate::common::plan::{Line, Plan};
+use crate::common::target::Target;
+use crate::common::work_dir::WorkDir;
+
+pub(super) struct Migration {
+    step: Step,
+    ignore_missing: bool,
+    source: Source,
+    state: State,
+    containers: Containers,
+    /// `None` unless this step is the last one.
+    services: Option<(Queries, Subscriptions)>,
+}
+
+impl Migration {
+    pub(super) fn plan(
+        args: &ImportArgs,
+        step: Step,
+        mut source: Source,
+        target: &Target,
+        mut state: State,
+        plan: &mut Plan,
+    ) -> Result<Self> {
+        let (meta, now, is_running) = (&target.meta, target.now_ns(), target.client().is_some());
+        let renamed = state.progress.names.check_names_in(&source.schema, meta).err();
+        let alternative = |error| format!("{error}, or use another -work to import under the source's names");
+        plan.extend(Line::Conflict, renamed.map(alternative));
+        retention::record_paused(&source, &mut state.progress, meta, now);
+        let (mut is_last, mut missing) = (false, Vec::new());
+        match step {
+            Step::Import { pass, .. } => {
+                plan_import(&source, pass, target, &mut state, plan)?;
+                (is_last, missing) = (!is_running, source.missing_ranges());
+            }
+            Step::Finish { verify } => {
+                plan.extend(Line::LeftOut, finish::remove_dropped(&mut source, &state.progress, meta));
+                if verify {
+                    progress::plan_gaps(&source, Line::Conflict, plan);
+                } else if !args.ignore_missing {
+                    plan.extend(Line::Conflict, finish::refuse_before_import(&source, &state, meta));
+                }
+                is_last = true;
+            }
+            _ => {}
+        }
+        let schema = retention::plan_pause(&source, is_running && !is_last, &mut state.progress, meta, plan);
+        let containers = Containers::plan(&schema, meta, plan);
+        if step != Step::Metadata {
+            let expired = retention::expired_groups(&source.groups, &schema, meta, now);
+            let note = |((database, policy), count)| {
+                format!("retention deletes {count} expired shard groups of {database}.{policy}")
+            };
+            plan.extend(Line::Note, expired.into_iter().map(note));
+        }
+        let services = is_last.then(|| {
+            retention::plan_resume(&source, &state.progress, meta, now, plan);
+            let choice = args.subscriptions.or(Some(SubscriptionChoice::Create));
+            let queries = Queries::plan(&source.schema, target, ExistingResults::Recompute, &missing, plan);
+            (queries, Subscriptions::plan(&source.schema, target, choice, plan))
+        });
+        Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })
+    }
+
+    /// `is_complete` says whether the plan is.
+    pub(super) fn run(mut self, target: &AdminClient, work: &WorkDir, mut is_complete: bool) -> Result<bool> {
+        if self.step == (Step::Finish { verify: true })
+            && !self.compare(target, work, Mode::Superset)?
+            && !self.ignore_missing
+        {
+            return Err("nothing was changed; settle the differences, or add -ignore-missing".to_owned());
+        }
+        let name = work.path().file_name().unwrap_or_default().display();
+        let mut skipped = SkippedFile::new(work.path().with_file_name(format!("{name}-left-out.txt")));
+        self.state.attach(work, target.metadata()?.cluster_id)?;
+        released::save_skipped(work, &mut skipped)?;
+        work.clean()?;
+        let mut metadata = self.create_containers(target)?;
+        let mut totals = Totals::default();
+        if let Step::Import { pass, verify } = self.step {
+            totals = self.import(pass, target, work, skipped)?;
+            is_complete &= totals.is_complete() && (!verify || self.compare(target, work, Mode::Exact)?);
+        }
+        is_complete &= metadata.failures.is_empty();
+        let is_last = self.services.is_some();
+        metadata.merge(self.finish(target, &totals, is_complete)?);
+        is_complete &= metadata.print();
+        outln!("{}", metadata.totals());
+        if let Step::Import { pass, .. } = self.step {
+            if is_complete {
+                self.state.reset_tasks(&self.source)?;
+            }
+            totals.print_result("import", &self.source, pass, is_complete);
+        }
+        let dir = work.path().display();
+        match (self.step, is_complete) {
+            (Step::Finish { .. }, true) => {
+                outln!("migration finished; {dir} is needed only for further imports")
+            }
+            (Step::Finish { .. }, false) => {
+                outln!("retention may still be paused; fix what is MISSING, and run -finish again")
+            }
+            _ if is_last => {}
+            _ => {
+                outln!("continuous queries and subscriptions wait for -finish, with the work directory {dir}")
+            }
+        }
+        Ok(is_complete)
+    }
+
+    fn compare(&self, target: &AdminClient, work: &WorkDir, mode: Mode) -> Result<bool> {
+        verify::files(
+            &self.source,
+            &Vec::from_iter(self.source.importable_groups()),
+            target,
+            work.path(),
+            mode,
+        )
+    }
+
+    fn create_containers(&mut self, target: &AdminClient) -> Result<Outcome> {
+        let (outcome, meta) = (self.containers.create(target)?, target.metadata()?);
+        let (schema, progress) = (&self.source.schema, &mut self.state.progress);
+        retention::record_paused(&self.source, progress, &meta, target.now_ns());
+        let earlier = std::mem::replace(&mut progress.names, PinnedNames::new(schema, &meta));
+        progress.names.merge(earlier);
+        let users = schema.users.iter().filter_map(|user| Some(meta.user(&user.name)?.name.clone()));
+        progress.users = Vec::from_iter(BTreeSet::from_iter(users.chain(progress.users.drain(..))));
+        if let Step::Finish { .. } = self.step {
+            progress.finished.extend(finish::policy_ids(Some(schema), &meta));
+        }
+        self.state.save_progress().map(|()| outcome)
+    }
+
+    fn import(
+        &mut self,
+        pass: Pass,
+        target: &AdminClient,
+        work: &WorkDir,
+        skipped: SkippedFile,
+    ) -> Result<Totals> {
+        let (source, state, ignore_missing) = (&self.source, &mut self.state, self.ignore_missing);
+        let replace = pass == Pass::Replace;
+        let totals =
+            Importer { source, target, work, state, skipped, replace, ignore_missing }.import_values();
+        if pass == Pass::Again && !totals.as_ref().is_ok_and(Totals::is_complete) {
+            outln!("note: when you run the command again to resume, leave out -reimport");
+        }
+        // Skipped values are saved in a file, so they need no other run.
+        if totals.as_ref().is_ok_and(|totals| !totals.has_missing_data) {
+            let meta = target.metadata()?;
+            self.state.progress.imported.extend(evidence(source, &meta));
+            self.state.save_progress()?;
+        }
+        totals
+    }
+
+    /// Starts the continuous queries, subscriptions and retention, if this is the last step.
+    fn finish(&mut self, target: &AdminClient, totals: &Totals, is_complete: bool) -> Result<Outcome> {
+        let Some((queries, subscriptions)) = self.services.take() else { return Ok(Outcome::default()) };
+        self.state.progress.names.check_names_in(&self.source.schema, &target.metadata()?)?;
+        let mut outcome = queries.create(target, &totals.missing_groups)?;
+        outcome.merge(subscriptions.create(target)?);
+        if is_complete && outcome.failures.is_empty() {
+            outcome.merge(retention::resume(&self.source, &mut self.state.progress, target)?);
+        }
+        self.state.save_progress().map(|()| outcome)
+    }
+}
+
+fn plan_import(
+    source: &Source,
+    pass: Pass,
+    target: &Target,
+    state: &mut State,
+    plan: &mut Plan,
+) -> Result<()> {
+    let meta = &target.meta;
+    let running_query = source.schema.queries().find_map(|(database, query)| {
+        meta.database(&database.name)?.continuous_queries.iter().find(|it| it.name == query.name)?;
+        Some(format!("continuous query {} of {} already runs", query.name, database.name))
+    });
+    // Without progress in the work directory, only the queries show that `-finish` has run.
+    let (kind, consequence) = match pass == Pass::Replace && target.client().is_some() && !state.has_tasks() {
+        true => {
+            (Line::Conflict, "so -finish seems to have run; leave out -replace, or drop the queries first")
+        }
+        false => (Line::Note, "and does not recompute windows for imported points"),
+    };
+    plan.extend(kind, running_query.map(|query| format!("{query}, {consequence}")));
+    if pass == Pass::Replace {
+        plan.extend(Line::Conflict, finish::refuse_replace(Some(&source.schema), &state.progress, meta));
+    }
+    if pass != Pass::Resume {
+        state.reset_tasks(source)?;
+    }
+    let outdated = evidence(source, meta);
+    state.progress.imported.retain(|group| !outdated.contains(group));
+    state.progress.may_have_imported = false;
+    progress::plan_points(source, pass, target, state, plan)
+}
+
+/// Returns the evidence that a complete import of `source` leaves.
+fn evidence(source: &Source, meta: &ClusterMeta) -> BTreeSet<(u64, u64, u64)> {
+    let groups = source.groups.iter().filter(|group| !group.is_empty() || group.is_partial());
+    groups.filter_map(|group| finish::evidence(group, meta)).collect()
+}
