@@ -49,7 +49,7 @@ impl Migration {
         let alternative = |error| format!("{error}, or use another -work to import under the source's names");
         plan.extend(Line::Conflict, renamed.map(alternative));
         retention::record_paused(&source, &mut state.progress, meta, now);
-        let (mut is_last, mut missing) = (false, Vec::new());
+        let (mut is_last, mut missing, mut with_dropped) = (false, Vec::new(), source.schema.clone());
         match step {
             Step::Import { pass, .. } => {
                 plan_import(&source, pass, target, &mut state, plan)?;
@@ -62,6 +62,15 @@ impl Migration {
                 } else if !args.ignore_missing {
                     plan.extend(Line::Conflict, finish::refuse_before_import(&source, &state, meta));
                 }
+                let note =
+                    "the source has no continuous queries; if you dropped them there, create them again";
+                plan.extend(Line::Note, with_dropped.queries().next().is_none().then(|| note.to_owned()));
+                let is_dropped = |name: &str| source.schema.databases.iter().all(|it| it.name != name);
+                with_dropped
+                    .databases
+                    .iter_mut()
+                    .filter(|it| is_dropped(&it.name))
+                    .for_each(|it| it.continuous_queries.clear());
                 is_last = true;
             }
             _ => {}
@@ -78,7 +87,9 @@ impl Migration {
         let services = is_last.then(|| {
             retention::plan_resume(&source, &state.progress, meta, now, plan);
             let choice = args.subscriptions.or(Some(SubscriptionChoice::Create));
-            let queries = Queries::plan(&source.schema, target, ExistingResults::Recompute, &missing, plan);
+            // A query that needs a dropped policy is missing, so retention keeps its input.
+            let schema = if args.ignore_missing { &source.schema } else { &with_dropped };
+            let queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
             (queries, Subscriptions::plan(&source.schema, target, choice, plan))
         });
         Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })

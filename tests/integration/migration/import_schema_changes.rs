@@ -296,14 +296,12 @@ fn finish_leaves_out_what_was_dropped_after_the_import() {
     execute(&node, "CREATE CONTINUOUS QUERY c ON d BEGIN SELECT sum(v) INTO o FROM m GROUP BY time(1h) END");
     let backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d");
-    for (statement, object) in
-        [("DROP RETENTION POLICY autogen ON d", "retention policy d"), ("DROP DATABASE d", "database d")]
-    {
-        import(&backup, &node, "").succeeds();
-        execute(&node, statement);
-        import(&backup, &node, "-finish").succeeds().prints(&format!("left out: {object}"));
-        assert!(!execute(&node, "SHOW CONTINUOUS QUERIES").contains("QUERY c"));
-    }
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP RETENTION POLICY autogen ON d");
+    import(&backup, &node, "-finish").fails_with("MISSING: continuous query c");
+    import(&backup, &node, "-finish -ignore-missing").succeeds().prints("left out: continuous query c");
+    execute(&node, "DROP DATABASE d");
+    import(&backup, &node, "-finish").succeeds().prints("left out: database d");
     // The earlier import is no evidence for a new policy of the same name.
     import(&backup, &node, "-meta-only").succeeds();
     import(&backup, &node, "-finish").fails_with("no complete import");
