@@ -1,4 +1,4 @@
-//! Reads query responses in MessagePack, which unlike JSON tells floats from integers and keeps invalid UTF-8.
+//! Reads responses in MessagePack, which unlike JSON tells floats from integers and keeps invalid UTF-8.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -71,8 +71,8 @@ impl Node {
     }
 }
 
-/// Passes each chunk of each series of one statement's response to `visit`. Fails if the response has an error
-/// or a warning, or is incomplete.
+/// Passes each chunk of each series of one statement's response to `visit`. Fails if the response has an
+/// error or a warning, or is incomplete.
 pub(super) fn read_series(
     status: u16,
     body: impl Read,

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidemark_cli::outln;
@@ -51,10 +50,10 @@ pub(crate) fn is_url(source: &Path) -> bool {
 /// Compares the InfluxDB at `url` with the target, and returns whether they are equal. With `replace`, first
 /// copies the values that are missing or different.
 pub(crate) fn running(url: &str, client: &AdminClient, mode: Mode, replace: bool) -> Result<bool> {
-    let source = Server::new(&connect(url, client.connection.target().unsafe_ssl)?, true);
-    let (target, mut copied) = (Server::new(&client.connection, false), 0);
+    let (connection, mut copied) = (connect(url, client.connection.target().unsafe_ssl)?, 0);
     for _ in 0..PASSES_MAX {
-        let mut report = Report::new(mode);
+        let (source, target) = (Server::new(&connection, true), Server::new(&client.connection, false));
+        let (initial, mut report) = ([source.continuity(), target.continuity()], Report::new(mode));
         for database in source.rows("SHOW DATABASES")?.iter().flatten().filter(|it| *it != MONITOR_DATABASE) {
             for row in source.rows(&format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
                 let [policy, duration, ..] = &row[..] else { return Err("invalid list of policies".into()) };
@@ -65,11 +64,11 @@ pub(crate) fn running(url: &str, client: &AdminClient, mode: Mode, replace: bool
             }
         }
         report.copied += copied;
-        if [&source, &target].map(|it| it.was_unreachable.swap(false, Ordering::Relaxed)) == [false; 2] {
+        if [source.continuity(), target.continuity()] == initial {
             return Ok(report.print(replace));
         }
         copied = report.copied;
-        outln!("note: a server was unreachable, so forwarded writes may have been lost in the meantime");
+        outln!("note: comparing again, because a server was unreachable and forwarded writes may be lost");
     }
     Err(format!("the comparison was interrupted {PASSES_MAX} times; run the command again"))
 }

@@ -1,5 +1,5 @@
-//! Sends queries and writes to InfluxDB or Tidemark. In a nested result, the outer error means that the server
-//! stayed unavailable, and ends the run. The inner one concerns only that request.
+//! Sends queries and writes to InfluxDB or Tidemark. In a nested result, the outer error means that the
+//! server stayed unavailable, and ends the run. The inner one concerns only that request.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,13 +25,21 @@ pub(super) const SERIES_LIMITS: [&str; 2] = ["max-select-series", "bytes of memo
 pub(super) struct Server {
     connection: Connection,
     pub is_influxdb: bool,
-    /// Set when a connection is lost, because a subscription drops writes during a restart.
-    pub was_unreachable: AtomicBool,
+    was_unreachable: AtomicBool,
 }
 
 impl Server {
     pub(super) fn new(connection: &Connection, is_influxdb: bool) -> Self {
         Self { connection: connection.with_watchdog_only(), is_influxdb, was_unreachable: false.into() }
+    }
+
+    /// Returns a value that changes if the server restarts, or when it is first found unreachable.
+    pub(super) fn continuity(&self) -> (Option<String>, bool) {
+        let vars = self.connection.with_timeout(OUTAGE_MAX).request_json("GET", "debug/vars", &[]);
+        (
+            vars.ok().map(|it| it["system"]["started"].to_string()),
+            self.was_unreachable.load(Ordering::Relaxed),
+        )
     }
 
     /// Returns `initial` after `visit` has added each chunk of each series of a complete response to it.
