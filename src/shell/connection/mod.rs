@@ -4,6 +4,7 @@
 mod address;
 mod endpoint;
 mod error;
+mod message_pack;
 mod requests;
 mod response_stream;
 #[cfg(test)]
@@ -19,8 +20,9 @@ use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::PROBE_TIMEOUT;
 pub use self::endpoint::trusted_certificates;
 pub use self::error::RequestError;
-pub use self::requests::{QueryRequest, percent_encode};
-pub(crate) use self::requests::{VERSION_HEADER, WriteTarget};
+pub use self::message_pack::Node;
+pub(crate) use self::requests::VERSION_HEADER;
+pub use self::requests::{QueryRequest, WriteTarget, percent_decode, percent_encode};
 pub(crate) use self::response_stream::ResponseStream;
 use crate::failover::{self, NodeCheck, Selection};
 use crate::socket::WaitHooks;
@@ -37,6 +39,8 @@ pub struct Connection {
     timeout: Option<Duration>,
     /// False if a POST waits for a hung node.
     watches_posts: bool,
+    /// The `Accept` header of requests.
+    accept: Option<&'static str>,
     /// Shared by all clones.
     has_exchanged: Arc<AtomicBool>,
     pub wait_hooks: WaitHooks,
@@ -66,6 +70,7 @@ impl Connection {
             node_check: None,
             timeout: None,
             watches_posts: true,
+            accept: None,
             has_exchanged: Arc::default(),
             wait_hooks,
         }
