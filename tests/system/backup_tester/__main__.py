@@ -1,4 +1,4 @@
-"""Runs random sequences of writes, deletes, backups, prunes, kills and restores against a model.
+"""Runs random sequences of writes, deletes, backups, prunes, kills, losses and restores against a model.
 
 Exits with 1 if a sequence failed.
 """

@@ -1,7 +1,7 @@
-"""The steps that change the source cluster. Each applies the same change to the model."""
+"""The steps that change a cluster. Each applies the same change to the model."""
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from random import Random
 from typing import TypeVar
@@ -14,6 +14,7 @@ from .model import (
     CUT_OFFSET,
     DAY,
     END,
+    FIELD_TYPES,
     HOUR,
     PERIOD,
     SHARD_DURATIONS,
@@ -33,7 +34,6 @@ HOSTS = ("a", "b", "c", "d", "e")
 USERS = ("ann", "bob")
 # The first and last seconds of shard groups, and times inside them.
 TIMES = sorted(t for day in range(START, END, DAY) for t in (day, day + DAY // 2, day + DAY - 1))
-FIELD_TYPES = {"f": "float", "i": "integer", "u": "unsigned", "s": "string", "b": "boolean"}
 
 Item = TypeVar("Item")
 
@@ -48,6 +48,8 @@ class Journal:
     def __init__(self) -> None:
         self.actions: list[str] = []
         self.counts: Counter[str] = Counter()
+        # Every value that has been written to any cluster.
+        self.written: defaultdict[Point, set[Value]] = defaultdict(set)
 
 
 def pick(random: Random, items: list[Item]) -> Item:
@@ -56,13 +58,21 @@ def pick(random: Random, items: list[Item]) -> Item:
     return random.choice(items)
 
 
-class Source:
-    """The cluster that is backed up, with its model."""
+class Site:
+    """A cluster with its model."""
 
-    def __init__(self, cluster: Cluster, random: Random, journal: Journal) -> None:
+    def __init__(self, cluster: Cluster, subscriber: str, random: Random, journal: Journal) -> None:
+        """`subscriber` is the URL to which subscriptions send."""
         self.cluster = cluster
+        # Known once the cluster has a snapshot.
+        self.id: str | None = None
+        # Whether it has lost a node or a file, after which backups may suspect a loss of points.
+        self.has_had_damage = False
+        # The shards whose only replica was on a removed node.
+        self.removed_shards: set[int] = set()
         self.state = State()
         self.drops: Counter[Entry] = Counter()
+        self._subscriber = subscriber
         self._random = random
         self._journal = journal
 
@@ -86,6 +96,8 @@ class Source:
             self.revoke: 1,
             self.create_query: 3,
             self.drop_query: 1,
+            self.create_subscription: 3,
+            self.drop_subscription: 1,
             self.flush: 4,
             self.kill_servers: 3,
         }
@@ -93,13 +105,17 @@ class Source:
     def any_node(self) -> Node:
         return self._random.choice(self.cluster.nodes)
 
+    def check(self) -> None:
+        node = self.any_node()
+        self.state.check(observe.read_state(node), node.name)
+
     def write(self) -> None:
         entry = pick(self._random, self.state.entries("policy"))
         first = self._policy(entry).writable_from()
         times = self._random.sample([t for t in TIMES if t >= first], self._random.randint(1, 6))
         measurements = self._random.sample(MEASUREMENTS, self._random.randint(1, 2))
         hosts = self._random.sample(HOSTS, self._random.randint(1, 4))
-        self._write_rows(entry, [(m, host, t) for m in measurements for host in hosts for t in times])
+        self.write_rows(entry, [(m, host, t) for m in measurements for host in hosts for t in times])
 
     def overwrite(self) -> None:
         """Writes random fields of existing rows."""
@@ -110,7 +126,7 @@ class Source:
         writable = sorted(row for row in rows if row[2] >= first)
         if not writable:
             raise NotApplicable
-        self._write_rows(entry, self._random.sample(writable, min(len(writable), 20)))
+        self.write_rows(entry, self._random.sample(writable, min(len(writable), 20)))
 
     def delete(self) -> None:
         chosen = pick(self._random, sorted(self.state.points))
@@ -119,32 +135,33 @@ class Source:
         measurements = self._random.choice([MEASUREMENTS, (chosen.measurement,)])
         source = f" FROM {chosen.measurement}" if len(measurements) == 1 else ""
         host = f" AND host = '{chosen.host}'" if len(hosts) == 1 else ""
-        self._execute(f"DELETE{source} WHERE time >= {start}s AND time < {end}s{host}", chosen.database)
+        self.execute(f"DELETE{source} WHERE time >= {start}s AND time < {end}s{host}", chosen.database)
         self._remove(
             chosen, lambda p: p.measurement in measurements and p.host in hosts and start <= p.time < end
         )
 
     def drop_series(self) -> None:
         chosen = pick(self._random, sorted(self.state.points))
-        self._execute(f"DROP SERIES FROM {chosen.measurement} WHERE host = '{chosen.host}'", chosen.database)
+        self.execute(f"DROP SERIES FROM {chosen.measurement} WHERE host = '{chosen.host}'", chosen.database)
         self._remove(chosen, lambda p: p.measurement == chosen.measurement and p.host == chosen.host)
 
     def drop_measurement(self) -> None:
         chosen = pick(self._random, sorted(self.state.points))
-        self._execute(f"DROP MEASUREMENT {chosen.measurement}", chosen.database)
+        self.execute(f"DROP MEASUREMENT {chosen.measurement}", chosen.database)
         self._remove(chosen, lambda p: p.measurement == chosen.measurement)
 
-    def create_database(self) -> None:
+    def create_database(self, replication: int | None = None) -> None:
         database = self._pick_absent([Entry("database", name) for name in DATABASES])
         name, policy = self._random.choice(POLICIES), self._new_policy()
-        self._execute(f"CREATE DATABASE {database.database} WITH {clauses(policy)} NAME {name}")
+        policy = policy._replace(replication=replication or policy.replication)
+        self.execute(f"CREATE DATABASE {database.database} WITH {clauses(policy)} NAME {name}")
         self.state.metadata[database] = "exists"
         self.state.metadata[Entry("policy", database.database, name)] = policy
         self.state.metadata[Entry("default", database.database)] = name
 
     def drop_database(self) -> None:
         database = pick(self._random, self.state.entries("database")).database
-        self._execute(f"DROP DATABASE {database}")
+        self.execute(f"DROP DATABASE {database}")
         self.drops.update(entry for entry in self.state.metadata if entry.database == database)
         self.state.remove_entries(lambda entry: entry.database == database)
         self.state.remove_points(lambda point: point.database == database)
@@ -161,9 +178,12 @@ class Source:
 
     def drop_policy(self) -> None:
         entry = pick(self._random, self.state.entries("policy"))
-        self._execute(f"DROP RETENTION POLICY {entry.name} ON {entry.database}")
+        self.execute(f"DROP RETENTION POLICY {entry.name} ON {entry.database}")
         self.drops[entry] += 1
         del self.state.metadata[entry]
+        self.state.remove_entries(
+            lambda it: it[:2] == ("subscription", entry.database) and it.name.startswith(f"{entry.name}.")
+        )
         if self.state.metadata.get(Entry("default", entry.database)) == entry.name:
             del self.state.metadata[Entry("default", entry.database)]
         self.state.remove_points(lambda point: point[:2] == (entry.database, entry.name))
@@ -186,42 +206,55 @@ class Source:
     def create_user(self) -> None:
         user = self._pick_absent([Entry("user", "", name) for name in USERS])
         role, suffix = self._random.choice([("ordinary", ""), ("admin", " WITH ALL PRIVILEGES")])
-        self._execute(f"CREATE USER {user.name} WITH PASSWORD 'secret'{suffix}")
+        self.execute(f"CREATE USER {user.name} WITH PASSWORD 'secret'{suffix}")
         self.state.metadata[user] = role
 
     def drop_user(self) -> None:
         user = pick(self._random, self.state.entries("user")).name
-        self._execute(f"DROP USER {user}")
+        self.execute(f"DROP USER {user}")
         self.state.remove_entries(lambda entry: entry.kind in ("user", "grant") and entry.name == user)
 
     def grant(self) -> None:
         user = pick(self._random, self.state.entries("user")).name
         database = pick(self._random, self.state.entries("database")).database
         privilege = self._random.choice(["READ", "WRITE", "ALL PRIVILEGES"])
-        self._execute(f"GRANT {privilege} ON {database} TO {user}")
+        self.execute(f"GRANT {privilege} ON {database} TO {user}")
         self.state.metadata[Entry("grant", database, user)] = privilege
 
     def revoke(self) -> None:
         grant = pick(self._random, self.state.entries("grant"))
-        self._execute(f"REVOKE ALL PRIVILEGES ON {grant.database} FROM {grant.name}")
-        del self.state.metadata[grant]
+        self.execute(f"REVOKE ALL PRIVILEGES ON {grant.database} FROM {grant.name}")
+        self.state.metadata[grant] = "NO PRIVILEGES"
 
     def create_query(self) -> None:
         policy = pick(self._random, self.state.entries("policy"))
         query = self._pick_absent([Entry("query", policy.database, name) for name in ("cq1", "cq2")])
         prefix, minutes = f"{policy.database}.{policy.name}", self._random.randint(1, 59)
-        # This is the form in which the server lists it.
+        # This is the form in which the server lists it. Its input is never written, so it has no results.
         statement = (
             f"CREATE CONTINUOUS QUERY {query.name} ON {query.database} BEGIN "
-            f"SELECT mean(f) INTO {prefix}.means FROM {prefix}.cpu GROUP BY time({minutes}m) END"
+            f"SELECT mean(f) INTO {prefix}.means FROM {prefix}.idle GROUP BY time({minutes}m) END"
         )
-        self._execute(statement)
+        self.execute(statement)
         self.state.metadata[query] = statement
 
     def drop_query(self) -> None:
         query = pick(self._random, self.state.entries("query"))
-        self._execute(f"DROP CONTINUOUS QUERY {query.name} ON {query.database}")
+        self.execute(f"DROP CONTINUOUS QUERY {query.name} ON {query.database}")
         del self.state.metadata[query]
+
+    def create_subscription(self) -> None:
+        policy = pick(self._random, self.state.entries("policy"))
+        entry = self._pick_absent([Entry("subscription", policy.database, f"{policy.name}.copy")])
+        mode, where = self._random.choice(["ALL", "ANY"]), f"{policy.database}.{policy.name}"
+        self.execute(f"CREATE SUBSCRIPTION copy ON {where} DESTINATIONS {mode} '{self._subscriber}'")
+        self.state.metadata[entry] = f"{mode} {self._subscriber}"
+
+    def drop_subscription(self) -> None:
+        entry = pick(self._random, self.state.entries("subscription"))
+        policy, name = entry.name.split(".")
+        self.execute(f"DROP SUBSCRIPTION {name} ON {entry.database}.{policy}")
+        del self.state.metadata[entry]
 
     def flush(self) -> None:
         """Waits until the caches are in TSM files. The following steps then overlap the compactions."""
@@ -240,12 +273,12 @@ class Source:
         self._journal.actions.append(f"kill -9 and start {', '.join(node.name for node in nodes)}")
         self.cluster.restart(nodes)
 
-    def _execute(self, statement: str, database: str = "") -> None:
+    def execute(self, statement: str, database: str = "") -> None:
         node = self.any_node()
         self._journal.actions.append(f"{node.name}: {statement}" + (f" (on {database})" if database else ""))
         retry(lambda: node.query([statement], database))
 
-    def _write_rows(self, policy: Entry, rows: list[tuple[str, str, int]]) -> None:
+    def write_rows(self, policy: Entry, rows: list[tuple[str, str, int]]) -> None:
         lines = []
         for measurement, host, timestamp in rows:
             fields = []
@@ -253,6 +286,7 @@ class Source:
                 kind = FIELD_TYPES[field]
                 point = Point(policy.database, policy.name, measurement, host, timestamp, field, kind)
                 self.state.points[point], literal = random_value(self._random, kind)
+                self._journal.written[point].add(self.state.points[point])
                 fields.append(f"{field}={literal}")
             lines.append(f"{measurement},host={host} {','.join(fields)} {timestamp}")
         node = self.any_node()
@@ -281,7 +315,7 @@ class Source:
 
     def _set_policy(self, verb: str, entry: Entry, policy: Policy) -> None:
         default = self._random.choice(["", "", " DEFAULT"])
-        self._execute(f"{verb} RETENTION POLICY {entry.name} ON {entry.database} {clauses(policy)}{default}")
+        self.execute(f"{verb} RETENTION POLICY {entry.name} ON {entry.database} {clauses(policy)}{default}")
         self.state.metadata[entry] = policy
         if default:
             self.state.metadata[Entry("default", entry.database)] = entry.name

@@ -26,10 +26,13 @@ END = START + 2 * PERIOD
 # How far into a period retention cuts.
 CUT_OFFSET = 3 * HOUR
 DIFFERENCES_MAX = 12
+FIELD_TYPES = {"f": "float", "i": "integer", "u": "unsigned", "s": "string", "b": "boolean"}
 
 Key = TypeVar("Key")
 Value = float | int | str | bool
-Kind = Literal["database", "policy", "default", "query", "user", "grant"]
+Kind = Literal["database", "policy", "default", "query", "subscription", "user", "grant"]
+
+Cause = Literal["incomplete", "corrupt", "removed", "dropped"]
 
 
 class Violation(Exception):
@@ -48,8 +51,14 @@ class Point(NamedTuple):
     type: str
 
 
+Points = dict[Point, Value]
+
+
 class Entry(NamedTuple):
-    """The key of one metadata object. A user has no database, and a grant has the name of its user."""
+    """The key of one metadata object.
+
+    A user has no database, a grant has the name of its user, and a subscription's name is `policy.name`.
+    """
 
     kind: Kind
     database: str
@@ -81,6 +90,7 @@ class Group(NamedTuple):
     end: int
     # Differs for a group that was dropped and created again.
     id: int
+    shards: tuple[int, ...]
 
     def contains(self, point: Point) -> bool:
         return self[:2] == point[:2] and self.start <= point.time < self.end
@@ -100,6 +110,10 @@ class Scope(NamedTuple):
 
     def has_time_range(self) -> bool:
         return self.start is not None or self.end is not None
+
+    def selects_points(self) -> bool:
+        """Returns whether this is less than whole retention policies."""
+        return self.has_time_range() or self.measurement is not None
 
     def covers(self, other: "Scope") -> bool:
         return (
@@ -126,7 +140,7 @@ class Scope(NamedTuple):
 
 @dataclass
 class State:
-    points: dict[Point, Value] = field(default_factory=dict)
+    points: Points = field(default_factory=dict)
     metadata: dict[Entry, Policy | str] = field(default_factory=dict)
 
     def entries(self, kind: Kind) -> list[Entry]:
@@ -154,6 +168,7 @@ class Snapshot:
     """What a backup must have recorded."""
 
     id: str
+    cluster: str
     scope: Scope
     # The points of the selected shard groups, and all metadata of the source.
     state: State
@@ -161,6 +176,14 @@ class Snapshot:
     groups: list[Group]
     # How often each database and policy had been dropped, which tells apart those with the same name.
     drops: Counter[Entry]
+    # The shards that the backup reported as missing or partial, each with the points that it may lack.
+    shortfalls: dict[int, set[Point]]
+
+    def is_complete(self) -> bool:
+        return not self.shortfalls
+
+    def stored_groups(self) -> list[Group]:
+        return [group for group in self.groups if self.scope.overlaps(group)]
 
     def selected(self, kind: str) -> set[tuple[Entry, int]]:
         """Returns the identities of the databases or policies in the scope."""
@@ -175,10 +198,29 @@ class Snapshot:
     def supersedes(self, older: "Snapshot") -> bool:
         """A snapshot that selects by name cannot tell a drop from a rename."""
         return (
-            self.scope.covers(older.scope)
+            self.is_complete()
+            and self.cluster == older.cluster
+            and self.scope.covers(older.scope)
             and (self.scope.database is None or self.selected("database") == older.selected("database"))
             and (self.scope.policy is None or self.selected("policy") >= older.selected("policy"))
         )
+
+
+class Gap(NamedTuple):
+    """A shard that a snapshot does not have in full."""
+
+    group: Group
+    shard: int
+    # The backup reported it as incomplete, or a file became corrupt in the repository. Or an empty shard took
+    # its place after a forced removal or `DROP SHARD`, which counts as a gap only with `-fill-gaps`.
+    cause: Cause
+    # The points whose value was in a lost file. Each may be absent, or have a value that it had earlier.
+    doubtful: set[Point]
+    # The points of the shard's other files, or of its replacement.
+    intact: set[Point]
+    # The newest older snapshot that has all of the shard, if there is one, and its points of the shard.
+    filler: str | None
+    fill: Points
 
 
 def differences(expected: Mapping[Key, object], found: Mapping[Key, object]) -> list[str]:

@@ -21,7 +21,7 @@ def read_state(node: Node) -> State:
 
 
 def read_groups(node: Node) -> list[Group]:
-    (rows,) = retry(lambda: node.query(["SHOW SHARD GROUPS"]))
+    rows, shards = retry(lambda: node.query(["SHOW SHARD GROUPS", "SHOW SHARDS"]))
     return [
         Group(
             row["database"],
@@ -29,14 +29,32 @@ def read_groups(node: Node) -> list[Group]:
             parse_time(row["start_time"]),
             parse_time(row["end_time"]),
             row["id"],
+            tuple(shard["id"] for shard in shards if shard["shard_group"] == row["id"]),
         )
         for row in rows
     ]
 
 
+def read_lost_shards(node: Node, cause: str) -> set[int]:
+    (rows,) = retry(lambda: node.query(["SHOW LOSS"]))
+    return {row["shard"] for row in rows if row["cause"] == cause}
+
+
+def read_owners(node: Node) -> dict[int, int]:
+    """Returns the number of owners of each shard that has as many as it should."""
+    (rows,) = retry(lambda: node.query(["SHOW REPLICATION"]))
+    counts = ((row, len(row["owners"].split(","))) for row in rows)
+    return {row["id"]: count for row, count in counts if count <= row["wanted"]}
+
+
 def read_metadata(node: Node) -> dict[Entry, Policy | str]:
-    databases, users, queries = node.query(["SHOW DATABASES", "SHOW USERS", "SHOW CONTINUOUS QUERIES"])
+    databases, users, queries, subscriptions = node.query(
+        ["SHOW DATABASES", "SHOW USERS", "SHOW CONTINUOUS QUERIES", "SHOW SUBSCRIPTIONS"]
+    )
     metadata: dict[Entry, Policy | str] = {Entry("query", q["_name"], q["name"]): q["query"] for q in queries}
+    for row in subscriptions:
+        entry = Entry("subscription", row["_name"], f"{row['retention_policy']}.{row['name']}")
+        metadata[entry] = " ".join([row["mode"], *row["destinations"]])
     results = node.query(
         [f"SHOW RETENTION POLICIES ON {database['name']}" for database in databases]
         + [f"SHOW GRANTS FOR {user['user']}" for user in users]
@@ -51,8 +69,7 @@ def read_metadata(node: Node) -> dict[Entry, Policy | str]:
     for user, grants in zip(users, results[len(databases) :], strict=True):
         metadata[Entry("user", "", user["user"])] = "admin" if user["admin"] else "ordinary"
         for row in grants:
-            if row["privilege"] != "NO PRIVILEGES":
-                metadata[Entry("grant", row["database"], user["user"])] = row["privilege"]
+            metadata[Entry("grant", row["database"], user["user"])] = row["privilege"]
     return metadata
 
 

@@ -1,21 +1,30 @@
-"""Runs one seed: random steps on a source cluster, then a restore of every snapshot into an empty target."""
+"""Runs one seed: random steps on the clusters that share a repository, then a drill with every snapshot."""
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
-from system_harness.waiting import retry
+from system_harness.ports import reserve_ports
+from system_harness.waiting import NotYet, retry
 
-from . import observe, predict
-from .backups import Backups
-from .changes import Journal, NotApplicable, Source
-from .cluster import NODES_MAX, Cluster, Layout, new_cluster
-from .model import Scope, Snapshot, State
+from . import subscriber
+from .changes import TIMES, Journal, NotApplicable, Site
+from .cluster import NODES_MAX, PORTS, Layout, new_cluster
+from .losses import Losses
+from .model import Snapshot, State, Violation
+from .predict import Options
+from .repository import Repository
+from .restores import Restores
 from .tools import Tools
 
-STEPS_MIN, STEPS_MAX = 12, 36
-# The shares of the seeds whose source and target have three nodes.
-CLUSTERED_SOURCES, CLUSTERED_TARGETS = 0.25, 0.1
+STEPS_MIN, STEPS_MAX = 10, 30
+# The shares of the seeds whose source and target have several nodes, and of those sources that lose one.
+CLUSTERED_SOURCES, CLUSTERED_TARGETS, REMOVALS = 0.2, 0.05, 0.7
+# The share of the seeds in which a second server uses the repository, and its share of their steps.
+NEIGHBORS, NEIGHBOR_STEPS = 0.35, 0.35
+
+Step = Callable[[], None]
 
 
 class Sequence:
@@ -26,83 +35,124 @@ class Sequence:
         self._directory = directory
         self._first_port = first_port
         self._tools = Tools(binary, directory, self.journal)
+        self._repository = Repository(directory, self._tools)
+        self._subscriber_port = 0
 
     def run(self) -> None:
         """Raises a `Violation` at the first difference from the model."""
-        source_layout = self._layout("source", CLUSTERED_SOURCES)
-        target_layout = self._layout("target", CLUSTERED_TARGETS)
-        with new_cluster(self._binary, self._directory / "source", self._first_port, source_layout) as source:
-            source.start()
-            snapshots = self._run_steps(source)
-            self._count_background_work(source)
-        self._tools.run("backup verify", []).expect(0)
-        with new_cluster(self._binary, self._directory / "target", self._first_port, target_layout) as target:
-            self._restore_each(snapshots, target)
+        reservation, ports = reserve_ports(self._first_port, PORTS)
+        self._subscriber_port = ports.start
+        # These come first, so that they do not depend on where a kill lands.
+        source, target = self._layout(CLUSTERED_SOURCES), self._layout(CLUSTERED_TARGETS)
+        neighbor = self._layout(0) if self._random.random() < NEIGHBORS else None
+        with reservation:
+            with ExitStack() as stack:
+                sites = [self._new_site(stack, "source", source)]
+                sites += [self._new_site(stack, "neighbor", neighbor)] if neighbor else []
+                self._run_steps(sites)
+            # The sources are gone, so whatever arrives is from the target.
+            with subscriber.receive(self._subscriber_port) as received, ExitStack() as stack:
+                self._drill(self._new_site(stack, "target", target), received)
 
-    def _layout(self, role: str, clustered: float) -> Layout:
+    def _layout(self, clustered: float) -> Layout:
         compacts = self._random.random() < 0.6
         if self._random.random() < clustered:
-            layout = Layout(NODES_MAX, 1, compacts)
-        else:
-            layout = Layout(1, self._random.randint(1, 2), compacts)
+            return Layout(self._random.randint(2, NODES_MAX), 1, compacts)
+        return Layout(1, self._random.randint(1, 2), compacts)
+
+    def _new_site(self, stack: ExitStack, role: str, layout: Layout) -> Site:
         self.journal.actions.append(f"{role}: {layout}")
         self.journal.counts[f"{role}s with nodes x cores = {layout.nodes} x {layout.cores}"] += 1
-        return layout
+        cluster = stack.enter_context(
+            new_cluster(self._binary, self._directory / role, self._first_port, layout)
+        )
+        return Site(cluster, f"http://127.0.0.1:{self._subscriber_port}", self._random, self.journal)
 
-    def _run_steps(self, cluster: Cluster) -> list[Snapshot]:
-        source = Source(cluster, self._random, self.journal)
-        backups = Backups(source, self._tools, self._random, self.journal)
-        weights = source.steps() | backups.steps()
+    def _run_steps(self, sites: list[Site]) -> None:
+        source = sites[0]
+        loses_node = len(source.cluster.nodes) > 1 and self._random.random() < REMOVALS
+        losses = {
+            site: Losses(site, self._repository, self._tools, self._random, self.journal) for site in sites
+        }
+        for site in sites:
+            site.cluster.start()
+            site.create_database(replication=1 if loses_node and site is source else None)
+            self._attempt(site, site.write)
+            # These need earlier steps, so they would otherwise be in few snapshots.
+            for steps in ([site.create_user, site.grant], [site.create_subscription]):
+                for step in steps if self._random.random() < 0.3 else []:
+                    self._attempt(site, step)
 
-        def attempt(step: Callable[[], None]) -> bool:
-            try:
-                step()
-            except NotApplicable:
-                return False
-            self.journal.counts[f"step {step.__name__}"] += 1
-            node = source.any_node()
-            source.state.check(observe.read_state(node), node.name)
-            return True
-
-        attempt(source.create_database)
-        attempt(source.write)
-        # A grant needs two earlier steps, so it would otherwise be in few snapshots.
-        if self._random.random() < 0.3:
-            attempt(source.create_user)
-            attempt(source.grant)
-        remaining = self._random.randint(STEPS_MIN, STEPS_MAX)
-        while remaining:
-            remaining -= attempt(self._random.choices(list(weights), list(weights.values()))[0])
-        if not backups.snapshots:
-            attempt(backups.backup)
-        return backups.snapshots
-
-    def _count_background_work(self, cluster: Cluster) -> None:
+        # The steps of a cluster take several times as long.
+        count = self._random.randint(
+            STEPS_MIN, STEPS_MAX if len(source.cluster.nodes) == 1 else 2 * STEPS_MIN
+        )
+        removal = self._random.randrange(count // 4, count * 3 // 4) if loses_node else None
+        for number in range(count):
+            if number == removal:
+                self._attempt(source, losses[source].remove_node)
+            site = sites[-1] if self._random.random() < NEIGHBOR_STEPS else source
+            weights = site.steps() | losses[site].steps()
+            while not self._attempt(site, self._random.choices(list(weights), list(weights.values()))[0]):
+                pass
+        for site in sites:
+            if not any(snapshot.cluster == site.id for snapshot in self._repository.snapshots):
+                self._attempt(site, losses[site].backups.backup)
+            site.check()
+        losses[source].backups.verify()
         for name in ("snapshots_total", "compactions_total"):
-            has_run = any(node.metric(name) for node in cluster.nodes)
+            has_run = any(node.metric(name) for node in source.cluster.nodes)
             self.journal.counts[f"sources with {name} > 0 since their last start"] += has_run
 
-    def _restore_each(self, snapshots: list[Snapshot], target: Cluster) -> None:
-        # A single node sometimes receives its first snapshot before it has ever started.
-        is_offline = len(target.nodes) == 1 and self._random.random() < 0.3
-        if not is_offline:
-            target.start()
-        for snapshot in self._random.sample(snapshots, len(snapshots)):
-            node = self._random.choice(target.nodes)
-            destination = ["-config", str(node.config)] if is_offline else ["-host", node.address]
-            self._tools.run("restore", [*destination, "-snapshot", snapshot.id]).expect(0)
-            self.journal.counts[f"snapshots restored into an empty target with {destination[0]}"] += 1
-            if is_offline:
-                target.start()
-                is_offline = False
-            found = [observe.read_state(node) for node in target.nodes]
-            expected = predict.restore(State(), snapshot, Scope()).resolve(found[0])
-            for node, state in zip(target.nodes, found, strict=True):
-                expected.check(state, node.name)
-            self._empty(target, expected)
+    def _attempt(self, site: Site, step: Step) -> bool:
+        try:
+            step()
+        except NotApplicable:
+            return False
+        self.journal.counts[f"step {step.__name__}"] += 1
+        site.check()
+        return True
 
-    def _empty(self, target: Cluster, state: State) -> None:
-        statements = [f"DROP DATABASE {entry.database}" for entry in state.entries("database")]
-        statements += [f"DROP USER {entry.name}" for entry in state.entries("user")]
-        self.journal.actions.append(f"{target.nodes[0].name}: {'; '.join(statements)}")
-        retry(lambda: target.nodes[0].query(statements))
+    def _drill(self, target: Site, received: list[str]) -> None:
+        """Restores each snapshot into the empty target, which must not forward writes unasked."""
+        # A single node sometimes receives its first snapshot before it has ever started.
+        is_offline = len(target.cluster.nodes) == 1 and self._random.random() < 0.3
+        self.journal.counts["drills with -config"] += is_offline
+        if not is_offline:
+            target.cluster.start()
+        restores = Restores(target, self._repository, self._tools, self._random, self.journal)
+        snapshots, allowed = self._repository.snapshots, set()
+        for snapshot in self._random.sample(snapshots, len(snapshots)):
+            options = restores.choose(snapshot, Options(), must_read_it=True)
+            restores.run(options)
+            self.journal.counts["drills"] += 1
+            allowed |= self._probe(target, snapshot, options.subscriptions == "create", received)
+            for entry in target.state.entries("database"):
+                target.execute(f"DROP DATABASE {entry.database}")
+            for entry in target.state.entries("user"):
+                target.execute(f"DROP USER {entry.name}")
+            target.state = State()
+        if sent := set(received) - allowed:
+            raise Violation(f"a drill has sent points of {sent} to the subscriber")
+
+    def _probe(self, target: Site, snapshot: Snapshot, subscribes: bool, received: list[str]) -> set[str]:
+        """Writes to each policy that had a subscription. Returns the measurements that it must forward."""
+        forwarded = set()
+        for entry in snapshot.state.entries("subscription"):
+            policy = entry.name.partition(".")[0]
+            if not snapshot.scope.has_policy(entry.database, policy):
+                continue
+            probe = f"probe_{snapshot.id}_{entry.database}_{policy}"
+            path = f"/write?db={entry.database}&rp={policy}&precision=s"
+
+            def write(probe: str = probe, path: str = path) -> None:
+                target.any_node().request(path, f"{probe},host=a f=1 {TIMES[-1]}")
+                if subscribes and probe not in received:
+                    raise NotYet(f"the subscriber has not received {probe}")
+
+            retry(write)
+            forwarded |= {probe} if subscribes else set()
+            self.journal.counts[
+                f"writes after a drill that {'are' if subscribes else 'are not'} forwarded"
+            ] += 1
+        return forwarded

@@ -1,4 +1,4 @@
-"""Runs `tidemarkd backup` and `tidemarkd restore`, and interrupts them."""
+"""Runs `tidemarkd backup`, `tidemarkd restore` and other commands, and interrupts them."""
 
 import json
 import subprocess
@@ -6,18 +6,23 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 from system_harness.waiting import TIMEOUT
 
 from .changes import Journal
 from .cluster import Row
-from .model import Scope, Violation
+from .model import FIELD_TYPES, Group, Point, Points, Scope, Value, Violation
 
 # The latest run time of each command in seconds, which later sequences of this process inherit. It scales the
 # delay of an interruption to the build and to the machine's load.
 run_times: dict[str, float] = {}
 FIRST_RUN_TIME = 0.05
+# The share of the tools' runs that are interrupted.
+INTERRUPTED = 0.35
+# Relative to the sequence's directory. Its parent can vanish, as it does when a disk is not mounted.
+REPOSITORY = "backups/repository"
 
 
 class Interruption(NamedTuple):
@@ -40,6 +45,15 @@ class Exit(NamedTuple):
             )
         return self
 
+    def expect_refusal(self, flag: str) -> None:
+        if flag not in self.expect(1).stderr:
+            raise Violation(f"the refusal does not name {flag}:\n{self.stdout}{self.stderr}")
+
+    def lines(self, label: str) -> list[str]:
+        """Returns the rest of each line that starts with `label:`."""
+        lines = (self.stdout + self.stderr).splitlines()
+        return [line.removeprefix(f"{label}: ") for line in lines if line.startswith(f"{label}: ")]
+
 
 class Tools:
     def __init__(self, binary: Path, directory: Path, journal: Journal) -> None:
@@ -49,7 +63,19 @@ class Tools:
 
     def run(self, command: str, flags: list[str], interruption: Interruption | None = None) -> Exit:
         """Runs a command, such as `backup prune`, on the sequence's repository."""
-        arguments = [*command.split(), *flags, "repository"]
+        return self.run_on(REPOSITORY, command, flags, interruption)
+
+    def run_to_completion(self, command: str, flags: list[str], interruption: Interruption | None) -> Exit:
+        """Runs an interrupted command again, unless it has reported success."""
+        result = self.run(command, flags, interruption)
+        if result.was_interrupted and result.status != 0:
+            return self.run(command, flags)._replace(was_interrupted=True)
+        return result
+
+    def run_on(
+        self, operand: str, command: str, flags: list[str], interruption: Interruption | None = None
+    ) -> Exit:
+        arguments = [*command.split(), *flags, operand]
         self._journal.actions.append(" ".join(["tidemarkd", *arguments]))
         begun = time.monotonic()
         with subprocess.Popen(
@@ -71,7 +97,7 @@ class Tools:
         seconds = time.monotonic() - begun
         outcome = f"  exit status {process.returncode} after {seconds:.2f} s"
         self._journal.actions.append(f"{outcome}\n{stdout}{stderr}".rstrip())
-        if process.returncode == 0 and not was_interrupted:
+        if process.returncode == 0 and not was_interrupted and "-dry-run" not in flags:
             run_times[command] = seconds
         if process.returncode not in ((0, 1, -9) if was_interrupted else (0, 1)):
             raise Violation(f"{command} crashed with status {process.returncode}:\n{stderr}")
@@ -80,6 +106,18 @@ class Tools:
     def list_snapshots(self) -> list[Row]:
         rows: list[Row] = json.loads(self.run("backup list", ["-json"]).expect(0).stdout)
         return rows
+
+    def read_file(self, path: Path, group: Group) -> Points:
+        """Returns the values in an intact TSM file, including those that were deleted or overwritten."""
+        points: Points = {}
+        for line in self.run_on(str(path), "inspect dump", ["-values"]).expect(0).stdout.splitlines():
+            series, rest = line.split(" ", 1)
+            fields, nanoseconds = rest.rsplit(" ", 1)
+            measurement, host = series.split(",host=")
+            row = group.database, group.policy, measurement, host, int(nanoseconds) // 10**9
+            for name, literal in (field.split("=") for field in fields.split(",")):
+                points[Point(*row, name, FIELD_TYPES[name])] = parse_value(FIELD_TYPES[name], literal)
+        return points
 
     def _interrupt(self, process: subprocess.Popen[str], command: str, interruption: Interruption) -> bool:
         """Returns whether the tool was still running after the delay."""
@@ -96,6 +134,19 @@ class Tools:
             self._journal.actions.append(f"  kill -9 after {delay * 1000:.0f} ms")
             process.kill()
         return True
+
+
+def random_interruption(random: Random, kill_servers: Callable[[], None] | None) -> Interruption | None:
+    if random.random() >= INTERRUPTED:
+        return None
+    return Interruption(random.random(), kill_servers if random.random() < 0.25 else None)
+
+
+def parse_value(kind: str, literal: str) -> Value:
+    if kind == "float":
+        return float(literal)
+    value: Value = json.loads(literal.rstrip("iu"))
+    return value
 
 
 def scope_flags(scope: Scope) -> list[str]:
