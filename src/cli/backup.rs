@@ -145,7 +145,7 @@ pub struct RestoreArgs {
     /// Skip the shard groups that their retention policy would delete at once, instead of failing.
     #[arg(long)]
     pub skip_expired: bool,
-    /// For backups in InfluxDB's formats: report absent archives only as notes.
+    /// For backups in InfluxDB's formats: leave out absent archives instead of failing.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Print the plan, and change nothing.

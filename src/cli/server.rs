@@ -251,9 +251,9 @@ pub struct ImportArgs {
     /// earlier run. Default: `move-in` in the data directory, or `./tidemark-move-in` with `-host`.
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
-    /// Import what is there, and report absent and unlisted shards or archives only as notes. Corrupt files
-    /// are still errors. When resuming, also accept that imported values were deleted. With `-finish`, do not
-    /// check that the import is complete, and go on if a rename is only suspected.
+    /// Leave out absent and unlisted shards or archives, and keep Tidemark's values where the source has
+    /// changed since an earlier import. Corrupt files are still errors. With `-finish`, accept an incomplete
+    /// import, and the differences that `-verify` finds.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.

@@ -252,7 +252,10 @@ fn restore_removes_only_the_destinations_that_point_at_the_target() {
     node.client().query("", &format!("CREATE SUBSCRIPTION a ON s.autogen DESTINATIONS ALL {destinations}"));
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &["-db", "s"], &directory));
-    stdout_of_success(&tidemarkd(&target, &["restore", "-host", &own, path_str(&directory)]));
+    stdout_of_success(&tidemarkd(
+        &target,
+        &["restore", "-host", &own, "-subscriptions", "create", path_str(&directory)],
+    ));
     let subscriptions = target.client().query("", "SHOW SUBSCRIPTIONS");
     assert!(subscriptions.contains(&format!(r#"["udp://{own}","http://{other}"]"#)), "{subscriptions}");
 }
