@@ -93,7 +93,7 @@ impl Staging {
 /// the number of fields that it lacks.
 fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) -> Result<(String, usize)> {
     let (meta, unpacked) = (&snapshot.meta, input.join("influxdb"));
-    let left_out = write_tsm_files(meta, input, ".", &unpacked)?.left_out;
+    let left_out = write_tsm_files(meta, input, &unpacked)?.left_out;
     left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());

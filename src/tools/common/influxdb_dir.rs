@@ -4,14 +4,14 @@ use std::fs;
 use std::path::{Component, Path};
 
 use futures_lite::future::block_on;
-use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
 use super::tsm1_files;
-use crate::repository::scope::Group;
+use crate::repository::legacy::shard_dir;
+use crate::repository::scope::{Group, policies};
 use crate::tsm1::meta as influxdb;
 use crate::{Result, failed_to};
 
@@ -36,39 +36,24 @@ pub(crate) struct Written {
 }
 
 /// Writes InfluxDB TSM files for each shard group under `dir`. The input, `root`, has the layout of a
-/// Tidemark data directory. Temporary files go in `scratch`, which is absolute or relative to `root`.
-pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, scratch: &str, dir: &Path) -> Result<Written> {
+/// Tidemark data directory.
+pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<Written> {
     let (disk, mut written) = (BlockingDisk::new(root), Written::default());
-    for database in &meta.databases {
-        for policy in &database.retention_policies {
-            let mut value_count = 0;
-            for group in policy.live_groups() {
-                let mut files = Vec::new();
-                for shard in &group.shards {
-                    let shard_path = format!("data/{}/{}", group.id, shard.id);
-                    let merged = format!("{scratch}/{}.tsm", shard.id);
-                    let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
-                        .map_err(|error| error.to_string())?;
-                    files.extend(file);
-                }
-                let output_dir = dir
-                    .join("data")
-                    .join(directory_name(&database.name)?)
-                    .join(directory_name(&policy.name)?)
-                    .join(group.id.0.to_string());
-                fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
-                let (count, hidden) = block_on(tsm1_files::write(&disk, &files, &output_dir))?;
-                value_count += count;
-                let name = Group { database, policy, info: group };
-                written
-                    .left_out
-                    .extend(hidden.iter().map(|it| (group.id, format!("{name}: {}", describe_hidden(it)))));
-                for merged in files.iter().filter(|file| !file.starts_with("data/")) {
-                    fs::remove_file(root.join(merged)).map_err(failed_to("delete", &root.join(merged)))?;
-                }
-            }
-            written.values.push((database.name.clone(), policy.name.clone(), value_count));
+    for (database, policy) in policies(meta) {
+        let mut value_count = 0;
+        for info in policy.live_groups() {
+            let shards = info.shards.iter().map(|it| shard_dir(ShardRef { group: info.id, shard: it.id }));
+            let (database_dir, policy_dir) = (directory_name(&database.name)?, directory_name(&policy.name)?);
+            let output_dir = dir.join(format!("data/{database_dir}/{policy_dir}/{}", info.id));
+            fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
+            let (count, hidden) = block_on(tsm1_files::write(&disk, &Vec::from_iter(shards), &output_dir))?;
+            value_count += count;
+            let group = Group { database, policy, info };
+            written
+                .left_out
+                .extend(hidden.iter().map(|it| (info.id, format!("{group}: {}", describe_hidden(it)))));
         }
+        written.values.push((database.name.clone(), policy.name.clone(), value_count));
     }
     Ok(written)
 }

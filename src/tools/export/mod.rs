@@ -106,7 +106,7 @@ fn export_server(config_path: Option<&Path>, args: &ExportArgs) -> Result<bool> 
         client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff)?;
     }
     server.stop()?;
-    let is_complete = write(&meta, &config.data.dir, work.path(), &args.dir)?;
+    let is_complete = write(&meta, &config.data.dir, &args.dir)?;
     work.remove().map(|()| is_complete)
 }
 
@@ -136,7 +136,7 @@ fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
             is_complete = false;
         }
     }
-    Ok(write(&meta, checkout.path(), checkout.path(), &args.dir)? && is_complete)
+    Ok(write(&meta, checkout.path(), &args.dir)? && is_complete)
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
@@ -159,12 +159,11 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
     Ok(owner)
 }
 
-/// Converts the data directory or backup at `root` to an InfluxDB directory at `dir`. Temporary files go in
-/// `scratch`. Returns whether it has all values.
-fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<bool> {
+/// Converts the data directory or backup at `root` to an InfluxDB directory at `dir`. Returns whether it
+/// has all values.
+fn write(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<bool> {
     let owner = create_output(dir)?;
-    let scratch = std::path::absolute(scratch).map_err(failed_to("resolve", scratch))?;
-    let Written { values: written, left_out } = write_tsm_files(meta, root, &scratch.to_string_lossy(), dir)?;
+    let Written { values: written, left_out } = write_tsm_files(meta, root, dir)?;
     left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
