@@ -70,7 +70,9 @@ impl TsmFile {
     /// Returns a cursor over the keys.
     pub(crate) fn keys(&self) -> Keys<'_> {
         Keys {
-            index: Index { file: self, buffer: Vec::new(), at: 0, read_to: self.index_offset },
+            file: self,
+            buffer: ReadAheadBuffer::default(),
+            offset: self.index_offset,
             key: Vec::new(),
             field_type: FieldType::Float,
             entries: SmallVec::new(),
@@ -80,15 +82,14 @@ impl TsmFile {
     fn corruption(&self, offset: u64, reason: &str) -> Corruption {
         Corruption::new(&self.path, offset, reason)
     }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Corruption> {
-        self.file.read_exact_at(out, offset).map_err(|error| self.corruption(offset, &error.to_string()))
-    }
 }
 
 /// A cursor over a file's keys. Each key's blocks are in time order.
 pub(crate) struct Keys<'f> {
-    index: Index<'f>,
+    file: &'f TsmFile,
+    buffer: ReadAheadBuffer,
+    /// File offset of the next key.
+    offset: u64,
     pub key: Vec<u8>,
     pub field_type: FieldType,
     pub entries: SmallVec<[BlockEntry; 1]>,
@@ -97,13 +98,13 @@ pub(crate) struct Keys<'f> {
 impl Keys<'_> {
     /// Advances to the next key. Returns false at the end.
     pub(crate) fn next(&mut self) -> Result<bool, Corruption> {
-        let (file, offset) = (self.index.file, self.index.offset());
+        let (file, offset) = (self.file, self.offset);
         if offset == file.index_end {
             return Ok(false);
         }
         let malformed = |Malformed(reason)| file.corruption(offset, &format!("index: {reason}"));
-        let length = usize::from(ByteReader(self.index.peek(2)?).u16().map_err(malformed)?);
-        let mut head = ByteReader(&self.index.peek(2 + length + 3)?[2..]);
+        let length = usize::from(ByteReader(self.buffer.index(file, offset, 2)?).u16().map_err(malformed)?);
+        let mut head = ByteReader(&self.buffer.index(file, offset, 2 + length + 3)?[2..]);
         let key = head.bytes(length).map_err(malformed)?;
         // Merging several files depends on ascending keys.
         let is_in_order = self.key.is_empty() || self.key.as_slice() < key;
@@ -115,12 +116,12 @@ impl Keys<'_> {
             return Err(file.corruption(offset, "index: key is out of order or has no blocks"));
         }
         let start = 2 + length + 3;
-        let mut rest = ByteReader(&self.index.peek(start + count * ENTRY_BYTES)?[start..]);
+        let mut rest = ByteReader(&self.buffer.index(file, offset, start + count * ENTRY_BYTES)?[start..]);
         self.entries.clear();
         for _ in 0..count {
             self.entries.push(BlockEntry::take(&mut rest).map_err(malformed)?);
         }
-        self.index.at += start + count * ENTRY_BYTES;
+        self.offset += (start + count * ENTRY_BYTES) as u64;
         Ok(true)
     }
 }
@@ -136,40 +137,6 @@ impl BlockEntry {
     }
 }
 
-/// A buffered reader for a file's index.
-struct Index<'f> {
-    file: &'f TsmFile,
-    /// Index bytes up to file offset `read_to`. Those before `at` have been consumed.
-    buffer: Vec<u8>,
-    at: usize,
-    read_to: u64,
-}
-
-impl Index<'_> {
-    /// Returns the file offset of the next key.
-    fn offset(&self) -> u64 {
-        self.read_to - (self.buffer.len() - self.at) as u64
-    }
-
-    /// Returns the next `count` bytes without consuming them.
-    fn peek(&mut self, count: usize) -> Result<&[u8], Corruption> {
-        if self.buffer.len() - self.at < count {
-            self.buffer.drain(..self.at);
-            self.at = 0;
-            let (buffered, left) = (self.buffer.len(), self.file.index_end - self.read_to);
-            if left < (count - buffered) as u64 {
-                return Err(self.file.corruption(self.read_to, "truncated index entry"));
-            }
-            let read_len =
-                (count - buffered).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
-            self.buffer.resize(buffered + read_len, 0);
-            self.file.read(self.read_to, &mut self.buffer[buffered..])?;
-            self.read_to += read_len as u64;
-        }
-        Ok(&self.buffer[self.at..self.at + count])
-    }
-}
-
 /// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAheadBuffer {
@@ -181,21 +148,32 @@ pub(crate) struct ReadAheadBuffer {
 impl ReadAheadBuffer {
     /// Returns the bytes of a block, reading from the file if they are not buffered.
     pub(crate) fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
-        let size = entry.size as usize;
-        let end = entry.offset.saturating_add(size as u64);
-        if end > file.index_offset {
+        if entry.offset.saturating_add(u64::from(entry.size)) > file.index_offset {
             return Err(file.corruption(entry.offset, "block extends past the data section"));
         }
-        if entry.offset < self.offset || end > self.offset + self.bytes.len() as u64 {
-            let left = usize::try_from(file.index_offset - entry.offset).unwrap_or(usize::MAX);
+        self.read(file, entry.offset, entry.size as usize, file.index_offset)
+    }
+
+    fn index(&mut self, file: &TsmFile, offset: u64, size: usize) -> Result<&[u8], Corruption> {
+        if offset + size as u64 > file.index_end {
+            return Err(file.corruption(offset, "truncated index entry"));
+        }
+        self.read(file, offset, size, file.index_end)
+    }
+
+    /// Returns `size` bytes at `offset`, which must lie in a section of the file that ends at `end`.
+    #[inline]
+    fn read(&mut self, file: &TsmFile, offset: u64, size: usize, end: u64) -> Result<&[u8], Corruption> {
+        if offset < self.offset || offset + size as u64 > self.offset + self.bytes.len() as u64 {
+            let left = usize::try_from(end - offset).unwrap_or(usize::MAX);
             self.bytes.resize(size.max(READ_BYTES).min(left), 0);
-            self.offset = entry.offset;
-            if let Err(corruption) = file.read(entry.offset, &mut self.bytes) {
+            self.offset = offset;
+            if let Err(error) = file.file.read_exact_at(&mut self.bytes, offset) {
                 self.bytes.clear();
-                return Err(corruption);
+                return Err(file.corruption(offset, &error.to_string()));
             }
         }
-        let from = (entry.offset - self.offset) as usize;
+        let from = (offset - self.offset) as usize;
         Ok(&self.bytes[from..from + size])
     }
 }
