@@ -39,22 +39,24 @@ fn put_times(times: &[i64], out: &mut Vec<u8>) {
     let power = (0..=POWER_MAX).rev().find(divides_all).unwrap_or(0);
     let scale = 10u64.pow(u32::from(power));
     let scaled: Vec<u64> = deltas.iter().map(|delta| delta / scale).collect();
-    let first = times[0].to_be_bytes();
-    if let Some(&delta) = scaled.first().filter(|first| scaled.iter().all(|other| other == *first)) {
-        out.push(2 << 4 | power);
-        out.extend_from_slice(&first);
+    put_deltas(times[0] as u64, &scaled, power, times.len(), out);
+}
+
+/// Appends a section of timestamps or integers in its shortest encoding. `deltas` have been divided by
+/// 10^`power`, and `run_length` is the count that the run-length encoding stores.
+fn put_deltas(first: u64, deltas: &[u64], power: u8, run_length: usize, out: &mut Vec<u8>) {
+    let head = out.len();
+    out.push(0);
+    out.extend_from_slice(&first.to_be_bytes());
+    if let Some(&delta) = deltas.first().filter(|first| deltas.iter().all(|other| other == *first)) {
+        out[head] = 2 << 4 | power;
         put_varint(out, delta);
-        put_varint(out, times.len() as u64);
-        return;
-    }
-    let start = out.len();
-    out.push(1 << 4 | power);
-    out.extend_from_slice(&first);
-    if !simple8b::encode(&scaled, out) {
-        out.truncate(start);
-        out.push(0);
-        out.extend_from_slice(&first);
-        deltas.iter().for_each(|delta| out.extend_from_slice(&delta.to_be_bytes()));
+        put_varint(out, run_length as u64);
+    } else if simple8b::encode(deltas, out) {
+        out[head] = 1 << 4 | power;
+    } else {
+        let scale = 10u64.pow(u32::from(power));
+        deltas.iter().for_each(|delta| out.extend_from_slice(&(delta * scale).to_be_bytes()));
     }
 }
 
@@ -94,20 +96,5 @@ fn put_integers(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
     let mut previous = 0i64;
     let zigzag_delta = |value: i64| zigzag(value.wrapping_sub(std::mem::replace(&mut previous, value)));
     let deltas: Vec<u64> = values.map(zigzag_delta).collect();
-    let (first, rest) = (deltas[0].to_be_bytes(), &deltas[1..]);
-    if let Some(&delta) = rest.first().filter(|first| rest.iter().all(|other| other == *first)) {
-        out.push(2 << 4);
-        out.extend_from_slice(&first);
-        put_varint(out, delta);
-        put_varint(out, rest.len() as u64);
-        return;
-    }
-    let start = out.len();
-    out.push(1 << 4);
-    out.extend_from_slice(&first);
-    if !simple8b::encode(rest, out) {
-        out.truncate(start);
-        out.push(0);
-        deltas.iter().for_each(|delta| out.extend_from_slice(&delta.to_be_bytes()));
-    }
+    put_deltas(deltas[0], &deltas[1..], 0, deltas.len() - 1, out);
 }
