@@ -15,8 +15,6 @@
 //! followed by bits, most significant first. Strings are length-prefixed and Snappy-compressed. For floats,
 //! see float.rs.
 
-#[cfg(test)]
-use tidemark_engine::model::Column;
 use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::varint::unzigzag;
 use tidemark_engine::model::{ColumnData, FieldType};
@@ -138,18 +136,6 @@ impl Decoder {
                 Ok(())
             }
             _ => Err(Malformed("unknown value encoding")),
-        }
-    }
-
-    /// Decodes a block into new timestamp and value columns.
-    #[cfg(test)]
-    pub(crate) fn decode(&mut self, block: &Block<'_>) -> Result<(Vec<i64>, ColumnData)> {
-        let (mut times, mut values) = (Vec::new(), Column::empty(block.field_type).data);
-        self.times(block.times, &mut times)?;
-        self.values(block.values, &mut values)?;
-        match values.len() == times.len() {
-            true => Ok((times, values)),
-            false => Err(Malformed("timestamp and value counts differ")),
         }
     }
 }

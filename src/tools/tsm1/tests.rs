@@ -53,7 +53,11 @@ proptest! {
             let bytes = block(&times, &values);
             let opened = Block::open(&bytes).expect("failed to open the block");
             prop_assert_eq!(opened.field_type, values.field_type());
-            prop_assert_eq!(Decoder::default().decode(&opened), Ok((times.clone(), values)));
+            let mut decoder = Decoder::default();
+            let mut decoded = (Vec::new(), Column::empty(opened.field_type).data);
+            prop_assert_eq!(decoder.times(opened.times, &mut decoded.0), Ok(()));
+            prop_assert_eq!(decoder.values(opened.values, &mut decoded.1), Ok(()));
+            prop_assert_eq!(decoded, (times.clone(), values));
         }
     }
 
