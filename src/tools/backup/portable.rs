@@ -4,7 +4,7 @@
 //! The manifest has three fields that influxd ignores: `missingShards`, `emptyShards` and `omitsUsers`.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 
 use flate2::Compression;
@@ -172,34 +172,14 @@ fn unused_file_prefix(dir: &Path, time_ns: i64) -> Result<String> {
 fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let encoder = GzEncoder::new(BufWriter::new(file), Compression::fast());
-    let mut tar = tar::Builder::new(CountingWriter { inner: encoder, bytes: 0 });
+    let mut tar = tar::Builder::new(encoder);
     for entry in fs::read_dir(shard)? {
         let entry = entry?;
         tar.append_path_with_name(entry.path(), Path::new(prefix).join(entry.file_name()))?;
     }
-    let CountingWriter { inner: encoder, bytes } = tar.into_inner()?;
-    encoder.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-    match io::copy(&mut GzDecoder::new(BufReader::new(File::open(path)?)), &mut io::sink())? == bytes {
-        true => Ok(bytes),
-        false => Err(io::Error::other("it has another length when it is read back")),
-    }
-}
-
-struct CountingWriter<W> {
-    inner: W,
-    bytes: u64,
-}
-
-impl<W: Write> Write for CountingWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.bytes += written as u64;
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
-    }
+    tar.into_inner()?.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    // The decoder checks the length and checksum that the encoder has put at the end of the file.
+    io::copy(&mut GzDecoder::new(BufReader::new(File::open(path)?)), &mut io::sink())
 }
 
 /// Returns the time of the newest backup in `dir`.
