@@ -42,6 +42,7 @@ struct KnownFile {
     state: Result<FileCheck, Problem>,
 }
 
+#[derive(Default)]
 pub(super) struct Audit {
     files: BTreeMap<String, KnownFile>,
     /// The checks of files that no earlier snapshot has.
@@ -72,17 +73,9 @@ impl Audit {
         let reports =
             reports.filter(|it| matches!(it.cause, LossCause::LostDataDirectory | LossCause::RolledBack));
         let mut audit = Self {
-            files: BTreeMap::new(),
-            new_checks: Vec::new(),
-            has_unreadable_snapshot: false,
-            last_time: None,
             cluster_id: meta.cluster_id,
-            last_index: None,
-            last_loss: LossRecord::default(),
-            unrecorded_loss: None,
-            shards: HashMap::new(),
-            policies: BTreeMap::new(),
             reported_lost: reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect(),
+            ..Self::default()
         };
         let checks = audit.read_snapshots(repository)?;
         let mut objects = repository.storage.list(FILES_DIR)?;
