@@ -2,8 +2,11 @@
 
 use std::time::Instant;
 
+use serde::Deserialize;
+use serde_json::Value;
 use tidemark_cli::server::BackupArgs;
 use tidemark_cli::{errln, outln};
+use tidemark_config::Size;
 use tidemark_engine::model::{ShardId, TimeRange};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command};
 
@@ -14,7 +17,7 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::server_clock::{ServerClock, snapshot_time};
-use crate::common::units::{format_duration, format_size, parse_size};
+use crate::common::units::{format_duration, format_size};
 use crate::repository::Repository;
 use crate::repository::scope::{Scope, groups, policies};
 use crate::repository::snapshot::Snapshot;
@@ -25,7 +28,11 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (started, scope) = (Instant::now(), requested_scope(args)?);
     let bytes_per_second = match args.rate.as_str() {
         "" => 0,
-        text => parse_size(text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
+        text => {
+            Size::deserialize(Value::from(text))
+                .map_err(|error| format!("invalid size for -rate: {error}"))?
+                .0
+        }
     };
     let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
     let server = AdminClient::new(connect(host, &args.login)?)?;

@@ -1,4 +1,4 @@
-//! Formats and parses sizes, durations and times.
+//! Formats sizes, durations and times, and parses times.
 
 use std::time::Duration;
 
@@ -37,17 +37,4 @@ pub(crate) fn parse_time(name: &str, text: &str) -> Result<i64> {
     time.ok_or_else(|| {
         format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}")
     })
-}
-
-/// Parses a size such as `500k`, `50m`, `1g`, or a plain number of bytes.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {
-        "" => 1,
-        "k" => 1 << 10,
-        "m" => 1 << 20,
-        "g" => 1 << 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(unit)
 }
