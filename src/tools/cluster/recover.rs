@@ -1,8 +1,7 @@
 //! `tidemarkd cluster recover`, which works on the directories of a stopped node.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
-use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_lite::future::block_on;
@@ -16,7 +15,7 @@ use tidemark_shell::connection::{Address, Connection, RequestError, Target};
 
 use super::recovery_report::Report;
 use crate::common::file_owner::Owner;
-use crate::common::offline_server::load_config;
+use crate::common::offline_server::{load_config, lock_data_dir};
 use crate::{Result, failed_to};
 
 /// Covers a busy node. All nodes are probed at once.
@@ -25,7 +24,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn recover(args: &RecoverArgs) -> Result<()> {
     let config = load_config(config_file(args.config.as_ref()).as_deref())?;
     let (meta_dir, data_dir) = (&config.meta.dir, &config.data.dir);
-    let _lock = lock(data_dir)?;
+    let _lock = lock_data_dir(data_dir, File::try_lock, "stop it first")?.ok_or_else(|| {
+        format!("no server has run on {}; use -config to select the node", data_dir.display())
+    })?;
     let describe =
         |error| format!("{error} (meta.dir is {}, data.dir is {})", meta_dir.display(), data_dir.display());
     let (meta_disk, keep) =
@@ -52,24 +53,6 @@ pub fn recover(args: &RecoverArgs) -> Result<()> {
     report.old_metadata = Some(meta_dir.join(former_journal(plan.former.cluster_id)).display().to_string());
     report.recovered = true;
     report.print_result(args.json)
-}
-
-/// Keeps a server from starting.
-fn lock(data_dir: &Path) -> Result<File> {
-    let path = data_dir.join("lock");
-    let file = File::open(&path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            format!("no server has run on {}; use -config to select the node", data_dir.display())
-        }
-        _ => failed_to("open", &path)(error),
-    })?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(format!("a server is running on {}; stop it first", data_dir.display()))
-        }
-        Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
-    }
 }
 
 fn running_peers(plan: &RecoveryPlan, uses_tls: bool) -> Result<Vec<NodeId>> {

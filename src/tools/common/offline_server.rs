@@ -5,7 +5,7 @@
 //! Socket paths are limited to 107 bytes and the data directory's path may be longer, so both processes reach
 //! the socket through a directory file descriptor.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::{CommandExt, parent_id};
@@ -36,6 +36,25 @@ const LINES_SHOWN: usize = 5;
 pub(crate) fn load_config(path: Option<&Path>) -> Result<Config> {
     let config = EffectiveConfig::load(path, |name| std::env::var(name).ok());
     config.and_then(|effective| effective.config()).map_err(|error| error.to_string())
+}
+
+/// Keeps a server from starting on `dir`. Returns `None` if none has ever run there. Fails with `advice` if
+/// one is running.
+pub(crate) fn lock_data_dir(
+    dir: &Path,
+    try_lock: fn(&File) -> Result<(), TryLockError>,
+    advice: &str,
+) -> Result<Option<File>> {
+    let path = dir.join("lock");
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(failed_to("open", &path))?,
+    };
+    match try_lock(&file) {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Err(format!("a server is running on {}; {advice}", dir.display())),
+        Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
+    }
 }
 
 pub(crate) struct OfflineServer {

@@ -28,20 +28,9 @@ use layout::DataLayout;
 
 /// Runs a subcommand and returns whether the data is free of corruption.
 pub fn inspect(args: &InspectArgs) -> Result<bool> {
-    let open = |inspected: &InspectedDirectory| -> Result<DataLayout> {
-        let mut layout = DataLayout::open(inspected.dir.as_deref(), args)?;
-        layout.filter(args.selection.database(), args.selection.retention_policy())?;
-        Ok(layout)
-    };
+    let open = |inspected: &InspectedDirectory| DataLayout::open(inspected.dir.as_deref(), args);
     match &args.command {
-        InspectCommand::Report(dir) => {
-            let layout = open(dir)?;
-            let shards = layout.shards()?;
-            match args.measurements {
-                true => report::by_measurement(&layout, &shards),
-                false => report::by_group(&layout, &shards),
-            }
-        }
+        InspectCommand::Report(dir) => report::run(&open(dir)?, args.measurements),
         InspectCommand::Verify(InspectedDirectory { dir: Some(dir) })
             if args.selection.database().is_empty()
                 && args.selection.retention_policy().is_empty()
@@ -50,11 +39,7 @@ pub fn inspect(args: &InspectArgs) -> Result<bool> {
         {
             repository::verify::verify(dir, None)
         }
-        InspectCommand::Verify(dir) => {
-            let layout = open(dir)?;
-            let shards = layout.shards()?;
-            verify::run(&layout, &shards)
-        }
+        InspectCommand::Verify(dir) => verify::run(&open(dir)?),
         InspectCommand::Dump { file } => dump::run(file, args.values),
         InspectCommand::Export(dir) => export::run(&mut open(dir)?, args.path.as_deref(), args.compressed),
     }

@@ -2,161 +2,116 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::fmt::Display;
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_engine::compact::file::file_name;
-use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::series_key;
 use tidemark_engine::model::versions::is_version_column;
-use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
+use tidemark_engine::tsm::SeriesEntry;
 
 use super::layout::{DataLayout, Shard};
-use super::output::CorruptionLog;
+use super::rows::TolerantReader;
 use crate::Result;
 use crate::common::units::format_size;
 
-type Reader = TsmReader<BlockingDisk>;
+/// The titles of [`Totals::columns`].
+const NUMBER_TITLES: &str = " files    blocks     series         values       size";
 
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Default)]
 struct Totals {
     files: u64,
     blocks: u64,
-    series: u64,
     values: u64,
     bytes: u64,
 }
 
 impl Totals {
-    /// Adds all counts except `series`, because the same series can occur in several files and shard groups.
-    fn add(&mut self, other: Self) {
-        self.files += other.files;
-        self.blocks += other.blocks;
-        self.values += other.values;
-        self.bytes += other.bytes;
+    fn add_file(&mut self, reader: &TolerantReader<'_>) {
+        let meta = reader.file.meta();
+        self.files += 1;
+        self.blocks += meta.blocks;
+        self.values += meta.values;
+        self.bytes += meta.bytes;
+    }
+
+    /// Formats the numeric columns of the report by group.
+    fn columns(&self, series: impl Display) -> String {
+        let Self { files, blocks, values, bytes } = self;
+        format!("{files:>6} {blocks:>9} {series:>10} {values:>14} {:>10}", format_size(*bytes))
     }
 }
 
-/// Prints a line per shard group. Returns whether the data is free of corruption.
-pub(crate) fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
-    let mut corruptions = print_header(layout);
+/// Prints a summary of the metadata, and a line per measurement or shard group. Returns whether the data is
+/// free of corruption.
+pub(crate) fn run(layout: &DataLayout, is_by_measurement: bool) -> Result<bool> {
+    let (shards, nodes) = (layout.shards()?, layout.metadata.nodes.len());
     outln!(
-        "{:>7} {:17} {:17} {:>6} {:>9} {:>10} {:>14} {:>10}  policy",
-        "group",
-        "from",
-        "to",
-        "files",
-        "blocks",
-        "series",
-        "values",
-        "size"
+        "{}: {} of {}, {} databases, {} users\n",
+        layout.location.display(),
+        if layout.is_backup() { "backup" } else { "data directory" },
+        if nodes > 1 { format!("a cluster of {nodes} nodes") } else { "one node".to_owned() },
+        layout.metadata.databases.len(),
+        layout.metadata.users.len()
     );
+    match is_by_measurement {
+        true => by_measurement(layout, &shards),
+        false => by_group(layout, &shards),
+    }
+    Ok(layout.corruptions.is_empty())
+}
+
+fn by_group(layout: &DataLayout, shards: &[Shard<'_>]) {
+    outln!("  group from              to                {NUMBER_TITLES}  policy");
     let mut grand_totals = Totals::default();
-    for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
-        let mut totals = Totals::default();
+    for group_shards in shards.chunk_by(|a, b| a.id.group == b.id.group) {
+        let (mut totals, mut series) = (Totals::default(), 0);
         for shard in group_shards {
-            let readers = open(layout, shard, &mut corruptions);
+            let readers = open(layout, shard);
             for reader in &readers {
-                let meta = reader.meta();
-                let (blocks, values, bytes) = (meta.blocks, meta.values, meta.bytes);
-                totals.add(Totals { files: 1, blocks, series: 0, values, bytes });
+                totals.add_file(reader);
+                grand_totals.add_file(reader);
             }
-            match block_on(count_series(&readers)) {
-                Ok(series) => totals.series += series,
-                Err(error) => corruptions.report(layout.describe_error(&error)),
-            }
+            series += layout.corruptions.check(block_on(count_series(&readers))).unwrap_or(0);
         }
-        let (from, to) = group_shards[0].parents.as_ref().map_or_else(Default::default, |parents| {
+        let (group, policy) = (group_shards[0].id.group.0, group_shards[0].policy_name());
+        let (from, to) = group_shards[0].group.map_or_else(Default::default, |group| {
             let time = |at| chrono::DateTime::from_timestamp_nanos(at).format("%Y-%m-%dT%H:%MZ").to_string();
-            (time(parents.group.start), time(parents.group.end))
+            (time(group.info.start), time(group.info.end))
         });
-        outln!(
-            "{:>7} {from:17} {to:17} {:>6} {:>9} {:>10} {:>14} {:>10}  {}",
-            group_shards[0].group,
-            totals.files,
-            totals.blocks,
-            totals.series,
-            totals.values,
-            format_size(totals.bytes),
-            group_shards[0].policy_name()
-        );
-        grand_totals.add(totals);
+        outln!("{group:>7} {from:17} {to:17} {}  {policy}", totals.columns(series));
     }
-    outln!(
-        "{:>43} {:>6} {:>9} {:>10} {:>14} {:>10}",
-        "total",
-        grand_totals.files,
-        grand_totals.blocks,
-        "",
-        grand_totals.values,
-        format_size(grand_totals.bytes)
-    );
-    Ok(corruptions.is_empty())
+    // Series have no total, because the same one can occur in several shard groups.
+    outln!("{:>43} {}", "total", grand_totals.columns(""));
 }
 
-/// Prints a line per measurement. Returns whether the data is free of corruption.
-pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
-    let mut corruptions = print_header(layout);
+fn by_measurement(layout: &DataLayout, shards: &[Shard<'_>]) {
     outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
     for policy_shards in shards.chunk_by(|a, b| a.policy_name() == b.policy_name()) {
         let mut measurements = BTreeMap::new();
-        for shard in policy_shards {
-            for reader in open(layout, shard, &mut corruptions) {
-                if let Err(error) = block_on(add_measurements(&reader, &mut measurements)) {
-                    corruptions.report(layout.describe_error(&error));
-                }
-            }
+        for reader in policy_shards.iter().flat_map(|shard| open(layout, shard)) {
+            layout.corruptions.check(add_measurements(&reader, &mut measurements));
         }
         let policy = policy_shards[0].policy_name();
-        for (name, totals) in measurements {
-            outln!(
-                "{:>9} {:>14} {:>10}  {policy}.{}",
-                totals.blocks,
-                totals.values,
-                format_size(totals.bytes),
-                String::from_utf8_lossy(&name)
-            );
+        for (name, Totals { blocks, values, bytes, .. }) in measurements {
+            let (size, name) = (format_size(bytes), String::from_utf8_lossy(&name));
+            outln!("{blocks:>9} {values:>14} {size:>10}  {policy}.{name}");
         }
     }
-    Ok(corruptions.is_empty())
-}
-
-/// Prints a summary of the metadata and any corruption in it.
-fn print_header(layout: &DataLayout) -> CorruptionLog {
-    let (metadata, mut corruptions) = (&layout.metadata, CorruptionLog::default());
-    layout.corruptions.iter().for_each(|corruption| corruptions.report(corruption));
-    let kind = if layout.is_backup { "backup" } else { "data directory" };
-    let nodes = metadata.nodes.len();
-    outln!(
-        "{}: {kind} of {}, {} databases, {} users\n",
-        layout.root.display(),
-        if nodes > 1 { format!("a cluster of {nodes} nodes") } else { "one node".to_owned() },
-        metadata.databases.len(),
-        metadata.users.len()
-    );
-    corruptions
 }
 
 /// Opens a shard's files, reporting and skipping those that fail.
-fn open(layout: &DataLayout, shard: &Shard, corruptions: &mut CorruptionLog) -> Vec<Reader> {
-    let Some(manifest) = layout.manifest(shard, corruptions) else { return Vec::new() };
-    let mut readers = Vec::with_capacity(manifest.files.len());
-    for file in &manifest.files {
-        let path = format!("{}/{}", shard.dir(), file_name(file.id));
-        match block_on(TsmReader::open(&layout.disk, &path, BlockCache::new(0))) {
-            Ok(reader) => readers.push(reader),
-            Err(error) => corruptions.report(layout.describe_error(&error)),
-        }
-    }
-    readers
+fn open<'a>(layout: &'a DataLayout, shard: &Shard<'_>) -> Vec<TolerantReader<'a>> {
+    let files = layout.manifest(shard).unwrap_or_default().files;
+    files.iter().filter_map(|file| layout.open_file(shard, file)).collect()
 }
 
 /// Counts the distinct series in several files.
-async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
+async fn count_series(readers: &[TolerantReader<'_>]) -> tidemark_engine::Result<u64> {
     if let [reader] = readers {
-        return Ok(u64::from(reader.meta().series));
+        return Ok(u64::from(reader.file.meta().series));
     }
-    let mut cursors: Vec<_> = readers.iter().map(TsmReader::uncached_cursor).collect();
+    let mut cursors: Vec<_> = readers.iter().map(|reader| reader.file.uncached_cursor()).collect();
     let (mut heap, mut entry, mut series) = (BinaryHeap::new(), SeriesEntry::default(), 0);
     for (at, cursor) in cursors.iter_mut().enumerate() {
         if cursor.next_lazy(&mut entry).await?.is_some() {
@@ -176,25 +131,15 @@ async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
     Ok(series)
 }
 
-async fn add_measurements(
-    reader: &Reader,
+fn add_measurements(
+    reader: &TolerantReader<'_>,
     measurements: &mut BTreeMap<Vec<u8>, Totals>,
 ) -> tidemark_engine::Result<()> {
-    let schema = reader.schema().await?;
-    let is_field = |field: u32| !is_version_column(&schema.fields[field as usize].name);
-    let (mut cursor, mut series) = (reader.uncached_cursor(), SeriesEntry::default());
-    let mut name = Vec::new();
-    while cursor.next_into(&mut series).await? {
-        let measurement = series_key::measurement(&series.key);
-        if name != *measurement {
-            name = measurement.into_owned();
-        }
-        if !measurements.contains_key(&name) {
-            measurements.insert(name.clone(), Totals::default());
-        }
-        let Some(totals) = measurements.get_mut(&name) else { continue };
+    reader.for_each_series(|schema, series| {
+        let is_field = |field: u32| !is_version_column(&schema.fields[field as usize].name);
+        let totals = measurements.entry(series_key::measurement(&series.key).into_owned()).or_default();
         for block in &series.blocks {
-            let (groups, inline) = reader.chunks(block)?;
+            let (groups, inline) = reader.file.chunks(block)?;
             for group in &groups {
                 let fields = group.columns.iter().filter(|column| is_field(column.layout.field.0));
                 totals.values += fields.map(|column| (group.rows - column.nulls) as u64).sum::<u64>();
@@ -202,6 +147,6 @@ async fn add_measurements(
             totals.blocks += 1;
             totals.bytes += if block.is_inline { inline.len() as u64 } else { block.data_length };
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }

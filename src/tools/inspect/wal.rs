@@ -14,9 +14,9 @@ use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{Placement, Store, StoreOptions};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 
-use super::layout::{DataLayout, describe_corruption};
-use super::output::CorruptionLog;
-use crate::Result;
+use super::layout::{DataLayout, Shard};
+use crate::repository::legacy::shard_dir;
+use crate::{Result, to_message};
 
 /// Memory budget for the replay.
 const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
@@ -57,32 +57,25 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
     }
     let original_disk = layout.disk.clone();
     layout.disk = layout.disk.with_overlay(overlay_dir);
-    let mut shards = layout.shards_in_metadata();
-    shards.retain(|shard| shard.parents.as_ref().is_some_and(|parents| parents.group.deleted_at.is_none()));
-    for shard in &shards {
-        if layout.manifest(shard, &mut CorruptionLog::default()).is_none() {
+    let mut shards = HashSet::new();
+    for (group, shard) in layout.metadata.live_shards() {
+        let id = ShardRef { group: group.id, shard: shard.id };
+        if layout.manifest(&Shard { id, group: None }).is_none() {
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
-            let dir = shard.dir();
-            layout.corruptions.push(format!("{}/{dir}/manifest: unreadable", layout.root.display()));
             // The overlay only hides the files; the originals are not deleted.
-            block_on(remove_engine_files(&layout.disk, &dir, |_| true)).map_err(|error| error.to_string())?;
+            block_on(remove_engine_files(&layout.disk, &shard_dir(id), |_| true)).map_err(to_message)?;
         }
+        shards.insert(shard.id.0);
     }
     // In a cluster, rows may have arrived out of order. The write with the newest hybrid logical clock
     // timestamp then wins, instead of the last one in the WAL. The node ID does not affect the rows.
-    let needs_versions = layout.metadata.nodes.len() > 1 || layout.root.join(VERSIONS_MARKER).is_dir();
-    let cluster_node = needs_versions.then_some(0);
-    let parents = shards.iter().map(|shard| shard.id).collect();
-    match block_on(replay(&layout.disk, wals, parents, cluster_node)) {
-        Ok(corruptions) => {
-            let describe = |corruption: Corruption| {
-                format!("{}/{}", layout.root.display(), describe_corruption(&corruption))
-            };
-            layout.corruptions.extend(corruptions.into_iter().map(describe));
-        }
+    let needs_versions = layout.metadata.nodes.len() > 1 || layout.location.join(VERSIONS_MARKER).is_dir();
+    match block_on(replay(&layout.disk, wals, shards, needs_versions.then_some(0))) {
+        Ok(corruptions) => layout.corruptions.report_records(&layout.location, &corruptions),
         Err(error) => {
-            let corruption = format!("failed to read the WALs: {}", layout.describe_error(&error));
-            layout.corruptions.push(corruption);
+            layout
+                .corruptions
+                .report(format!("failed to read the WALs: {}", layout.corruptions.describe(error)));
             layout.disk = original_disk;
         }
     }

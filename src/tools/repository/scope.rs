@@ -88,14 +88,19 @@ impl Scope {
         }
     }
 
-    /// Removes everything outside the scope from `meta`. The backup of one database has the grants on it, but
-    /// no password hashes.
-    pub(crate) fn apply(&self, meta: &mut ClusterMeta) {
+    /// Removes the databases and retention policies outside the scope from `meta`.
+    pub(crate) fn retain_policies(&self, meta: &mut ClusterMeta) {
         meta.databases.retain(|database| self.has_database(&database.name));
         for database in meta.databases.iter_mut().map(Arc::make_mut) {
             let name = &database.name;
             database.retention_policies.retain(|policy| self.has_policy(name, &policy.name));
         }
+    }
+
+    /// Removes everything outside the scope from `meta`. The backup of one database has the grants on it, but
+    /// no password hashes.
+    pub(crate) fn apply(&self, meta: &mut ClusterMeta) {
+        self.retain_policies(meta);
         retain_groups(meta, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
         if self.database.is_some() {
             meta.users.retain_mut(|user| {
