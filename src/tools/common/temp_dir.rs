@@ -3,10 +3,9 @@
 //! Its process holds a lock on a marker file inside it. A directory with an unlocked marker was left by a
 //! killed process, and the next one that uses the same parent deletes it.
 
-use std::fs::{self, DirBuilder, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
 
 use crate::{Result, failed_to};
 
@@ -14,7 +13,7 @@ const PREFIX: &str = "tidemark-tmp-";
 const MARKER: &str = ".tidemark-tmp";
 
 pub(crate) struct TempDir {
-    path: PathBuf,
+    dir: tempfile::TempDir,
     _marker: File,
 }
 
@@ -30,35 +29,25 @@ impl TempDir {
 
     pub(crate) fn new_in(parent: &Path) -> Result<Self> {
         let parent = std::path::absolute(parent).map_err(failed_to("resolve", parent))?;
-        let mut attempt = 0;
-        let path = loop {
-            let path = parent.join(format!("{PREFIX}{}-{attempt}", std::process::id()));
-            match DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => break path,
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => attempt += 1,
-                Err(error) => return Err(failed_to("create a temporary directory in", &parent)(error)),
-            }
-        };
+        let dir = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(&parent);
+        let dir = dir.map_err(failed_to("create a temporary directory in", &parent))?;
         // The marker gets its name only once it is locked. Without locks it never does.
-        let unnamed = path.join(format!("{MARKER}.new"));
+        let unnamed = dir.path().join(format!("{MARKER}.new"));
         let marker = File::create_new(&unnamed).map_err(failed_to("create", &unnamed))?;
         let owner = marker.metadata().map_err(failed_to("stat", &unnamed))?.uid();
         if marker.try_lock().is_ok() {
-            fs::rename(&unnamed, path.join(MARKER)).map_err(failed_to("rename", &unnamed))?;
+            fs::rename(&unnamed, dir.path().join(MARKER)).map_err(failed_to("rename", &unnamed))?;
         }
         remove_abandoned(&parent, owner);
-        Ok(Self { path, _marker: marker })
+        Ok(Self { dir, _marker: marker })
     }
 
     /// Returns an absolute path.
     pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.path);
+        self.dir.path()
     }
 }
 

@@ -23,7 +23,6 @@ pub struct TsmWriter {
     blocks: BufWriter<File>,
     /// The temporary index file.
     index: BufWriter<File>,
-    index_path: PathBuf,
     /// Bytes written to the TSM file so far, which is the offset of the next block.
     written: u64,
     block: Vec<u8>,
@@ -35,15 +34,13 @@ pub struct TsmWriter {
 
 impl TsmWriter {
     pub fn create(path: &Path) -> io::Result<Self> {
-        let index_path = path.with_extension("index");
         let mut blocks = BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?);
         blocks.write_all(&MAGIC)?;
-        let index = File::options().read(true).write(true).create(true).truncate(true).open(&index_path)?;
+        let index = tempfile::tempfile_in(path.parent().unwrap_or(Path::new(".")))?;
         Ok(Self {
             path: path.to_owned(),
             blocks,
             index: BufWriter::with_capacity(BUFFER_BYTES, index),
-            index_path,
             written: MAGIC.len() as u64,
             block: Vec::new(),
             key: Vec::new(),
@@ -107,7 +104,6 @@ impl TsmWriter {
         io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, index), &mut blocks)?;
         blocks.write_all(&self.written.to_be_bytes())?;
         blocks.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-        fs::remove_file(&self.index_path)?;
         if self.written == MAGIC.len() as u64 { fs::remove_file(&self.path) } else { Ok(()) }
     }
 }
