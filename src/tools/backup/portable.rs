@@ -125,8 +125,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
             "lastModified": 0,
         }));
     }
-    let (metadata, users_needing_password_reset) = to_influxdb_meta(unscoped)?;
-    let inner = metadata.encode_to_vec();
+    let inner = to_influxdb_meta(unscoped)?.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
     let path = dir.join(&file_name);
@@ -143,12 +142,6 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
     let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
     sync_dir(dir).map_err(failed_to("write", &path))?;
-    if !users_needing_password_reset.is_empty() {
-        outln!(
-            "influxd cannot verify the passwords of these users; reset them after restoring: {}",
-            users_needing_password_reset.join(", ")
-        );
-    }
     Ok((file_prefix, left_out.len()))
 }
 

@@ -1,9 +1,11 @@
 //! Converts Tidemark's data and metadata to InfluxDB 1.x formats, for exports and portable backups.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Component, Path};
 
 use futures_lite::future::block_on;
+use tidemark_cli::outln;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{ShardGroupId, ShardRef};
@@ -67,21 +69,17 @@ fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDef
     )
 }
 
-/// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
-    let mut users_needing_password_reset = Vec::new();
-    let mut users = Vec::new();
+/// Converts the metadata to InfluxDB's format. Prints the users whose passwords influxd cannot verify.
+pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMeta> {
+    let (mut users, mut locked_users) = (Vec::new(), Vec::new());
     for user in &meta.users {
-        let hash = match user.hash.starts_with("$2") {
-            true => user.hash.clone(),
-            false => {
-                users_needing_password_reset.push(user.name.clone());
-                // Hash a random password, which locks the account.
-                let random_password: [u8; 32] = std::array::from_fn(|_| random_byte());
-                bcrypt::hash(random_password.map(|byte| byte | 1), BCRYPT_COST)
-                    .map_err(|error| error.to_string())?
-            }
-        };
+        let mut hash = user.hash.clone();
+        if !hash.starts_with("$2") {
+            locked_users.push(user.name.as_str());
+            // Hash a random password, which locks the account.
+            let password: [u8; 32] = std::array::from_fn(|at| RandomState::new().hash_one(at) as u8 | 1);
+            hash = bcrypt::hash(password, BCRYPT_COST).map_err(|error| error.to_string())?;
+        }
         let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
             database: database.clone(),
             privilege: match privilege {
@@ -98,6 +96,10 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
             privileges: privileges.collect(),
         });
     }
+    if !locked_users.is_empty() {
+        let names = locked_users.join(", ");
+        outln!("influxd cannot verify the passwords of these users; set new ones once it has them: {names}");
+    }
     let databases = meta.databases.iter().map(|database| influxdb::Database {
         name: database.name.clone(),
         default_policy: database.default_retention_policy.clone(),
@@ -108,7 +110,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
             .map(|query| influxdb::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
             .collect(),
     });
-    let metadata = influxdb::InfluxMeta {
+    Ok(influxdb::InfluxMeta {
         term: 1,
         index: meta.index,
         cluster_id: meta.cluster_id,
@@ -117,14 +119,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
         last_node_id: 0,
         last_group_id: meta.last_shard_group_id,
         last_shard_id: meta.last_shard_group_id,
-    };
-    Ok((metadata, users_needing_password_reset))
-}
-
-/// Returns a random byte derived from the standard library's hash keys.
-fn random_byte() -> u8 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(0) as u8
+    })
 }
 
 /// Converts a retention policy. Each shard group gets a single shard with the group's id.

@@ -168,14 +168,7 @@ fn write(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<bool> {
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }
-    let (metadata, users_needing_password_reset) = to_influxdb_meta(meta)?;
-    write_private(&dir.join("meta/meta.db"), &metadata.to_bytes())?;
-    if !users_needing_password_reset.is_empty() {
-        outln!(
-            "influxd cannot verify the passwords of these users; set new ones: {}",
-            users_needing_password_reset.join(", ")
-        );
-    }
+    write_private(&dir.join("meta/meta.db"), &to_influxdb_meta(meta)?.to_bytes())?;
     outln!(
         "exported {} databases, {} retention policies, {} users and {} values",
         meta.databases.len(),
