@@ -1,10 +1,11 @@
 //! The text output of `tidemarkd cluster`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use tidemark_cli::outln;
 use tidemark_meta::admin::{
-    Node, NodeRemoval, Rebalancing, RunningCopy, Shard, ShardList, Status, StopCheck, counted,
+    Node, NodeRemoval, Rebalancing, RunningCopy, ShardList, Status, StopCheck, counted,
 };
 
 use crate::common::table::print_table;
@@ -84,8 +85,25 @@ fn shards(title: &str, list: &ShardList, rows_max: usize) {
         count if count == shown as u64 => outln!("{title}:"),
         count => outln!("{title} ({shown} of {count}; SHOW REPLICATION lists all shards):"),
     }
-    let header = ["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS", "CURRENT"];
-    table(header, list.shards[..shown].iter().map(shard_row));
+    let rows = list.shards[..shown].iter().map(|it| {
+        let [id, database, policy, start, end] =
+            shard_cells(it.id, &it.database, &it.retention_policy, it.start..it.end);
+        [id, database, policy, start, end, node_list(&it.owners), node_list(&it.current)]
+    });
+    table(["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS", "CURRENT"], rows);
+}
+
+/// Returns the cells with which every table of shards starts.
+pub(super) fn shard_cells(id: u64, database: &str, policy: &str, time: Range<i64>) -> [String; 5] {
+    let [database, policy] = [database, policy].map(|name| name.escape_debug().to_string());
+    [id.to_string(), database, policy, format_time(time.start), format_time(time.end)]
+}
+
+pub(super) fn node_list(ids: &[u64]) -> String {
+    match ids {
+        [] => "-".to_owned(),
+        ids => Vec::from_iter(ids.iter().map(u64::to_string)).join(","),
+    }
 }
 
 fn node_row(node: &Node) -> [String; 11] {
@@ -102,22 +120,6 @@ fn node_row(node: &Node) -> [String; 11] {
         size(node.used_bytes),
         size(node.free_bytes),
         size(node.hint_bytes),
-    ]
-}
-
-fn shard_row(shard: &Shard) -> [String; 7] {
-    let nodes = |ids: &[u64]| match ids {
-        [] => "-".to_owned(),
-        ids => Vec::from_iter(ids.iter().map(u64::to_string)).join(","),
-    };
-    [
-        shard.id.to_string(),
-        shard.database.escape_debug().to_string(),
-        shard.retention_policy.escape_debug().to_string(),
-        format_time(shard.start),
-        format_time(shard.end),
-        nodes(&shard.owners),
-        nodes(&shard.current),
     ]
 }
 

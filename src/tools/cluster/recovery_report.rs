@@ -6,9 +6,8 @@ use tidemark_engine::model::NodeId;
 use tidemark_meta::NodeInfo;
 use tidemark_meta::store::recover::RecoveryPlan;
 
-use super::print::table;
+use super::print::{node_list, shard_cells, table};
 use crate::Result;
-use crate::common::units::format_time;
 use crate::repository::scope::{Group, groups};
 
 #[derive(Serialize)]
@@ -73,15 +72,10 @@ impl Report {
             [&it.id.to_string(), &it.rpc_address, it.role, it.state, it.outcome].map(str::to_owned)
         };
         table(["ID", "RPC", "ROLE", "STATE", "OUTCOME"], self.nodes.iter().map(node_row));
-        let shard_row = |shard: &LostShard| {
-            [
-                shard.id.to_string(),
-                shard.database.escape_debug().to_string(),
-                shard.retention_policy.escape_debug().to_string(),
-                format_time(shard.start),
-                format_time(shard.end),
-                Vec::from_iter(shard.owners.iter().map(u64::to_string)).join(","),
-            ]
+        let shard_row = |it: &LostShard| {
+            let [id, database, policy, start, end] =
+                shard_cells(it.id, &it.database, &it.retention_policy, it.start..it.end);
+            [id, database, policy, start, end, node_list(&it.owners)]
         };
         if self.lost_shards.is_empty() {
             outln!("no shard is lost, but writes that only the removed nodes had are");

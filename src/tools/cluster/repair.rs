@@ -11,7 +11,7 @@ use tidemark_shell::connection::Connection;
 
 use super::{exit_code, explain, open, parse, print, request, show};
 use crate::Result;
-use crate::common::units::{format_duration, format_time};
+use crate::common::units::format_duration;
 
 /// A page is requested again for about a minute, which allows for a restart of the node.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -99,13 +99,8 @@ fn print_report(report: &RepairReport) {
     outln!("{}", summary(report));
 }
 
-fn row(shard: &UnverifiedShard) -> [String; 6] {
-    [
-        shard.id.to_string(),
-        shard.database.escape_debug().to_string(),
-        shard.retention_policy.escape_debug().to_string(),
-        format_time(shard.start),
-        format_time(shard.end),
-        shard.reason.clone(),
-    ]
+fn row(it: &UnverifiedShard) -> [String; 6] {
+    let [id, database, policy, start, end] =
+        print::shard_cells(it.id, &it.database, &it.retention_policy, it.start..it.end);
+    [id, database, policy, start, end, it.reason.clone()]
 }
