@@ -4,7 +4,7 @@
 //! The manifest has three fields that influxd ignores: `missingShards`, `emptyShards` and `omitsUsers`.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 
 use flate2::Compression;
@@ -93,7 +93,7 @@ impl Staging {
 /// the number of fields that it lacks.
 fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) -> Result<(String, usize)> {
     let (meta, unpacked) = (&snapshot.meta, input.join("influxdb"));
-    let left_out = write_tsm_files(meta, input, ".", &unpacked)?.left_out;
+    let left_out = write_tsm_files(meta, input, &unpacked)?.left_out;
     left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
@@ -125,8 +125,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
             "lastModified": 0,
         }));
     }
-    let (metadata, users_needing_password_reset) = to_influxdb_meta(unscoped)?;
-    let inner = metadata.encode_to_vec();
+    let inner = to_influxdb_meta(unscoped)?.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
     let path = dir.join(&file_name);
@@ -143,12 +142,6 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) 
     let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
     sync_dir(dir).map_err(failed_to("write", &path))?;
-    if !users_needing_password_reset.is_empty() {
-        outln!(
-            "influxd cannot verify the passwords of these users; reset them after restoring: {}",
-            users_needing_password_reset.join(", ")
-        );
-    }
     Ok((file_prefix, left_out.len()))
 }
 
@@ -172,34 +165,14 @@ fn unused_file_prefix(dir: &Path, time_ns: i64) -> Result<String> {
 fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let encoder = GzEncoder::new(BufWriter::new(file), Compression::fast());
-    let mut tar = tar::Builder::new(CountingWriter { inner: encoder, bytes: 0 });
+    let mut tar = tar::Builder::new(encoder);
     for entry in fs::read_dir(shard)? {
         let entry = entry?;
         tar.append_path_with_name(entry.path(), Path::new(prefix).join(entry.file_name()))?;
     }
-    let CountingWriter { inner: encoder, bytes } = tar.into_inner()?;
-    encoder.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-    match io::copy(&mut GzDecoder::new(BufReader::new(File::open(path)?)), &mut io::sink())? == bytes {
-        true => Ok(bytes),
-        false => Err(io::Error::other("it has another length when it is read back")),
-    }
-}
-
-struct CountingWriter<W> {
-    inner: W,
-    bytes: u64,
-}
-
-impl<W: Write> Write for CountingWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.bytes += written as u64;
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
-    }
+    tar.into_inner()?.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    // The decoder checks the length and checksum that the encoder has put at the end of the file.
+    io::copy(&mut GzDecoder::new(BufReader::new(File::open(path)?)), &mut io::sink())
 }
 
 /// Returns the time of the newest backup in `dir`.

@@ -1,17 +1,19 @@
 //! Converts Tidemark's data and metadata to InfluxDB 1.x formats, for exports and portable backups.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Component, Path};
 
 use futures_lite::future::block_on;
-use tidemark_engine::compact::offline::compact_to_single_file;
+use tidemark_cli::outln;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::ShardGroupId;
+use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
 use super::tsm1_files;
-use crate::repository::scope::Group;
+use crate::repository::legacy::shard_dir;
+use crate::repository::scope::{Group, policies};
 use crate::tsm1::meta as influxdb;
 use crate::{Result, failed_to};
 
@@ -36,39 +38,24 @@ pub(crate) struct Written {
 }
 
 /// Writes InfluxDB TSM files for each shard group under `dir`. The input, `root`, has the layout of a
-/// Tidemark data directory. Temporary files go in `scratch`, which is absolute or relative to `root`.
-pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, scratch: &str, dir: &Path) -> Result<Written> {
+/// Tidemark data directory.
+pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<Written> {
     let (disk, mut written) = (BlockingDisk::new(root), Written::default());
-    for database in &meta.databases {
-        for policy in &database.retention_policies {
-            let mut value_count = 0;
-            for group in policy.live_groups() {
-                let mut files = Vec::new();
-                for shard in &group.shards {
-                    let shard_path = format!("data/{}/{}", group.id, shard.id);
-                    let merged = format!("{scratch}/{}.tsm", shard.id);
-                    let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
-                        .map_err(|error| error.to_string())?;
-                    files.extend(file);
-                }
-                let output_dir = dir
-                    .join("data")
-                    .join(directory_name(&database.name)?)
-                    .join(directory_name(&policy.name)?)
-                    .join(group.id.0.to_string());
-                fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
-                let (count, hidden) = block_on(tsm1_files::write(&disk, &files, &output_dir))?;
-                value_count += count;
-                let name = Group { database, policy, info: group };
-                written
-                    .left_out
-                    .extend(hidden.iter().map(|it| (group.id, format!("{name}: {}", describe_hidden(it)))));
-                for merged in files.iter().filter(|file| !file.starts_with("data/")) {
-                    fs::remove_file(root.join(merged)).map_err(failed_to("delete", &root.join(merged)))?;
-                }
-            }
-            written.values.push((database.name.clone(), policy.name.clone(), value_count));
+    for (database, policy) in policies(meta) {
+        let mut value_count = 0;
+        for info in policy.live_groups() {
+            let shards = info.shards.iter().map(|it| shard_dir(ShardRef { group: info.id, shard: it.id }));
+            let (database_dir, policy_dir) = (directory_name(&database.name)?, directory_name(&policy.name)?);
+            let output_dir = dir.join(format!("data/{database_dir}/{policy_dir}/{}", info.id));
+            fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
+            let (count, hidden) = block_on(tsm1_files::write(&disk, &Vec::from_iter(shards), &output_dir))?;
+            value_count += count;
+            let group = Group { database, policy, info };
+            written
+                .left_out
+                .extend(hidden.iter().map(|it| (info.id, format!("{group}: {}", describe_hidden(it)))));
         }
+        written.values.push((database.name.clone(), policy.name.clone(), value_count));
     }
     Ok(written)
 }
@@ -82,21 +69,17 @@ fn describe_hidden(FieldDefinition { measurement, field, field_type }: &FieldDef
     )
 }
 
-/// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
-    let mut users_needing_password_reset = Vec::new();
-    let mut users = Vec::new();
+/// Converts the metadata to InfluxDB's format. Prints the users whose passwords influxd cannot verify.
+pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<influxdb::InfluxMeta> {
+    let (mut users, mut locked_users) = (Vec::new(), Vec::new());
     for user in &meta.users {
-        let hash = match user.hash.starts_with("$2") {
-            true => user.hash.clone(),
-            false => {
-                users_needing_password_reset.push(user.name.clone());
-                // Hash a random password, which locks the account.
-                let random_password: [u8; 32] = std::array::from_fn(|_| random_byte());
-                bcrypt::hash(random_password.map(|byte| byte | 1), BCRYPT_COST)
-                    .map_err(|error| error.to_string())?
-            }
-        };
+        let mut hash = user.hash.clone();
+        if !hash.starts_with("$2") {
+            locked_users.push(user.name.as_str());
+            // Hash a random password, which locks the account.
+            let password: [u8; 32] = std::array::from_fn(|at| RandomState::new().hash_one(at) as u8 | 1);
+            hash = bcrypt::hash(password, BCRYPT_COST).map_err(|error| error.to_string())?;
+        }
         let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
             database: database.clone(),
             privilege: match privilege {
@@ -113,6 +96,10 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
             privileges: privileges.collect(),
         });
     }
+    if !locked_users.is_empty() {
+        let names = locked_users.join(", ");
+        outln!("influxd cannot verify the passwords of these users; set new ones once it has them: {names}");
+    }
     let databases = meta.databases.iter().map(|database| influxdb::Database {
         name: database.name.clone(),
         default_policy: database.default_retention_policy.clone(),
@@ -123,7 +110,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
             .map(|query| influxdb::ContinuousQuery { name: query.name.clone(), query: query.query.clone() })
             .collect(),
     });
-    let metadata = influxdb::InfluxMeta {
+    Ok(influxdb::InfluxMeta {
         term: 1,
         index: meta.index,
         cluster_id: meta.cluster_id,
@@ -132,14 +119,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
         last_node_id: 0,
         last_group_id: meta.last_shard_group_id,
         last_shard_id: meta.last_shard_group_id,
-    };
-    Ok((metadata, users_needing_password_reset))
-}
-
-/// Returns a random byte derived from the standard library's hash keys.
-fn random_byte() -> u8 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(0) as u8
+    })
 }
 
 /// Converts a retention policy. Each shard group gets a single shard with the group's id.
