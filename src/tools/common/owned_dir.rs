@@ -72,7 +72,7 @@ impl OwnedDirectory {
     /// Lists a directory, which need not exist. Fails if it belongs to something else.
     pub(crate) fn inspect(path: &Path, layout: &Layout) -> Result<Listing> {
         let directory = Self::new(path, layout);
-        let listing = if path.exists() { directory.list("")? } else { Listing::default() };
+        let listing = if path.exists() { directory.list()? } else { Listing::default() };
         match listing.foreign.iter().chain(&listing.files).chain(&listing.directories).next() {
             Some(entry) if !directory.has_marker() && !(layout.can_adopt)(path, &listing) => Err(format!(
                 "{} is not a {} and is not empty (it contains {entry}); choose a new or empty directory",
@@ -104,11 +104,10 @@ impl OwnedDirectory {
         &self.path
     }
 
-    /// Lists the subdirectory `subdir` recursively, or everything if `subdir` is empty. The marker is
-    /// omitted. Fails if a symbolic link has the name of one of the tool's entries.
-    pub(crate) fn list(&self, subdir: &str) -> Result<Listing> {
+    /// Lists everything but the marker. Fails if a symbolic link has the name of one of the tool's entries.
+    pub(crate) fn list(&self) -> Result<Listing> {
         let mut listing = Listing::default();
-        self.walk(subdir, &mut listing)?;
+        self.walk("", &mut listing)?;
         Ok(listing)
     }
 
@@ -137,9 +136,9 @@ impl OwnedDirectory {
         Ok(())
     }
 
-    /// Deletes the tool's entries under `subdir` whose relative paths `is_obsolete` selects.
-    pub(crate) fn delete(&self, subdir: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
-        let listing = self.list(subdir)?;
+    /// Deletes the tool's entries whose relative paths `is_obsolete` selects.
+    pub(crate) fn delete(&self, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+        let listing = self.list()?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {
             let path = self.path.join(name);
             fs::remove_file(&path).map_err(failed_to("delete", &path))?;
@@ -148,21 +147,11 @@ impl OwnedDirectory {
         directories.try_for_each(|name| remove_if_empty(&self.path.join(name)))
     }
 
-    /// Deletes the tool's entries in the subdirectory `name`, and then the subdirectory if it is empty.
-    pub(crate) fn remove_subdirectory(&self, name: &str) -> Result<()> {
-        let path = self.path.join(name);
-        if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
-            return Ok(());
-        }
-        self.delete(name, |_| true)?;
-        remove_if_empty(&path)
-    }
-
     /// Deletes all of the tool's entries, and the directory itself if the tool created it. A directory that
     /// still has other entries keeps its marker, so that it can be used again.
     pub(crate) fn remove(&self) -> Result<()> {
-        self.delete("", |_| true)?;
-        if !self.list("")?.foreign.is_empty() {
+        self.delete(|_| true)?;
+        if !self.list()?.foreign.is_empty() {
             return Ok(());
         }
         let marker = self.path.join(self.marker);

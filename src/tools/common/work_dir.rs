@@ -17,22 +17,22 @@ const LOCK: &str = "lock";
 pub(crate) struct WorkDir {
     directory: OwnedDirectory,
     /// The intended owner of any files left behind.
-    owner: Option<Owner>,
+    pub owner: Option<Owner>,
     _lock: File,
 }
 
 /// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory, or created
-/// in an earlier release, must be listed here.
+/// in an earlier release, must be listed here, except for those in a `TempDir`.
 fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
-    // Matches `ImportTask::name`. The time is 0 or has at least 8 digits, so a user's file named after a date
+    // An import task's name. The time is 0 or has at least 8 digits, so a user's file named after a date
     // such as 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})(-[0-9a-f]{{16}})?");
     let files = [
         r"lock|(offline-)?server\.log|server/socket|import\.state(\.tmp)?",
+        // Only earlier releases wrote these, and the `cluster-ID` directories.
         &format!(r"{task}\.(skipped|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         &format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
-        // Only earlier releases wrote these, and the `cluster-ID` directories.
         &format!(r"({task}\.record|target(-names)?|paused(-durations)?|planned|import-incomplete)(\.tmp)?"),
         &format!(r"{task}\.txt|tidemark-catch-up-[0-9a-f]{{16}}(\.tmp)?"),
     ];
@@ -64,9 +64,8 @@ impl WorkDir {
         let lock = private_file().create(true).open(&path).map_err(failed_to("open", &path))?;
         match lock.try_lock() {
             Ok(()) => {
-                let work = Self { directory, owner, _lock: lock };
-                [dir, &dir.join(MARKER), &path].into_iter().try_for_each(|path| work.give_away(path))?;
-                Ok(work)
+                [dir, &dir.join(MARKER), &path].into_iter().try_for_each(|path| give_away(owner, path))?;
+                Ok(Self { directory, owner, _lock: lock })
             }
             Err(TryLockError::WouldBlock) => Err(format!(
                 "work directory {} is in use by another import, export or restore",
@@ -86,20 +85,10 @@ impl WorkDir {
         self.directory.path()
     }
 
-    /// Gives a file to the directory's owner, who may resume a run that root started.
-    pub(crate) fn give_away(&self, path: &Path) -> Result<()> {
-        self.owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))
-    }
-
-    /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
-    pub(crate) fn remove_subdirectory(&self, name: &str) -> Result<()> {
-        self.directory.remove_subdirectory(name)
-    }
-
     /// Deletes the work files, except for the state file and those of a temporary server.
     pub(crate) fn clean(&self) -> Result<()> {
         let needed = [LOCK, STATE_FILE, "server", "server/socket", "offline-server.log"];
-        self.directory.delete("", |name| !needed.contains(&name))
+        self.directory.delete(|name| !needed.contains(&name))
     }
 
     /// Deletes all work files, and the directory itself if a tool created it.
@@ -111,10 +100,15 @@ impl WorkDir {
 impl Drop for WorkDir {
     fn drop(&mut self) {
         // If this process is killed before it gets here, the owner can still read and replace the files.
-        if let (Some(_), Ok(listing)) = (self.owner, self.directory.list("")) {
+        if let (Some(_), Ok(listing)) = (self.owner, self.directory.list()) {
             for name in listing.files.iter().chain(&listing.directories) {
-                let _ = self.give_away(&self.path().join(name));
+                let _ = give_away(self.owner, &self.path().join(name));
             }
         }
     }
+}
+
+/// Gives a file to the `owner` of a work directory, who may resume a run that root started.
+pub(crate) fn give_away(owner: Option<Owner>, path: &Path) -> Result<()> {
+    owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))
 }

@@ -1,4 +1,4 @@
-//! Unpacks the tar archives of a backup into the work directory.
+//! Unpacks the tar archives of a backup into a temporary directory.
 //!
 //! TSM files of the same name in several archives are all kept, because a backup of a time range has only a
 //! part of each file. They share the newest tombstone file of that name.
@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 use flate2::read::GzDecoder;
 
 use super::merged_input::Diagnostics;
-use super::source::ShardFiles;
-use crate::common::work_dir::WorkDir;
 use crate::{Result, failed_to};
 
 const COPY_BYTES: usize = 256 << 10;
@@ -20,30 +18,8 @@ const COPY_BYTES: usize = 256 << 10;
 /// A tar archive ends with at least two blocks of zeros.
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
-pub(crate) struct UnpackedShards<'a> {
-    pub shards: Vec<ShardFiles>,
-    /// Describes the archive and the entry of each unpacked file.
-    origins: BTreeMap<PathBuf, String>,
-    work: &'a WorkDir,
-    /// The subdirectory of the work directory that holds the files.
-    name: String,
-}
-
-impl UnpackedShards<'_> {
-    /// Replaces the temporary paths in a message with the names of the archive and its entry.
-    pub(crate) fn name_archives(&self, message: String) -> String {
-        self.origins
-            .iter()
-            .fold(message, |text, (path, origin)| text.replace(&*path.to_string_lossy(), origin))
-    }
-}
-
-impl Drop for UnpackedShards<'_> {
-    fn drop(&mut self) {
-        let _ = self.work.remove_subdirectory(&self.name);
-    }
-}
+/// The path of each unpacked file, with a description of its archive and entry.
+pub(super) type Origins = BTreeMap<PathBuf, String>;
 
 enum UnpackError {
     /// The archive is corrupt or unreadable.
@@ -58,48 +34,33 @@ impl From<io::Error> for UnpackError {
     }
 }
 
-/// Unpacks the shards that are stored in archives and passes the others through. Truncated or corrupt
-/// archives are recorded in `diagnostics`. Fails if the work directory cannot be written.
-pub(crate) fn unpack<'a>(
-    shards: &[ShardFiles],
-    work: &'a WorkDir,
-    task_name: &str,
-    diagnostics: &mut Diagnostics,
-) -> Result<UnpackedShards<'a>> {
-    let name = format!("{task_name}.unpacked");
-    let mut unpacked = UnpackedShards { shards: shards.to_vec(), origins: BTreeMap::new(), work, name };
-    for (at, shard) in unpacked.shards.iter_mut().enumerate() {
-        if shard.archives.is_empty() {
-            continue;
+/// Unpacks the archives of one shard, given oldest first. Truncated or corrupt archives are recorded in
+/// `diagnostics`. Fails if `dir` cannot be written.
+pub(super) fn unpack(archives: &[PathBuf], dir: &Path, diagnostics: &mut Diagnostics) -> Result<Origins> {
+    let mut origins = Origins::new();
+    for (number, archive) in archives.iter().enumerate() {
+        fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
+        match unpack_archive(archive, number, dir) {
+            Ok(files) => origins.extend(files),
+            Err(UnpackError::Read(error)) => diagnostics
+                .data_loss_messages
+                .push(format!("{}: failed to unpack the archive: {error}", archive.display())),
+            Err(UnpackError::Write(error)) => return Err(error),
         }
-        let dir = work.path().join(&unpacked.name).join(at.to_string());
-        fs::create_dir_all(&dir).map_err(failed_to("create directory", &dir))?;
-        for (number, archive) in std::mem::take(&mut shard.archives).iter().enumerate() {
-            match unpack_archive(archive, number, &dir) {
-                Ok(files) => unpacked.origins.extend(files),
-                Err(UnpackError::Read(error)) => diagnostics
-                    .data_loss_messages
-                    .push(format!("{}: failed to unpack the archive: {error}", archive.display())),
-                Err(UnpackError::Write(error)) => return Err(error),
-            }
-        }
-        let files = unpacked.origins.keys().filter(|path| path.starts_with(&dir));
-        shard.tsm = files.filter(|path| has_extension(path, "tsm")).cloned().collect();
     }
-    Ok(unpacked)
+    Ok(origins)
 }
 
-fn has_extension(path: &Path, expected: &str) -> bool {
+pub(super) fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension == expected)
 }
 
-/// Unpacks the TSM and tombstone files of a shard's archive with this `number`. Returns their new paths, each
-/// with its origin.
-fn unpack_archive(archive: &Path, number: usize, dir: &Path) -> Result<Vec<(PathBuf, String)>, UnpackError> {
+/// Unpacks the TSM and tombstone files of a shard's archive with this `number`.
+fn unpack_archive(archive: &Path, number: usize, dir: &Path) -> Result<Origins, UnpackError> {
     let file = BufReader::new(File::open(archive)?);
     let reader: Box<dyn Read> =
         if has_extension(archive, "gz") { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
-    let (mut tar, mut buffer, mut files) = (tar::Archive::new(reader), vec![0; COPY_BYTES], Vec::new());
+    let (mut tar, mut buffer, mut files) = (tar::Archive::new(reader), vec![0; COPY_BYTES], Origins::new());
     for entry in tar.entries()? {
         let mut entry = entry?;
         // Use only the file name, because the path could point outside the directory.
@@ -113,7 +74,7 @@ fn unpack_archive(archive: &Path, number: usize, dir: &Path) -> Result<Vec<(Path
             if copy(&mut entry, &destination, &mut buffer)? != entry.size() {
                 return Err(io::Error::other(format!("{} is incomplete", path.display())).into());
             }
-            files.push((destination, format!("{}, entry {}", archive.display(), name.display())));
+            files.insert(destination, format!("{}, entry {}", archive.display(), name.display()));
         }
     }
     check_end(tar.into_inner(), &mut buffer)?;

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
@@ -23,7 +23,6 @@ use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
 use tidemark_meta::{ShardGroupInfo, ShardInfo, shard_group};
 
-use super::archives::{UnpackedShards, unpack};
 use super::fields::{Checksum, Fields};
 use super::merged_input::{Diagnostics, Inputs, Series};
 use super::series_reader::{self, Reader};
@@ -34,7 +33,7 @@ use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_groups::subtract;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
-use crate::common::work_dir::WorkDir;
+use crate::common::temp_dir::TempDir;
 use crate::{Result, failed_to};
 
 /// Maximum number of diagnostics of one kind that are reported individually.
@@ -59,8 +58,8 @@ pub(super) struct ImportTask {
 }
 
 impl ImportTask {
-    /// Returns the prefix for this task's work files.
-    pub(super) fn name(&self) -> String {
+    /// Returns the prefix for this task's files.
+    fn name(&self) -> String {
         format!(
             "{}-{}-{:x}-{:016x}",
             self.group.id, self.target.id.0, self.time.start as u64, self.group.server_id
@@ -68,36 +67,41 @@ impl ImportTask {
     }
 
     /// Returns the file that lists the skipped values, if there are any.
-    pub(super) fn skipped_path(&self, work: &WorkDir) -> PathBuf {
-        work.path().join(format!("{}.skipped", self.name()))
+    pub(super) fn skipped_path(&self, scratch: &Path) -> PathBuf {
+        scratch.join(format!("{}.skipped", self.name()))
     }
 }
 
-/// Runs a task. `earlier` is its result in an earlier run.
+/// Verified files, newest first.
+struct Converted {
+    files: Vec<ShardFile>,
+    dir: TempDir,
+}
+
+/// Runs a task. `earlier` is its result in an earlier run. Temporary files go into the directory `scratch`.
 pub(super) fn convert(
     task: &ImportTask,
     earlier: Option<TaskRecord>,
     target: &AdminClient,
-    work: &WorkDir,
+    scratch: &Path,
 ) -> Result<TaskOutcome> {
     // Source files that were only copied or touched must bring back neither deleted points nor types.
     if let Some(earlier) = earlier.as_ref().filter(|it| it.is_done) {
-        let (files, record) = match write_files(task, work, &|_| Ok(earlier.types.clone()))? {
+        let (_, record) = match write_files(task, scratch, &|_| Ok(earlier.types.clone()))? {
             Ok(converted) => converted,
             Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
         };
-        remove_files(&files, work);
-        let _ = std::fs::remove_file(task.skipped_path(work));
+        let _ = std::fs::remove_file(task.skipped_path(scratch));
         if record.has_values_of(earlier) {
             return Ok(TaskOutcome::Unchanged(TaskRecord { may_differ: earlier.may_differ, ..record }));
         }
     }
-    let (files, mut record) = match write_files(task, work, &|it| target.register_fields(&task.target, it))? {
-        Ok(converted) => converted,
-        Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
-    };
-    upload(task, &files, target, work)?;
-    remove_files(&files, work);
+    let (files, mut record) =
+        match write_files(task, scratch, &|it| target.register_fields(&task.target, it))? {
+            Ok(converted) => converted,
+            Err(messages) => return Ok(TaskOutcome::Corrupt(messages)),
+        };
+    upload(task, &files, target)?;
     record.may_differ = !task.replace
         && earlier.is_some_and(|it| {
             it.may_differ || it.fingerprint != record.fingerprint && !record.has_values_of(&it)
@@ -108,35 +112,31 @@ pub(super) fn convert(
 /// Maps the field types of the source to those to import.
 type DecideTypes<'a> = dyn Fn(&[FieldDefinition]) -> Result<Vec<FieldDefinition>> + 'a;
 
-/// Converts the task's values to verified files, newest first. The inner error has a message for each
-/// unreadable part of the source.
+/// Converts the task's values. The inner error has a message for each unreadable part of the source.
 fn write_files(
     task: &ImportTask,
-    work: &WorkDir,
+    scratch: &Path,
     decide_types: &DecideTypes<'_>,
-) -> Result<Result<(Vec<ShardFile>, TaskRecord), Vec<String>>> {
-    let (name, fingerprint) = (task.name(), task.group.fingerprint());
-    let mut diagnostics = Diagnostics::default();
-    let scratch = work.path().join(&name);
-    let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
-    let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
+) -> Result<Result<(Converted, TaskRecord), Vec<String>>> {
+    let (fingerprint, mut diagnostics) = (task.group.fingerprint(), Diagnostics::default());
+    let inputs = Inputs::open(&task.group.shards, scratch, &mut diagnostics)?;
     if !diagnostics.corruptions.is_empty() || !diagnostics.data_loss_messages.is_empty() {
-        return Ok(Err(loss_messages(&diagnostics, &unpacked)));
+        return Ok(Err(loss_messages(&diagnostics, &inputs)));
     }
     let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time_range());
     let types = decide_types(&fields.definitions())?;
     fields.apply_types(&types);
 
-    let disk = BlockingDisk::new(work.path());
-    let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
-    let skipped_path = task.skipped_path(work);
+    let dir = TempDir::new_in(scratch)?;
+    let disk = BlockingDisk::new(dir.path());
+    let mut writers = ShardWriters::new(disk.clone(), &task.name(), task.target.shards.len());
+    let skipped_path = task.skipped_path(scratch);
     let mut skipped = SkippedWriter::new(&skipped_path);
     block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
     if !diagnostics.corruptions.is_empty() {
-        remove_files(&files, work);
-        return Ok(Err(loss_messages(&diagnostics, &unpacked)));
+        return Ok(Err(loss_messages(&diagnostics, &inputs)));
     }
     block_on(verify(&disk, &files, &fields))?;
 
@@ -147,24 +147,20 @@ fn write_files(
         measurements: measurement_totals(&fields),
         field_checksum: Some(fields.checksum()),
         types,
-        data_loss_messages: loss_messages(&diagnostics, &unpacked),
+        data_loss_messages: loss_messages(&diagnostics, &inputs),
         notes: truncate_messages(diagnostics.notes.into_iter()),
         has_out_of_range,
     };
-    Ok(Ok((files, record)))
-}
-
-fn remove_files(files: &[ShardFile], work: &WorkDir) {
-    files.iter().for_each(|file| _ = std::fs::remove_file(work.path().join(&file.name)));
+    Ok(Ok((Converted { files, dir }, record)))
 }
 
 /// Installs the files on every owner of their shards.
-fn upload(task: &ImportTask, files: &[ShardFile], target: &AdminClient, work: &WorkDir) -> Result<()> {
+fn upload(task: &ImportTask, Converted { files, dir }: &Converted, target: &AdminClient) -> Result<()> {
     let mut install = |position, shard: &ShardInfo, owner, import: &Import| {
         let (replica, mut next) = (ShardReplica::new(&task.target, shard, owner), import.position.clone());
         let files = Vec::from_iter(files.iter().filter(|file| file.shard == position));
         let send =
-            |file: &ShardFile, id| target.upload(replica, id, &work.path().join(&file.name)).map(|()| id);
+            |file: &ShardFile, id| target.upload(replica, id, &dir.path().join(&file.name)).map(|()| id);
         if task.replace {
             // Random IDs keep concurrent restores apart.
             let oldest_first =
@@ -191,10 +187,10 @@ fn upload(task: &ImportTask, files: &[ShardFile], target: &AdminClient, work: &W
     deliver(target, &task.target, &positions, &mut install).into_iter().collect()
 }
 
-pub(super) fn loss_messages(diagnostics: &Diagnostics, unpacked: &UnpackedShards<'_>) -> Vec<String> {
+fn loss_messages(diagnostics: &Diagnostics, inputs: &Inputs) -> Vec<String> {
     let corruptions = diagnostics.corruptions.iter().map(ToString::to_string);
     let messages = truncate_messages(corruptions.chain(diagnostics.data_loss_messages.iter().cloned()));
-    messages.into_iter().map(|message| unpacked.name_archives(message)).collect()
+    messages.into_iter().map(|message| inputs.name_archives(message)).collect()
 }
 
 /// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.
@@ -389,11 +385,10 @@ async fn read_back(
 
 /// Returns the ranges of the shard groups of this `duration` that the values outside the task's source group
 /// belong to.
-pub(super) fn stray_ranges(task: &ImportTask, duration: i64, work: &WorkDir) -> Result<Vec<TimeRange>> {
+pub(super) fn stray_ranges(task: &ImportTask, duration: i64, scratch: &Path) -> Result<Vec<TimeRange>> {
     // The tasks have reported any corruption.
     let (diagnostics, range) = (&mut Diagnostics::default(), task.group.time_range());
-    let unpacked = unpack(&task.group.shards, work, &task.name(), diagnostics)?;
-    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task.name()), diagnostics)?;
+    let inputs = Inputs::open(&task.group.shards, scratch, diagnostics)?;
     let (mut cursor, mut series) = (inputs.series_cursor(diagnostics), Series::default());
     let (mut reader, mut rejected, mut groups) = (Reader::new(&inputs), Vec::new(), BTreeSet::new());
     let outside = subtract(TimeRange::ALL, [range]);

@@ -7,7 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::inventory::{Absence, FoundShard, FoundShards, Inventory, ListedShard, location};
-use super::source::{ShardFiles, Source, entries, modified_at, read_metadata_file, reject_version_2};
+use super::source::{
+    ShardFiles, Source, entries, modified_at, read_metadata_file, reject_version_2, tombstone_path,
+};
 use crate::tsm1::meta::InfluxMeta;
 use crate::{Result, failed_to};
 
@@ -184,7 +186,7 @@ fn data_files(dir: &Path, notes: &mut Vec<String>) -> Result<ShardFiles> {
             files.tsm.push(path.clone());
         }
     }
-    let expected: Vec<PathBuf> = files.tombstones().collect();
+    let expected: Vec<PathBuf> = files.tsm.iter().map(|tsm| tombstone_path(tsm)).collect();
     for (_, path) in
         entries.iter().filter(|(name, path)| name.ends_with(".tombstone") && !expected.contains(path))
     {

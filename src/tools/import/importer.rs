@@ -4,6 +4,7 @@
 //! value with the same series, field and timestamp.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -24,12 +25,12 @@ use crate::common::admin_client::AdminClient;
 use crate::common::pinned_names::PinnedNames;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups, subtract};
 use crate::common::units::format_duration;
-use crate::common::work_dir::WorkDir;
 
 pub(super) struct Importer<'a> {
     pub source: &'a Source,
     pub target: &'a AdminClient,
-    pub work: &'a WorkDir,
+    /// A temporary directory.
+    pub scratch: &'a Path,
     pub state: &'a mut State,
     pub skipped: SkippedFile,
     pub replace: bool,
@@ -119,7 +120,7 @@ impl Importer<'_> {
         );
         let groups = Vec::from_iter(self.source.groups.iter().filter(|group| ids.contains(&group.id)));
         if self.ignore_missing
-            || verify::files(self.source, &groups, self.target, self.work.path(), Mode::Superset)?
+            || verify::files(self.source, &groups, self.target, self.scratch, Mode::Superset)?
         {
             let settled =
                 changed.map(|it| (it.task.id, TaskRecord { may_differ: false, ..it.record.clone() }));
@@ -153,7 +154,7 @@ impl Importer<'_> {
         for Completed { task: task @ ImportTask { group, .. }, .. } in strays {
             let policy = before.retention_policy(&group.database, &group.policy);
             let Some(duration) = policy.map(|it| it.shard_group_duration) else { continue };
-            let ranges = stray_ranges(task, duration, self.work)?;
+            let ranges = stray_ranges(task, duration, self.scratch)?;
             let required =
                 ranges.iter().map(|time| RequiredRange::new(&group.database, &group.policy, *time));
             let meta = ensure_shard_groups(self.target, &Vec::from_iter(required))?;
@@ -176,7 +177,7 @@ impl Importer<'_> {
                 earlier => _ = jobs.send((task, earlier)),
             }
         }
-        let (target, work, count) = (self.target, self.work, job_queue.len());
+        let (target, scratch, count) = (self.target, self.scratch, job_queue.len());
         let (outcomes, finished) = flume::unbounded();
         let mut first_error = None;
         std::thread::scope(|scope| {
@@ -184,7 +185,7 @@ impl Importer<'_> {
                 let (job_queue, outcomes) = (&job_queue, outcomes.clone());
                 scope.spawn(move || {
                     for (task, earlier) in job_queue.try_iter() {
-                        let (started, outcome) = (Instant::now(), convert(&task, earlier, target, work));
+                        let (started, outcome) = (Instant::now(), convert(&task, earlier, target, scratch));
                         let _ = outcomes.send((task, outcome, started.elapsed()));
                     }
                 });
@@ -221,7 +222,7 @@ impl Importer<'_> {
                 return Ok("found corruption".to_owned());
             }
         };
-        self.skipped.take(&task.skipped_path(self.work), self.work)?;
+        self.skipped.take(&task.skipped_path(self.scratch))?;
         self.state.save_tasks(vec![(task.id, record.clone())])?;
         let values: u64 = record.measurements.iter().map(|totals| totals.values).sum();
         results.completed.push(Completed { task, record, is_kept });

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use smallvec::SmallVec;
 use tidemark_engine::model::{FieldType, TimeRange};
 
-use super::source::ShardFiles;
+use super::archives::{Origins, has_extension, unpack};
+use super::source::{ShardFiles, tombstone_path};
+use crate::common::temp_dir::TempDir;
 use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
@@ -38,40 +40,43 @@ pub(crate) enum Input {
 /// The TSM files and WAL contents of a shard group, oldest first.
 pub(crate) struct Inputs {
     inputs: Vec<Input>,
-    /// Temporary files spilled from the WAL, deleted on drop.
-    spill_files: Vec<PathBuf>,
-}
-
-impl Drop for Inputs {
-    fn drop(&mut self) {
-        for path in &self.spill_files {
-            let _ = fs::remove_file(path);
-        }
-    }
+    origins: Origins,
+    /// Holds the unpacked archives, and the files spilled from the WAL.
+    dir: TempDir,
 }
 
 impl Inputs {
-    /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
+    /// Opens the files, unpacks the archives and reads the WALs of `shards`. Temporary files go into the
+    /// directory `scratch`.
     pub(crate) fn open(shards: &[ShardFiles], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<Self> {
-        let mut inputs = Self { inputs: Vec::new(), spill_files: Vec::new() };
-        for shard in shards {
-            for (path, tombstones) in shard.tsm.iter().zip(shard.tombstones()) {
+        let mut inputs = Self { inputs: Vec::new(), origins: Origins::new(), dir: TempDir::new_in(scratch)? };
+        for (at, shard) in shards.iter().enumerate() {
+            let unpacked = unpack(&shard.archives, &inputs.dir.path().join(at.to_string()), diagnostics)?;
+            for path in shard.tsm.iter().chain(unpacked.keys().filter(|path| has_extension(path, "tsm"))) {
                 match TsmFile::open(path) {
                     Ok(file) => {
-                        let deleted = read_tombstones(&tombstones, diagnostics)?;
+                        let deleted = read_tombstones(&tombstone_path(path), diagnostics)?;
                         inputs.inputs.push(Input::File { file, deleted });
                     }
                     Err(corruption) => diagnostics.corruptions.push(corruption),
                 }
             }
-            inputs.add_wal(&shard.wal, scratch, diagnostics)?;
+            inputs.origins.extend(unpacked);
+            inputs.add_wal(&shard.wal, diagnostics)?;
         }
         Ok(inputs)
     }
 
+    /// Replaces the temporary paths in a message with the names of the archive and its entry.
+    pub(crate) fn name_archives(&self, message: String) -> String {
+        self.origins
+            .iter()
+            .fold(message, |text, (path, origin)| text.replace(&*path.to_string_lossy(), origin))
+    }
+
     /// Reads one shard's WAL segments into memory, spilling to temporary TSM files above `WAL_BYTES_MAX`. A
     /// delete in a later segment also applies to the files already spilled from this WAL.
-    fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<()> {
+    fn add_wal(&mut self, segments: &[PathBuf], diagnostics: &mut Diagnostics) -> Result<()> {
         let first_spilled = self.inputs.len();
         let mut cache = Cache::default();
         for path in segments {
@@ -96,7 +101,7 @@ impl Inputs {
                 }
             }
             if cache.bytes > WAL_BYTES_MAX {
-                self.spill(std::mem::take(&mut cache), scratch)?;
+                self.spill(std::mem::take(&mut cache))?;
             }
         }
         if !cache.keys.is_empty() {
@@ -107,12 +112,11 @@ impl Inputs {
     }
 
     /// Writes cached WAL data to TSM files. A key whose type changed needs one file per run of the same type.
-    fn spill(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
+    fn spill(&mut self, cache: Cache) -> Result<()> {
         let max_runs = cache.keys.values().map(Vec::len).max().unwrap_or(0);
         for run_index in 0..max_runs {
-            let path = scratch.with_extension(format!("wal{}", self.spill_files.len()));
+            let path = self.dir.path().join(format!("wal{}", self.inputs.len()));
             let mut writer = TsmWriter::create(&path).map_err(failed_to("create", &path))?;
-            self.spill_files.push(path.clone());
             for (key, run) in &cache.keys {
                 let Some(run) = run.get(run_index) else { continue };
                 let TimedValues { times, values } = run.sorted_and_deduplicated();

@@ -23,6 +23,7 @@ use crate::common::metadata::{Containers, ExistingResults, Outcome, Queries, Sub
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
+use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 
 pub(super) struct Migration {
@@ -104,7 +105,8 @@ impl Migration {
             return Err("nothing was changed; settle the differences, or add -ignore-missing".to_owned());
         }
         let name = work.path().file_name().unwrap_or_default().display();
-        let mut skipped = SkippedFile::new(work.path().with_file_name(format!("{name}-left-out.txt")));
+        let mut skipped =
+            SkippedFile::new(work.path().with_file_name(format!("{name}-left-out.txt")), work.owner);
         self.state.attach(work, target.metadata()?.cluster_id)?;
         released::save_skipped(work, &mut skipped)?;
         work.clean()?;
@@ -173,9 +175,10 @@ impl Migration {
         skipped: SkippedFile,
     ) -> Result<Totals> {
         let (source, state, ignore_missing) = (&self.source, &mut self.state, self.ignore_missing);
-        let replace = pass == Pass::Replace;
+        let temp = TempDir::new_in(work.path())?;
+        let (scratch, replace) = (temp.path(), pass == Pass::Replace);
         let totals =
-            Importer { source, target, work, state, skipped, replace, ignore_missing }.import_values();
+            Importer { source, target, scratch, state, skipped, replace, ignore_missing }.import_values();
         if pass == Pass::Again && !totals.as_ref().is_ok_and(Totals::is_complete) {
             outln!("note: when you run the command again to resume, leave out -reimport");
         }

@@ -56,7 +56,7 @@ pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
 /// Moves the skipped values out of the work directory, before the converted files are deleted.
 pub(super) fn save_skipped(work: &WorkDir, skipped: &mut SkippedFile) -> Result<()> {
     let mut lists = WorkDir::peek(work.path())?.into_iter().filter(|name| name.ends_with(".txt"));
-    lists.try_for_each(|name| skipped.take(&work.path().join(name), work))
+    lists.try_for_each(|name| skipped.take(&work.path().join(name)))
 }
 
 fn read_task(cluster: u64, name: &str, bytes: &[u8]) -> Option<Entry> {

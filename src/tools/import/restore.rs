@@ -23,7 +23,6 @@ use crate::common::plan::{Line, Plan};
 use crate::common::restore_target::{retention_time, subscription_choice, with_client};
 use crate::common::target::Target;
 use crate::common::units::{format_time, parse_time};
-use crate::common::work_dir::WorkDir;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -67,11 +66,11 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let (source, state, replace) = (&source, &mut state, args.replace);
     act(plan, args.dry_run, |mut is_complete| {
         with_client(target, args, |target, temp| {
-            let work = &WorkDir::open(&temp.path().join("work"))?;
-            let skipped = SkippedFile::new(temp.path().with_file_name(SKIPPED_FILE));
+            let scratch = temp.path();
+            let skipped = SkippedFile::new(scratch.with_file_name(SKIPPED_FILE), None);
             wait_for_deletes(source, target)?;
             let mut metadata = containers.create(target)?;
-            let totals = Importer { source, target, work, state, skipped, replace, ignore_missing: false }
+            let totals = Importer { source, target, scratch, state, skipped, replace, ignore_missing: false }
                 .import_values()?;
             metadata.merge(queries.create(target, &totals.missing_groups)?);
             metadata.merge(subscriptions.create(target)?);

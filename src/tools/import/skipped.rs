@@ -9,8 +9,9 @@ use tidemark_engine::model::Value;
 use tidemark_line_protocol::format::{put_field_key, put_value};
 
 use super::source::SourceGroup;
+use crate::common::file_owner::Owner;
 use crate::common::owned_dir::private_file;
-use crate::common::work_dir::WorkDir;
+use crate::common::work_dir::give_away;
 use crate::{Result, failed_to};
 
 /// Writes skipped values to a file, which is created on first use.
@@ -69,23 +70,24 @@ impl SkippedWriter {
 /// The file in which a run collects the values that its tasks have skipped.
 pub(super) struct SkippedFile {
     path: PathBuf,
+    owner: Option<Owner>,
     file: Option<File>,
 }
 
 impl SkippedFile {
     /// On first use, it creates `NAME.txt` at `path`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that
     /// does not exist. A user may have edited the file of an earlier run.
-    pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, file: None }
+    pub(super) fn new(path: PathBuf, owner: Option<Owner>) -> Self {
+        Self { path, owner, file: None }
     }
 
     /// Durably moves the values of a task here. Does nothing if `list` does not exist.
-    pub(super) fn take(&mut self, list: &Path, work: &WorkDir) -> Result<()> {
+    pub(super) fn take(&mut self, list: &Path) -> Result<()> {
         let mut input = match File::open(list) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             result => result.map_err(failed_to("open", list))?,
         };
-        let mut file = self.file.take().map_or_else(|| self.create(work), Ok)?;
+        let mut file = self.file.take().map_or_else(|| self.create(), Ok)?;
         io::copy(&mut input, &mut file)
             .and_then(|_| file.sync_all())
             .map_err(failed_to("write", &self.path))?;
@@ -93,7 +95,7 @@ impl SkippedFile {
         std::fs::remove_file(list).map_err(failed_to("delete", list))
     }
 
-    fn create(&mut self, work: &WorkDir) -> Result<File> {
+    fn create(&mut self) -> Result<File> {
         let numbered = (1..).map(|number| self.path.with_extension(format!("{number}.txt")));
         let unused =
             [self.path.clone()].into_iter().chain(numbered).find(|it| it.symlink_metadata().is_err());
@@ -101,6 +103,6 @@ impl SkippedFile {
         let file =
             private_file().create_new(true).open(&self.path).map_err(failed_to("create", &self.path))?;
         outln!("skipped values and the reasons are listed in {}", self.path.display());
-        work.give_away(&self.path).map(|()| file)
+        give_away(self.owner, &self.path).map(|()| file)
     }
 }

@@ -111,7 +111,8 @@ impl SourceGroup {
     /// Returns a hash of the paths, sizes and modification times of the group's files.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut text = Vec::new();
-        for path in self.files().cloned().chain(self.shards.iter().flat_map(ShardFiles::tombstones)) {
+        let tombstones = self.shards.iter().flat_map(|shard| &shard.tsm).map(|tsm| tombstone_path(tsm));
+        for path in self.files().cloned().chain(tombstones) {
             text.extend_from_slice(path.as_os_str().as_encoded_bytes());
             if let Ok(file_info) = fs::metadata(&path) {
                 text.extend_from_slice(&file_info.len().to_be_bytes());
@@ -126,15 +127,13 @@ impl ShardFiles {
     pub(crate) fn has_files(&self) -> bool {
         !(self.tsm.is_empty() && self.wal.is_empty() && self.archives.is_empty())
     }
+}
 
-    /// Returns the path of the tombstone file for each entry of `tsm`. The files need not exist.
-    pub(crate) fn tombstones(&self) -> impl Iterator<Item = PathBuf> {
-        // Cut at the first dot, which also handles `.tsm.bad`.
-        self.tsm.iter().map(|path| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            path.with_file_name(format!("{}.tombstone", name.split('.').next().unwrap_or_default()))
-        })
-    }
+/// Returns the path of a TSM file's tombstone file, which need not exist.
+pub(super) fn tombstone_path(tsm: &Path) -> PathBuf {
+    // Cut at the first dot, which also handles `.tsm.bad`.
+    let name = tsm.file_name().unwrap_or_default().to_string_lossy();
+    tsm.with_file_name(format!("{}.tombstone", name.split('.').next().unwrap_or_default()))
 }
 
 impl Source {

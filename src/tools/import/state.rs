@@ -22,7 +22,7 @@ use super::released;
 use super::source::Source;
 use crate::common::owned_dir::private_file;
 use crate::common::pinned_names::PinnedNames;
-use crate::common::work_dir::WorkDir;
+use crate::common::work_dir::{WorkDir, give_away};
 use crate::{Result, failed_to};
 
 const HEADER: &[u8] = b"tidemark import state 1\n";
@@ -179,7 +179,7 @@ impl State {
             ([HEADER, &encode(progress.chain(tasks))].concat(), self.path.with_extension("state.tmp"));
         let mut file =
             private_file().create(true).truncate(true).open(&temp).map_err(failed_to("create", &temp))?;
-        work.give_away(&temp)?;
+        give_away(work.owner, &temp)?;
         file.write_all(&bytes)
             .and_then(|()| file.sync_all())
             .and_then(|()| fs::rename(&temp, &self.path))

@@ -18,15 +18,9 @@ use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::metadata::{ContinuousQuery, Database};
-use crate::common::temp_dir::TempDir;
-use crate::common::work_dir::WorkDir;
-use crate::import::archives::{UnpackedShards, unpack};
 use crate::import::merged_input::{Diagnostics, Inputs, Series, Values as Stored};
 use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
-
-/// The name of the temporary files, in the form that a work directory requires.
-const TASK: &str = "0-0-0";
 
 /// Compares `groups` with the target, and returns whether they are equal. If they are all of the source's,
 /// the times between them are compared too. Temporary files go into the directory `scratch`.
@@ -37,8 +31,7 @@ pub(crate) fn files(
     scratch: &Path,
     mode: Mode,
 ) -> Result<bool> {
-    let (temporary, target) = (TempDir::new_in(scratch)?, Server::new(&client.connection, false));
-    let (work, mut report) = (WorkDir::open(&temporary.path().join("work"))?, Report::new(mode));
+    let (target, mut report) = (Server::new(&client.connection, false), Report::new(mode));
     let selected = BTreeSet::from_iter(groups.iter().map(|group| group.id));
     let is_whole = source.importable_groups().all(|group| selected.contains(&group.id));
     for database in source.schema.databases.iter().filter(|it| it.name != MONITOR_DATABASE) {
@@ -50,7 +43,7 @@ pub(crate) fn files(
             let queries = source.schema.queries().filter(|_| mode == Mode::Superset);
             let recomputed =
                 Vec::from_iter(queries.filter_map(|(database, it)| Recomputed::new(database, it, names)));
-            compare_policy(comparison, (&groups, is_whole), &recomputed, &work)?;
+            compare_policy(comparison, (&groups, is_whole), &recomputed, scratch)?;
         }
     }
     Ok(report.print(false))
@@ -60,13 +53,13 @@ fn compare_policy(
     mut comparison: Comparison<'_>,
     (groups, is_whole): (&[&SourceGroup], bool),
     recomputed: &[Recomputed],
-    work: &WorkDir,
+    scratch: &Path,
 ) -> Result<()> {
     // A group can have values outside its time range.
     let mut extents = Vec::new();
     for &group in groups.iter().rev() {
         comparison.boundaries.extend([group.start, group.end]);
-        let mut files = Files::open(&[group], work)?;
+        let mut files = Files::open(&[group], scratch)?;
         let extent = files.survey(&mut comparison.measurements, group.start..group.end);
         files.report_problems(comparison.report);
         extents.push((group, TimeRange::new(extent.start, extent.end)));
@@ -81,7 +74,7 @@ fn compare_policy(
         (comparison.windows(), |window| Vec::from_iter(groups_in(&window).iter().map(|it| it.id)));
     windows.retain(|window| is_whole || groups.iter().any(|group| group.time_range().overlaps(window)));
     for windows in windows.chunk_by(|first, second| ids(*first) == ids(*second)) {
-        let mut files = Files::open(&groups_in(&windows[0]), work)?;
+        let mut files = Files::open(&groups_in(&windows[0]), scratch)?;
         // The survey has reported these.
         files.diagnostics = Diagnostics::default();
         for window in windows {
@@ -97,7 +90,7 @@ fn compare_policy(
     Ok(())
 }
 
-fn examine(comparison: &mut Comparison<'_>, files: &mut Files<'_>, parts: &[Part]) -> Result<()> {
+fn examine(comparison: &mut Comparison<'_>, files: &mut Files, parts: &[Part]) -> Result<()> {
     for (part, old, new) in comparison.read_both::<Values>(files, parts)? {
         for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(name))) {
             let values = [old.get(name), new.get(name)];
@@ -109,20 +102,17 @@ fn examine(comparison: &mut Comparison<'_>, files: &mut Files<'_>, parts: &[Part
     Ok(())
 }
 
-struct Files<'a> {
+struct Files {
     inputs: Inputs,
-    unpacked: UnpackedShards<'a>,
     diagnostics: Diagnostics,
 }
 
-impl<'a> Files<'a> {
+impl Files {
     /// The values of a later group take precedence.
-    fn open(groups: &[&SourceGroup], work: &'a WorkDir) -> Result<Self> {
+    fn open(groups: &[&SourceGroup], scratch: &Path) -> Result<Self> {
         let shards = Vec::from_iter(groups.iter().flat_map(|group| &group.shards).cloned());
         let mut diagnostics = Diagnostics::default();
-        let unpacked = unpack(&shards, work, TASK, &mut diagnostics)?;
-        let inputs = Inputs::open(&unpacked.shards, &work.path().join(TASK), &mut diagnostics)?;
-        Ok(Self { inputs, unpacked, diagnostics })
+        Ok(Self { inputs: Inputs::open(&shards, scratch, &mut diagnostics)?, diagnostics })
     }
 
     /// Adds the measurements to `names`, and returns `extent` widened to the times of all values.
@@ -153,11 +143,11 @@ impl<'a> Files<'a> {
     fn report_problems(&mut self, report: &mut Report) {
         let Diagnostics { corruptions, data_loss_messages, .. } = std::mem::take(&mut self.diagnostics);
         let messages = corruptions.iter().map(ToString::to_string).chain(data_loss_messages);
-        BTreeSet::from_iter(messages).into_iter().for_each(|it| report.fail(self.unpacked.name_archives(it)));
+        BTreeSet::from_iter(messages).into_iter().for_each(|it| report.fail(self.inputs.name_archives(it)));
     }
 }
 
-impl Side for Files<'_> {
+impl Side for Files {
     const IS_STATIC: bool = true;
 
     fn read<T: Collector>(&mut self, parts: &[Part]) -> Result<Vec<Result<T>>> {
