@@ -41,6 +41,16 @@ impl Plan {
         self.lines.extend(texts.into_iter().map(|text| (kind, text)));
     }
 
+    /// Prints the plan and, unless this is a dry run, calls `run` with whether nothing is missing from it.
+    pub(crate) fn carry_out(self, is_dry_run: bool, run: impl FnOnce(bool) -> Result<bool>) -> Result<bool> {
+        let is_complete = self.print()?;
+        if is_dry_run {
+            outln!("nothing was changed, because this is a dry run");
+            return Ok(is_complete);
+        }
+        run(is_complete)
+    }
+
     /// Prints the plan, and returns whether nothing is missing from it. Fails with its conflicts, if it has
     /// any.
     pub(crate) fn print(mut self) -> Result<bool> {

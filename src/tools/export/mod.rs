@@ -63,11 +63,7 @@ fn print_plan(mut plan: Plan, meta: &ClusterMeta, args: &ExportArgs) -> Result<b
         );
     }
     plan.extend(Line::Create, meta.users.iter().map(|user| format!("user {}", user.name)));
-    let is_complete = plan.print()?;
-    if args.dry_run {
-        outln!("nothing was changed, because this is a dry run");
-    }
-    Ok(is_complete)
+    plan.carry_out(args.dry_run, Ok)
 }
 
 /// Exports a stopped single-node server.

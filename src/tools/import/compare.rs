@@ -5,11 +5,11 @@ use std::path::Path;
 use tidemark_cli::server::ImportArgs;
 
 use super::finish::refuse_replace;
+use super::progress;
 use super::source::Source;
 use super::state::State;
 use super::step::Step;
 use super::verify::{self, Mode};
-use super::{act, progress};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
@@ -58,7 +58,7 @@ fn with_target(
             "the target has never run; import first, or choose it with -host or -config",
         );
     }
-    act(plan, args.dry_run, |is_complete| {
+    plan.carry_out(args.dry_run, |is_complete| {
         let work = args.work.as_deref().map(WorkDir::open).transpose()?;
         let temp = work
             .as_ref()

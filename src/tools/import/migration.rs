@@ -120,7 +120,6 @@ impl Migration {
         let is_last = self.services.is_some();
         metadata.merge(self.finish(target, &totals, is_complete)?);
         is_complete &= metadata.print();
-        outln!("{}", metadata.totals());
         if let Step::Import { pass, .. } = self.step {
             if is_complete {
                 self.state.reset_tasks(&self.source)?;

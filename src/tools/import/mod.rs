@@ -47,7 +47,6 @@ mod verify;
 
 use std::path::PathBuf;
 
-use tidemark_cli::outln;
 use tidemark_cli::server::ImportArgs;
 
 pub(crate) use self::backups::is_influxdb_backup;
@@ -91,7 +90,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         None => return compare::running(args, step, &target, &read_state()?, plan),
     };
     let migration = Migration::plan(args, step, source, &target, read_state()?, &mut plan)?;
-    act(plan, args.dry_run, |is_complete| {
+    plan.carry_out(args.dry_run, |is_complete| {
         let keeps_dir = data_dir.is_none() || step == Step::Metadata && dir.exists();
         let work = WorkDir::open(&dir)?;
         let is_complete = target.with_client(&dir, |client| migration.run(client, &work, is_complete))?;
@@ -100,16 +99,6 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         }
         Ok(is_complete)
     })
-}
-
-/// Prints a plan and, unless this is a dry run, calls `run` with whether nothing is missing from it.
-fn act(plan: Plan, is_dry_run: bool, run: impl FnOnce(bool) -> Result<bool>) -> Result<bool> {
-    let is_complete = plan.print()?;
-    if is_dry_run {
-        outln!("nothing was changed, because this is a dry run");
-        return Ok(is_complete);
-    }
-    run(is_complete)
 }
 
 /// Opens the root directory or the configuration file of a stopped InfluxDB, or a directory of backups.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
 use tidemark_meta::ClusterMeta;
 
@@ -15,7 +14,7 @@ use super::source::{Source, SourceGroup};
 use super::state::State;
 use super::step::Pass;
 use super::target_check::wait_for_deletes;
-use super::{act, backups, progress, renamed_target};
+use super::{backups, progress, renamed_target};
 use crate::Result;
 use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
@@ -64,7 +63,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let choice = subscription_choice(target, cluster_id, args);
     let subscriptions = Subscriptions::plan(&source.schema, target, choice, &mut plan);
     let (source, state, replace) = (&source, &mut state, args.replace);
-    act(plan, args.dry_run, |mut is_complete| {
+    plan.carry_out(args.dry_run, |mut is_complete| {
         with_client(target, args, |target, temp| {
             let scratch = temp.path();
             let skipped = SkippedFile::new(scratch.with_file_name(SKIPPED_FILE), None);
@@ -75,7 +74,6 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
             metadata.merge(queries.create(target, &totals.missing_groups)?);
             metadata.merge(subscriptions.create(target)?);
             is_complete &= metadata.print() && totals.is_complete();
-            outln!("{}", metadata.totals());
             totals.print_result("restore", source, pass, is_complete);
             Ok(is_complete)
         })

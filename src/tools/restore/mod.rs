@@ -80,12 +80,9 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     }
     let restore = Restore::plan(args, &selected, &target, temp.path(), &mut plan)?;
     drop(temp);
-    let is_complete = plan.print()?;
-    if args.dry_run {
-        outln!("nothing was changed, because this is a dry run");
-        return Ok(is_complete);
-    }
-    with_client(&target, args, |client, temp| restore.run(client, temp.path(), is_complete))
+    plan.carry_out(args.dry_run, |is_complete| {
+        with_client(&target, args, |client, temp| restore.run(client, temp.path(), is_complete))
+    })
 }
 
 fn only_database(selected: &Selected) -> Result<String> {
@@ -168,7 +165,6 @@ impl<'a> Restore<'a> {
         metadata.merge(self.services.1.create(client)?);
         pinned.check(&client.metadata()?)?;
         is_complete &= metadata.print() && missing.is_empty();
-        outln!("{}", metadata.totals());
         let (total, elapsed) = (self.tasks.len(), format_duration(started.elapsed()));
         outln!("restored {} of {total} shard groups, {values} values in {elapsed}", total - missing.len());
         if !is_complete {

@@ -105,16 +105,12 @@ impl Outcome {
         self.failures.extend(other.failures);
     }
 
-    /// Prints the failures. Returns whether there were none.
+    /// Prints the failures and the number of objects by result. Returns whether none has failed.
     pub(crate) fn print(&self) -> bool {
         self.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
-        self.failures.is_empty()
-    }
-
-    /// Returns a line with the number of objects by result.
-    pub(crate) fn totals(&self) -> String {
         let (created, existing, failed) = (self.created, self.existing, self.failures.len());
-        format!("metadata: {created} objects created, {existing} already existed, {failed} failed")
+        outln!("metadata: {created} objects created, {existing} already existed, {failed} failed");
+        failed == 0
     }
 }
 
