@@ -29,11 +29,6 @@ pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
     Ok(target)
 }
 
-/// Returns the time by which a restore skips or refuses expired data.
-pub(crate) fn retention_time(target: &Target, args: &RestoreArgs) -> Result<i64> {
-    if args.skip_expired { target.expiry_ns() } else { Ok(target.now_ns()) }
-}
-
 /// Returns what to do with the subscriptions of the cluster `source`, if that is clear.
 pub(crate) fn subscription_choice(
     target: &Target,

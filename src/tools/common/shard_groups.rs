@@ -4,6 +4,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command};
 
 use super::admin_client::AdminClient;
+use super::units::format_time;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
@@ -18,6 +19,21 @@ impl RequiredRange {
     pub(crate) fn new(database: &str, policy: &str, time: TimeRange) -> Self {
         Self { database: database.to_owned(), policy: policy.to_owned(), time }
     }
+
+    /// Returns the names of its database and retention policy.
+    pub(crate) fn names(&self) -> (&str, &str) {
+        (&self.database, &self.policy)
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        format!("{}.{} from {}", self.database, self.policy, format_time(self.time.start))
+    }
+}
+
+/// Describes shard groups of one retention policy. They are in order of time, and there is at least one.
+pub(crate) fn describe(groups: &[RequiredRange]) -> String {
+    let end = format_time(groups[groups.len() - 1].time.end);
+    format!("{} shard groups of {} to {end}", groups.len(), groups[0].describe())
 }
 
 /// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are

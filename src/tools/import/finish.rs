@@ -68,10 +68,8 @@ pub(super) fn remove_dropped(source: &mut Source, progress: &Progress, meta: &Cl
 /// Returns the IDs of the target's retention policies that are in `schema`, or all if it is `None`.
 pub(super) fn policy_ids(schema: Option<&Schema>, meta: &ClusterMeta) -> Vec<u64> {
     let selected = policies(meta).filter(|(database, policy)| {
-        let mut listed =
-            schema.into_iter().flat_map(|it| &it.databases).filter(|it| it.name == database.name);
         database.name != MONITOR_DATABASE
-            && (schema.is_none() || listed.any(|it| it.policies.iter().any(|it| it.name == policy.name)))
+            && schema.is_none_or(|it| it.has_policy(&database.name, &policy.name))
     });
     selected.map(|(_, policy)| policy.id.0).collect()
 }

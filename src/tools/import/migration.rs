@@ -19,6 +19,7 @@ use super::verify::{self, Mode};
 use super::{finish, progress, released, retention};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{Containers, ExistingResults, Outcome, Queries, Subscriptions};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
@@ -79,7 +80,7 @@ impl Migration {
         let schema = retention::plan_pause(&source, is_running && !is_last, &mut state.progress, meta, plan);
         let containers = Containers::plan(&schema, meta, plan);
         if step != Step::Metadata {
-            let expired = retention::expired_groups(&source.groups, &schema, meta, now);
+            let expired = retention::expired_groups(&source, &Expiry { schema: &schema, target: meta, now });
             let note = |((database, policy), count)| {
                 format!("retention deletes {count} expired shard groups of {database}.{policy}")
             };

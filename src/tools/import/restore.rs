@@ -4,11 +4,9 @@
 use std::collections::BTreeSet;
 
 use tidemark_cli::server::RestoreArgs;
-use tidemark_meta::ClusterMeta;
 
 use super::importer::Importer;
 use super::inventory::location;
-use super::retention::{expired_groups, is_expired};
 use super::skipped::SkippedFile;
 use super::source::{Source, SourceGroup};
 use super::state::State;
@@ -19,9 +17,9 @@ use crate::Result;
 use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{retention_time, subscription_choice, with_client};
+use crate::common::restore_target::{subscription_choice, with_client};
 use crate::common::target::Target;
-use crate::common::units::{format_time, parse_time};
+use crate::common::units::parse_time;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -54,7 +52,11 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let check = renamed_target::check(cluster_id, &all_groups, &source.groups, args, &target.meta);
     plan.extend(Line::Conflict, check.err());
     plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
-    check_retention(&mut source, &target.meta, retention_time(target, args)?, args, &mut plan);
+    let expiry = Expiry::for_restore(&source.schema, target, args)?;
+    let groups = source.groups.iter().filter(|it| !it.is_empty()).map(SourceGroup::required_range);
+    expiry.plan(groups.collect(), args.skip_expired, non_empty(args.selection.database()), &mut plan);
+    let expired = source.groups.extract_if(.., |group| expiry.is_expired(&group.required_range()));
+    source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
     progress::plan_points(&source, pass, target, &state, &mut plan)?;
     let containers = Containers::plan(&source.schema, &target.meta, &mut plan);
@@ -163,20 +165,4 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
         policy.inspect(|name| (*name).clone_into(&mut group.policy));
     }
     Ok(source.schema.rename(database, policy))
-}
-
-/// Leaves out the groups that retention would delete at once.
-fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs, plan: &mut Plan) {
-    let expired = expired_groups(&source.groups, &source.schema, target, now);
-    let remaining =
-        source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
-    let remaining = remaining.map(|group| (&*group.database, &*group.policy)).collect();
-    let expiry = Expiry { now, expired: expired.keys().copied().collect(), remaining };
-    expiry.check(args.skip_expired, non_empty(args.selection.database()), (&source.schema, target), plan);
-    let notes = expired.iter().map(|((database, policy), count)| {
-        format!("{count} shard groups of {database}.{policy}, which have expired as of {}", format_time(now))
-    });
-    plan.extend(Line::LeftOut, notes);
-    let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target, now));
-    source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
 }

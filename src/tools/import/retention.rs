@@ -8,10 +8,11 @@ use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange};
 
-use super::source::{Source, SourceGroup};
+use super::source::Source;
 use super::state::Progress;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{Outcome, Policy, Schema};
 use crate::common::plan::{Line, Plan};
 
@@ -68,7 +69,8 @@ pub(super) fn plan_resume(
     now: i64,
     plan: &mut Plan,
 ) {
-    let expired = expired_groups(&source.groups, &source.schema, &ClusterMeta::default(), now);
+    let expired =
+        expired_groups(source, &Expiry { schema: &source.schema, target: &ClusterMeta::default(), now });
     for (database, Policy { name, duration, .. }) in finite_policies(&source.schema) {
         let Some(current) = meta.retention_policy(database, name).filter(|it| it.duration == 0) else {
             continue;
@@ -109,40 +111,13 @@ pub(super) fn resume(source: &Source, progress: &mut Progress, target: &AdminCli
     Ok(outcome)
 }
 
-/// Returns whether retention would delete a group's values at its next check. The target's policy applies if
-/// it exists, and otherwise the source's.
-pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterMeta, now: i64) -> bool {
-    let (duration, end) = match target.retention_policy(&group.database, &group.policy) {
-        // The values expire with the target's groups, which may have other boundaries.
-        Some(policy) => {
-            let first = policy.groups_in(group.time_range()).next();
-            (
-                policy.duration,
-                first.map_or(
-                    group.end,
-                    |first| if first.start > group.start { first.start } else { first.end },
-                ),
-            )
-        }
-        None => {
-            let mut policies = finite_policies(schema);
-            let own = policies
-                .find(|(database, policy)| *database == group.database && policy.name == group.policy);
-            (own.map_or(0, |(_, policy)| policy.duration), group.end)
-        }
-    };
-    duration != 0 && end.saturating_add(duration) < now
-}
-
 /// Returns the number of expired groups with data, by database and retention policy.
 pub(super) fn expired_groups<'a>(
-    groups: &'a [SourceGroup],
-    schema: &Schema,
-    target: &ClusterMeta,
-    now: i64,
+    source: &'a Source,
+    expiry: &Expiry<'_>,
 ) -> BTreeMap<(&'a str, &'a str), usize> {
     let mut counts = BTreeMap::new();
-    for group in groups.iter().filter(|group| !group.is_empty() && is_expired(group, schema, target, now)) {
+    for group in source.groups.iter().filter(|it| !it.is_empty() && expiry.is_expired(&it.required_range())) {
         *counts.entry((group.database.as_str(), group.policy.as_str())).or_default() += 1;
     }
     counts
@@ -150,8 +125,5 @@ pub(super) fn expired_groups<'a>(
 
 /// Returns the policies that have a finite duration, each with the name of its database.
 fn finite_policies(schema: &Schema) -> impl Iterator<Item = (&str, &Policy)> {
-    schema.databases.iter().flat_map(|database| {
-        let finite = database.policies.iter().filter(|policy| policy.duration != 0);
-        finite.map(|policy| (database.name.as_str(), policy))
-    })
+    schema.policies().filter(|(_, policy)| policy.duration != 0)
 }

@@ -68,8 +68,8 @@ impl TypeCheck<'_> {
         plan: &mut Plan,
     ) -> Result<Conflicts> {
         let mut conflicts = Conflicts::default();
-        for tasks in tasks.chunk_by(|a, b| a.policy() == b.policy()) {
-            let (database, policy) = tasks[0].policy();
+        for tasks in tasks.chunk_by(|a, b| a.target.names() == b.target.names()) {
+            let (database, policy) = tasks[0].target.names();
             if meta.retention_policy(database, policy).is_none() {
                 continue;
             }
@@ -124,7 +124,7 @@ impl TypeCheck<'_> {
                 plan.push(Line::Note, several_types(&field));
                 continue;
             };
-            let (database, policy) = tasks[0].policy();
+            let (database, policy) = tasks[0].target.names();
             plan.push(Line::Missing, format!("{database}.{policy}: {}", conflict_error(&field, *hidden)));
             let types = restored[&key].iter().filter(|it| hides(**it, *hidden));
             conflicts.extend(types.map(|it| FieldDefinition { field_type: *it, ..field.clone() }));

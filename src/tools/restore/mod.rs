@@ -37,10 +37,10 @@ use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
 use crate::common::metadata::{Containers, ExistingResults, Queries, Schema, Subscriptions};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{self, retention_time, subscription_choice, temp_dir, with_client};
-use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use crate::common::restore_target::{self, subscription_choice, temp_dir, with_client};
+use crate::common::shard_groups::{RequiredRange, describe, ensure_shard_groups};
 use crate::common::target::Target;
-use crate::common::units::{format_duration, format_size, format_time};
+use crate::common::units::{format_duration, format_size};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::{Repository, has_history};
@@ -126,8 +126,12 @@ impl<'a> Restore<'a> {
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
         let containers = Containers::plan(&schema, &target.meta, plan);
-        let tasks = tasks::tasks(&selected.parts(), names, &target.meta);
-        let tasks = without_expired(tasks, args, selected, (&schema, target), plan)?;
+        let mut tasks = tasks::tasks(&selected.parts(), names, &target.meta);
+        let expiry = Expiry::for_restore(&schema, target, args)?;
+        let groups = tasks.iter().filter(|it| it.bytes() > 0 || expiry.is_expired(&it.target));
+        let groups = groups.map(|it| it.target.clone()).collect();
+        expiry.plan(groups, args.skip_expired, selected.request.scope.database.as_deref(), plan);
+        tasks.retain(|it| !expiry.is_expired(&it.target));
         let missing =
             plan_points(&tasks, selected, if args.replace { Line::Replace } else { Line::Add }, plan);
         let check = |client| TypeCheck { selected, temp_parent }.run(&tasks, client, &target.meta, plan);
@@ -212,8 +216,14 @@ impl<'a> Restore<'a> {
                 problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));
                 values += outcome.values;
             }
-            outln!("[{}/{}] {}: {} values", at + 1, tasks.len(), task.describe(), values - values_before);
-            problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.describe()));
+            outln!(
+                "[{}/{}] {}: {} values",
+                at + 1,
+                tasks.len(),
+                task.target.describe(),
+                values - values_before
+            );
+            problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.target.describe()));
             match problems.is_empty() && is_exact {
                 true => written.push((task, groups)),
                 false => missing.push(task.target.clone()),
@@ -226,7 +236,7 @@ impl<'a> Restore<'a> {
         pinned.check(&meta)?;
         for (task, groups) in written {
             if groups.iter().any(|group| meta.live_group(group.id).is_none()) {
-                outln!("MISSING: {}: the shard group was dropped during the restore", task.describe());
+                outln!("MISSING: {}: the shard group was dropped during the restore", task.target.describe());
                 missing.push(task.target.clone());
             }
         }
@@ -243,7 +253,7 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
         // A restore of some points must not bring back dropped users.
         schema.users.iter_mut().for_each(|user| user.hash = None);
         let has_services = schema.queries().next().is_some()
-            || schema.databases.iter().flat_map(|it| &it.policies).any(|it| !it.subscriptions.is_empty());
+            || schema.policies().any(|(_, it)| !it.subscriptions.is_empty());
         let text =
             || "continuous queries and subscriptions, because only some points are selected".to_owned();
         plan.extend(Line::LeftOut, has_services.then(text));
@@ -256,38 +266,16 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
     schema
 }
 
-/// Returns the tasks whose points retention would not delete at once.
-fn without_expired<'a>(
-    tasks: Vec<Task<'a>>,
-    args: &RestoreArgs,
-    selected: &Selected,
-    (schema, target): (&Schema, &Target),
-    plan: &mut Plan,
-) -> Result<Vec<Task<'a>>> {
-    let now = retention_time(target, args)?;
-    let (expired, tasks): (Vec<_>, Vec<_>) =
-        tasks.into_iter().partition(|it| it.is_expired(schema, &target.meta, now));
-    let remaining = tasks.iter().filter(|task| task.bytes() > 0).map(Task::policy).collect();
-    let expiry = Expiry { now, expired: expired.iter().map(Task::policy).collect(), remaining };
-    expiry.check(args.skip_expired, selected.request.scope.database.as_deref(), (schema, &target.meta), plan);
-    for tasks in expired.chunk_by(|a, b| a.policy() == b.policy()) {
-        plan.push(
-            Line::LeftOut,
-            format!("{}, which have expired as of {}", tasks::describe(tasks), format_time(now)),
-        );
-    }
-    Ok(tasks)
-}
-
 /// Adds a line of the given `kind` for each retention policy. Returns the tasks whose source has a known gap.
 fn plan_points(tasks: &[Task<'_>], selected: &Selected, kind: Line, plan: &mut Plan) -> Vec<RequiredRange> {
-    for tasks in tasks.chunk_by(|a, b| a.policy() == b.policy()) {
+    for tasks in tasks.chunk_by(|a, b| a.target.names() == b.target.names()) {
         let bytes = format_size(tasks.iter().map(Task::bytes).fold(0, u64::saturating_add));
         let filter = match selected.request.selects_points() {
             true => format!("; only {}", selected.request.describe()),
             false => String::new(),
         };
-        plan.push(kind, format!("{}, up to {bytes}{filter}", tasks::describe(tasks)));
+        let groups = Vec::from_iter(tasks.iter().map(|it| it.target.clone()));
+        plan.push(kind, format!("{}, up to {bytes}{filter}", describe(&groups)));
     }
     let mut missing = Vec::new();
     for task in tasks {
@@ -295,7 +283,7 @@ fn plan_points(tasks: &[Task<'_>], selected: &Selected, kind: Line, plan: &mut P
             let shards =
                 part.group.info.shards.iter().map(|it| ShardRef { group: part.group.info.id, shard: it.id });
             for gap in shards.flat_map(|shard| selected.known_gaps(part.snapshot, shard)) {
-                plan.push(Line::Missing, format!("{}: {gap}", task.describe()));
+                plan.push(Line::Missing, format!("{}: {gap}", task.target.describe()));
                 missing.push(task.target.clone());
             }
         }

@@ -1,13 +1,11 @@
-//! Maps the selected data to the shard groups of the target, and finds those that retention would delete.
+//! Maps the selected data to the shard groups of the target.
 
 use std::collections::BTreeMap;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
-use crate::common::metadata::Schema;
 use crate::common::shard_groups::{RequiredRange, subtract};
-use crate::common::units::format_time;
 use crate::select::Part;
 
 /// The new names of the database and the retention policy, if they change.
@@ -24,16 +22,6 @@ pub(super) struct Task<'s> {
 }
 
 impl Task<'_> {
-    pub(super) fn describe(&self) -> String {
-        let RequiredRange { database, policy, time } = &self.target;
-        format!("{database}.{policy} from {}", format_time(time.start))
-    }
-
-    /// Returns the names of its database and retention policy.
-    pub(super) fn policy(&self) -> (&str, &str) {
-        (&self.target.database, &self.target.policy)
-    }
-
     /// Returns the size of the source files.
     pub(super) fn bytes(&self) -> u64 {
         let shards = self.parts.iter().flat_map(|part| {
@@ -41,23 +29,6 @@ impl Task<'_> {
         });
         shards.flat_map(|shard| &shard.files).map(|file| file.bytes).fold(0, u64::saturating_add)
     }
-
-    /// Returns whether retention would delete the shard group at time `now`.
-    pub(super) fn is_expired(&self, schema: &Schema, target: &ClusterMeta, now: i64) -> bool {
-        let RequiredRange { database, policy, time } = &self.target;
-        let restored = || {
-            let database = schema.databases.iter().find(|it| it.name == *database)?;
-            Some(database.policies.iter().find(|it| it.name == *policy)?.duration)
-        };
-        let duration = target.retention_policy(database, policy).map(|it| it.duration).or_else(restored);
-        duration.is_some_and(|duration| duration > 0 && time.end.saturating_add(duration) < now)
-    }
-}
-
-/// Describes the tasks of one retention policy, of which there is at least one.
-pub(super) fn describe(tasks: &[Task<'_>]) -> String {
-    let end = format_time(tasks[tasks.len() - 1].target.time.end);
-    format!("{} shard groups of {} to {end}", tasks.len(), tasks[0].describe())
 }
 
 /// Returns the tasks in order of database, policy and time. Where the target has no shard group, it gets one

@@ -119,8 +119,13 @@ impl Schema {
         self.databases.iter().flat_map(|it| it.continuous_queries.iter().map(move |query| (it, query)))
     }
 
+    /// Returns each retention policy with the name of its database.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = (&str, &Policy)> {
+        self.databases.iter().flat_map(|it| it.policies.iter().map(move |policy| (it.name.as_str(), policy)))
+    }
+
     /// An empty `name` stands for the database's default.
-    fn has_policy(&self, database: &str, name: &str) -> bool {
+    pub(crate) fn has_policy(&self, database: &str, name: &str) -> bool {
         let has_it = |it: &Database| it.has_policy(if name.is_empty() { &it.default_policy } else { name });
         self.databases.iter().any(|it| it.name == database && has_it(it))
     }

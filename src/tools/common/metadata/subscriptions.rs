@@ -22,11 +22,9 @@ impl Subscriptions {
         plan: &mut Plan,
     ) -> Self {
         let mut planned = Self::default();
-        for database in &schema.databases {
-            for policy in &database.policies {
-                for subscription in &policy.subscriptions {
-                    planned.add((&database.name, &policy.name, subscription), target, choice, plan);
-                }
+        for (database, policy) in schema.policies() {
+            for subscription in &policy.subscriptions {
+                planned.add((database, &policy.name, subscription), target, choice, plan);
             }
         }
         planned
