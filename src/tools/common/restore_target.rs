@@ -1,11 +1,13 @@
 //! Opens the server that `restore` writes to, whatever the format of the backup.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use tidemark_cli::server::{RestoreArgs, SubscriptionChoice};
 
 use crate::common::admin_client::AdminClient;
 use crate::common::login::DEFAULT_HOST;
+use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::target::Target;
 use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
@@ -27,6 +29,15 @@ pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
         ));
     }
     Ok(target)
+}
+
+/// Returns the database that `-newdb` renames if none is selected: the only one besides `_internal`.
+pub(crate) fn only_database<'a>(names: impl Iterator<Item = &'a String>) -> Result<String> {
+    let names = BTreeSet::from_iter(names.filter(|name| *name != MONITOR_DATABASE));
+    match (names.first(), names.len()) {
+        (Some(name), 1) => Ok((*name).clone()),
+        (_, count) => Err(format!("-newdb requires -database, because the backup has {count} databases")),
+    }
 }
 
 /// Returns what to do with the subscriptions of the cluster `source`, if that is clear.

@@ -1,8 +1,6 @@
 //! `tidemarkd restore` of a backup in InfluxDB's portable or legacy format. Unlike an import, it is complete
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
-use std::collections::BTreeSet;
-
 use tidemark_cli::server::RestoreArgs;
 
 use super::importer::Importer;
@@ -14,12 +12,13 @@ use super::step::Pass;
 use super::target_check::wait_for_deletes;
 use super::{backups, progress, renamed_target};
 use crate::Result;
-use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
+use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{subscription_choice, with_client};
+use crate::common::restore_target::{only_database, subscription_choice, with_client};
 use crate::common::target::Target;
 use crate::common::units::parse_time;
+use crate::repository::scope::Scope;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -38,11 +37,12 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
     }
     let until = args.choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
-    let inventory = backups::list(&args.dir, non_empty(args.selection.database()), until)?;
+    let scope = Scope::from_flags(&args.selection, None, None)?;
+    let inventory = backups::list(&args.dir, scope.database.as_deref(), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();
     let all_groups = source.groups.clone();
-    select(&mut source, args)?;
+    select(&mut source, scope.clone(), args)?;
     if args.ignore_missing {
         source.ignore_missing();
     }
@@ -54,7 +54,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
     let expiry = Expiry::for_restore(&source.schema, target, args)?;
     let groups = source.groups.iter().filter(|it| !it.is_empty()).map(SourceGroup::required_range);
-    expiry.plan(groups.collect(), args.skip_expired, non_empty(args.selection.database()), &mut plan);
+    expiry.plan(groups.collect(), args.skip_expired, scope.database.as_deref(), &mut plan);
     let expired = source.groups.extract_if(.., |group| expiry.is_expired(&group.required_range()));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
@@ -82,39 +82,29 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     })
 }
 
-fn non_empty(name: &str) -> Option<&str> {
-    Some(name).filter(|name| !name.is_empty())
-}
-
 /// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.
-fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
-    let mut database = non_empty(args.selection.database()).map(str::to_owned);
-    let mut policy = non_empty(args.selection.retention_policy()).map(str::to_owned);
-    let matches =
-        |selected: &Option<String>, name: &str| selected.as_ref().is_none_or(|selected| selected == name);
-    source.groups.retain(|group| matches(&database, &group.database) && matches(&policy, &group.policy));
+fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<()> {
+    source.groups.retain(|group| scope.has_policy(&group.database, &group.policy));
     if let Some(id) = args.shard {
         source.groups.iter_mut().for_each(|group| group.shards.retain(|shard| shard.id == id));
         source.groups.retain(|group| !group.is_empty());
         let group =
             source.groups.first().ok_or(format!("the selected part of the backup has no shard {id}"))?;
-        (database, policy) = (Some(group.database.clone()), Some(group.policy.clone()));
+        (scope.database, scope.policy) = (Some(group.database.clone()), Some(group.policy.clone()));
     }
-    if database.is_none() && args.newdb.is_some() {
-        database = Some(only_database(source)?);
-        source.groups.retain(|group| matches(&database, &group.database));
+    if scope.database.is_none() && args.newdb.is_some() {
+        let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
+        let listed = source.schema.databases.iter().map(|database| &database.name);
+        scope.database = Some(only_database(with_data).or_else(|_| only_database(listed))?);
+        source.groups.retain(|group| scope.has_database(&group.database));
     }
-    if database.is_none() && policy.is_none() {
+    if scope == Scope::ALL {
         return Ok(());
     }
+    let Scope { database, policy, .. } = &scope;
     source.schema.select(database.as_deref(), policy.as_deref());
-    let selection = [
-        database.as_ref().map(|name| format!("database {name:?}")),
-        policy.as_ref().map(|name| format!("retention policy {name:?}")),
-    ];
-    let selection = Vec::from_iter(selection.into_iter().flatten()).join(" with ");
     if source.schema.databases.is_empty() {
-        return Err(format!("the backup has no {selection}"));
+        return Err(format!("the backup has nothing in {scope}"));
     }
     let is_selected = |place: &str| {
         database.as_ref().is_none_or(|name| place.starts_with(&location(name, "")))
@@ -133,27 +123,13 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
     }
     // influxd saves all metadata, even if it backs up the shards of only one database.
     if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
-        return Err(format!("the backup has the metadata of {selection}, but none of its shards"));
+        return Err(format!("the backup has the metadata of {scope}, but none of its shards"));
     }
     source.unlisted.retain(|shard| {
         (is_selected(&shard.location) || shard.location.is_empty())
             && args.shard.is_none_or(|id| id == shard.id)
     });
     Ok(())
-}
-
-/// Returns the name of the only database with data besides `_internal`.
-fn only_database(source: &Source) -> Result<String> {
-    let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
-    let mut names: BTreeSet<&String> = with_data.filter(|name| *name != MONITOR_DATABASE).collect();
-    if names.is_empty() {
-        let all = source.schema.databases.iter().map(|database| &database.name);
-        names.extend(all.filter(|name| *name != MONITOR_DATABASE));
-    }
-    match (names.first(), names.len()) {
-        (Some(name), 1) => Ok((*name).clone()),
-        (_, count) => Err(format!("-newdb requires -db, because the backup has {count} databases")),
-    }
 }
 
 fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<Vec<String>> {

@@ -33,11 +33,11 @@ use self::replicas::{obstacle, wait_for_replicas};
 use self::tasks::{NewNames, Task};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
+use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{Containers, ExistingResults, Queries, Schema, Subscriptions};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{self, subscription_choice, temp_dir, with_client};
+use crate::common::restore_target::{self, only_database, subscription_choice, temp_dir, with_client};
 use crate::common::shard_groups::{RequiredRange, describe, ensure_shard_groups};
 use crate::common::target::Target;
 use crate::common::units::{format_duration, format_size};
@@ -76,25 +76,14 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let mut selected =
         Selected::new(repository, &args.choice, &request, &|id| target.is_cluster(id), temp.path())?;
     if args.newdb.is_some() && selected.request.scope.database.is_none() {
-        selected.request.scope.database = Some(only_database(&selected)?);
+        let databases = selected.snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases);
+        selected.request.scope.database = Some(only_database(databases.map(|it| &it.name))?);
     }
     let restore = Restore::plan(args, &selected, &target, temp.path(), &mut plan)?;
     drop(temp);
     plan.carry_out(args.dry_run, |is_complete| {
         with_client(&target, args, |client, temp| restore.run(client, temp.path(), is_complete))
     })
-}
-
-fn only_database(selected: &Selected) -> Result<String> {
-    let databases =
-        selected.snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases).map(|it| &it.name);
-    let mut names: Vec<&String> = databases.filter(|name| *name != MONITOR_DATABASE).collect();
-    names.sort();
-    names.dedup();
-    match names[..] {
-        [name] => Ok(name.clone()),
-        _ => Err(format!("-newdb requires -database, because the backup has {} databases", names.len())),
-    }
 }
 
 /// A planned restore. Its names are those on the target.

@@ -42,8 +42,8 @@ fn restore_selects_and_renames() {
         assert!(output.contains("left out: continuous query daily of d"), "{output}");
     }
     for (flags, error) in [
-        ("-db x", r#"no database "x""#),
-        ("-db d -rp x", r#"retention policy "x""#),
+        ("-db x", "nothing in database x"),
+        ("-db d -rp x", "nothing in database d, retention policy x"),
         ("-shard 9", "no shard 9"),
         ("-newrp x", "requires -rp"),
     ] {
