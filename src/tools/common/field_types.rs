@@ -2,16 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidemark_cli::outln;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::FieldType;
 use tidemark_influxql::quote_ident;
 
 use super::admin_client::AdminClient;
 use crate::Result;
-
-/// How many fields of a retention policy are reported: about one screen.
-const FIELDS_SHOWN: usize = 20;
 
 /// The types in the order in which a query prefers them.
 pub(crate) const PREFERENCE: [FieldType; 5] =
@@ -52,10 +48,17 @@ pub(crate) fn live_types(target: &AdminClient, database: &str, policy: &str) -> 
     Ok(types)
 }
 
-/// Prints one message per field, up to a limit.
-pub(crate) fn print_fields(prefix: &str, messages: &[String]) {
-    messages.iter().take(FIELDS_SHOWN).for_each(|message| outln!("{prefix}: {message}"));
-    if messages.len() > FIELDS_SHOWN {
-        outln!("{prefix}: and {} more fields", messages.len() - FIELDS_SHOWN);
-    }
+/// Returns the quoted names of a field and its measurement.
+pub(crate) fn quoted_names(definition: &FieldDefinition) -> [String; 2] {
+    [&definition.field, &definition.measurement].map(|it| quote_ident(&String::from_utf8_lossy(it)))
+}
+
+/// Says that a field now has several types, of which queries read `preferred`.
+pub(crate) fn several_types(preferred: &FieldDefinition) -> String {
+    let [field, measurement] = quoted_names(preferred);
+    format!(
+        "field {field} of {measurement} has several types, and queries prefer {}, which can hide the other \
+         values; select those with {field}::TYPE",
+        preferred.field_type.name()
+    )
 }

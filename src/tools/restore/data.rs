@@ -16,10 +16,11 @@ use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
-use super::field_types::{conflict_error, several_types};
+use super::field_types::conflict_error;
+use super::tasks::Task;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
-use crate::common::field_types::hides;
+use crate::common::field_types::{hides, several_types};
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
@@ -75,17 +76,12 @@ struct ShardFiles {
 }
 
 impl GroupRestore<'_> {
-    /// Restores the rows of `parts` that are within the time range of `group`, without the `excluded` fields.
-    /// An error is one that would affect the other groups too, such as a full disk.
-    pub(super) fn run(
-        &self,
-        parts: &[Part<'_>],
-        group: &ShardGroupInfo,
-        mut excluded: Vec<FieldDefinition>,
-    ) -> Result<GroupOutcome> {
-        let mut outcome = GroupOutcome::default();
+    /// Restores the rows of `task` that are within the time range of `group`. An error is one that would affect
+    /// the other groups too, such as a full disk.
+    pub(super) fn run(&self, task: &Task<'_>, group: &ShardGroupInfo) -> Result<GroupOutcome> {
+        let (mut outcome, mut excluded) = (GroupOutcome::default(), task.excluded.clone());
         let converted = loop {
-            let converted = self.convert(parts, group, &excluded)?;
+            let converted = self.convert(&task.parts, group, &excluded)?;
             match self.register_fields(group, &converted) {
                 Ok(conflicts) if conflicts.is_empty() => break converted,
                 Ok(conflicts) => {

@@ -5,7 +5,7 @@
 //! data has too is no conflict, because an interrupted run may have written it. A conflict leaves out
 //! only the values of that field and type.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures_lite::future::block_on;
@@ -17,23 +17,22 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{FieldType, ShardRef, TimeRange};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
 use super::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::field_types::{PREFERENCE, Types, hides, live_types, preferred};
+use crate::common::field_types::{
+    PREFERENCE, Types, hides, live_types, preferred, quoted_names, several_types,
+};
 use crate::common::plan::{Line, Plan};
-use crate::common::shard_groups::RequiredRange;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
 use crate::select::Selected;
 
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
-    let [measurement, field] =
-        [&restored.measurement, &restored.field].map(|it| quote_ident(&String::from_utf8_lossy(it)));
+    let [field, measurement] = quoted_names(restored);
     format!(
         "field {field} of {measurement} is {} on the server, so its {} values, which would hide those, are \
          left out; restore a copy with -newdb or -newrp, or first run DROP FIELD {field} FROM {measurement}, \
@@ -43,32 +42,21 @@ pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> Str
     )
 }
 
-/// The fields and types to leave out, by database and retention policy.
-#[derive(Default)]
-pub(super) struct Conflicts(BTreeMap<(String, String), Vec<FieldDefinition>>);
-
-impl Conflicts {
-    pub(super) fn of(&self, range: &RequiredRange) -> Vec<FieldDefinition> {
-        self.0.get(&(range.database.clone(), range.policy.clone())).cloned().unwrap_or_default()
-    }
-}
-
 pub(super) struct TypeCheck<'a> {
     pub selected: &'a Selected,
     pub temp_parent: &'a Path,
 }
 
 impl TypeCheck<'_> {
-    /// Finds the fields that `tasks` would make queries read as another type. Changes nothing.
+    /// Excludes from `tasks` the fields that they would make queries read as another type.
     pub(super) fn run(
         &self,
-        tasks: &[Task<'_>],
+        tasks: &mut [Task<'_>],
         target: &AdminClient,
         meta: &ClusterMeta,
         plan: &mut Plan,
-    ) -> Result<Conflicts> {
-        let mut conflicts = Conflicts::default();
-        for tasks in tasks.chunk_by(|a, b| a.target.names() == b.target.names()) {
+    ) -> Result<()> {
+        for tasks in tasks.chunk_by_mut(|a, b| a.target.names() == b.target.names()) {
             let (database, policy) = tasks[0].target.names();
             if meta.retention_policy(database, policy).is_none() {
                 continue;
@@ -77,7 +65,7 @@ impl TypeCheck<'_> {
                 Ok(live) => {
                     let found = self.conflicts(tasks, live, plan);
                     let found = found.map_err(|error| format!("{database}.{policy}: {error}"))?;
-                    conflicts.0.insert((database.to_owned(), policy.to_owned()), found);
+                    tasks.iter_mut().for_each(|task| task.excluded.clone_from(&found));
                 }
                 // The restore may be what repairs the target.
                 Err(error) => plan.push(
@@ -89,7 +77,7 @@ impl TypeCheck<'_> {
                 ),
             }
         }
-        Ok(conflicts)
+        Ok(())
     }
 
     /// Returns the fields and types with which the tasks of one policy would hide `live` values.
@@ -162,17 +150,6 @@ impl TypeCheck<'_> {
         }
         Ok(())
     }
-}
-
-/// Says that a field has several types after the restore, of which queries read `preferred`.
-pub(super) fn several_types(preferred: &FieldDefinition) -> String {
-    let [measurement, field] =
-        [&preferred.measurement, &preferred.field].map(|it| String::from_utf8_lossy(it));
-    format!(
-        "field {field} of {measurement} has several types, and queries prefer {}; select another with \
-         {field}::TYPE",
-        preferred.field_type.name()
-    )
 }
 
 /// Adds the types that the files of a shard list.

@@ -28,7 +28,7 @@ use tidemark_meta::ClusterMeta;
 use tidemark_meta::directory_kind::is_backup;
 
 use self::data::GroupRestore;
-use self::field_types::{Conflicts, TypeCheck};
+use self::field_types::TypeCheck;
 use self::replicas::{obstacle, wait_for_replicas};
 use self::tasks::{NewNames, Task};
 use crate::Result;
@@ -94,8 +94,6 @@ struct Restore<'a> {
     schema: Schema,
     containers: Containers,
     tasks: Vec<Task<'a>>,
-    /// `None` if the target is stopped, and so cannot list its fields yet.
-    conflicts: Option<Conflicts>,
     services: (Queries, Subscriptions),
 }
 
@@ -123,8 +121,9 @@ impl<'a> Restore<'a> {
         tasks.retain(|it| !expiry.is_expired(&it.target));
         let missing =
             plan_points(&tasks, selected, if args.replace { Line::Replace } else { Line::Add }, plan);
-        let check = |client| TypeCheck { selected, temp_parent }.run(&tasks, client, &target.meta, plan);
-        let conflicts = target.client().map(check).transpose()?;
+        if let Some(client) = target.client() {
+            TypeCheck { selected, temp_parent }.run(&mut tasks, client, &target.meta, plan)?;
+        }
         let mut services = Default::default();
         if !selected.request.selects_points() {
             let choice = subscription_choice(target, selected.cluster_id(), args);
@@ -133,27 +132,23 @@ impl<'a> Restore<'a> {
                 Subscriptions::plan(&schema, target, choice, plan),
             );
         }
-        Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, conflicts, services })
+        Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, services })
     }
 
     /// `is_complete` says whether the plan is.
     fn run(mut self, client: &AdminClient, temp_parent: &Path, mut is_complete: bool) -> Result<bool> {
-        let (started, before, mut late_plan) = (Instant::now(), &self.target.meta, Plan::default());
-        let check = || {
-            TypeCheck { selected: self.selected, temp_parent }.run(
-                &self.tasks,
-                client,
-                before,
-                &mut late_plan,
-            )
-        };
-        let conflicts = self.conflicts.take().map_or_else(check, Ok)?;
-        is_complete &= late_plan.print()?;
+        let (started, before, selected) = (Instant::now(), &self.target.meta, self.selected);
+        // A stopped server could not list its fields for the plan.
+        if self.target.client().is_none() {
+            let mut plan = Plan::default();
+            TypeCheck { selected, temp_parent }.run(&mut self.tasks, client, before, &mut plan)?;
+            is_complete &= plan.print()?;
+        }
         let mut pinned = PinnedNames::new(&self.schema, before);
         pinned.check(&client.metadata()?)?;
         let mut metadata = self.containers.create(client)?;
         pinned.merge(PinnedNames::new(&self.schema, &client.metadata()?));
-        let (missing, values) = self.restore_data(client, &pinned, &conflicts, temp_parent)?;
+        let (missing, values) = self.restore_data(client, &pinned, temp_parent)?;
         metadata.merge(self.services.0.create(client, &missing)?);
         metadata.merge(self.services.1.create(client)?);
         pinned.check(&client.metadata()?)?;
@@ -171,7 +166,6 @@ impl<'a> Restore<'a> {
         &self,
         target: &AdminClient,
         pinned: &PinnedNames,
-        conflicts: &Conflicts,
         temp_parent: &Path,
     ) -> Result<(Vec<RequiredRange>, u64)> {
         // A policy that could not be created has been reported, and its tasks fail below.
@@ -199,7 +193,7 @@ impl<'a> Restore<'a> {
                     problems.push(obstacle);
                     continue;
                 }
-                let outcome = restore.run(&task.parts, group, conflicts.of(&task.target))?;
+                let outcome = restore.run(task, group)?;
                 is_exact &= outcome.is_exact;
                 has_target_failed |= !outcome.target_problems.is_empty();
                 problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
@@ -19,6 +20,8 @@ pub(super) struct NewNames<'a> {
 pub(super) struct Task<'s> {
     pub target: RequiredRange,
     pub parts: Vec<Part<'s>>,
+    /// The fields and types to leave out.
+    pub excluded: Vec<FieldDefinition>,
 }
 
 impl Task<'_> {
@@ -50,7 +53,8 @@ pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &Cluste
         ranges.dedup();
         for time in ranges.into_iter().filter(|time| time.overlaps(&part.time)) {
             let target = RequiredRange::new(database, policy, time);
-            let task = tasks.entry(time.start).or_insert(Task { target, parts: Vec::new() });
+            let task =
+                tasks.entry(time.start).or_insert(Task { target, parts: Vec::new(), excluded: Vec::new() });
             task.parts.push(Part { time: part.time.intersect(&time), ..*part });
         }
     }
