@@ -1,9 +1,11 @@
 //! Converts InfluxDB's metadata to a [`Schema`].
 
 use tidemark_engine::model::DatabaseId;
-use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, WriteLimits};
+use tidemark_meta::{
+    ContinuousQueryRun, Privilege, SubscriptionInfo, SubscriptionMode, UserInfo, WriteLimits,
+};
 
-use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
+use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
 use crate::tsm1::meta as influxdb;
 
 /// Returns the objects to import. The source has run its continuous queries until `last_run`, in Unix
@@ -53,7 +55,7 @@ fn to_policy(policy: &influxdb::Policy) -> Policy {
     }
 }
 
-fn to_user(user: &influxdb::User) -> User {
+fn to_user(user: &influxdb::User) -> UserInfo {
     let privileges = user.privileges.iter().map(|granted| {
         let privilege = match granted.privilege {
             1 => Privilege::Read,
@@ -63,9 +65,9 @@ fn to_user(user: &influxdb::User) -> User {
         };
         (granted.database.clone(), privilege)
     });
-    // InfluxDB writes only bcrypt hashes. Any other is replaced with an empty one, which is rejected.
-    let hash = if user.hash.starts_with("$2") { user.hash.clone() } else { String::new() };
-    User { name: user.name.clone(), hash: Some(hash), admin: user.admin, privileges: privileges.collect() }
+    // InfluxDB writes only bcrypt hashes. Any other is replaced with one that is rejected.
+    let hash = if user.hash.starts_with("$2") { user.hash.clone() } else { "unknown".to_owned() };
+    UserInfo { name: user.name.clone(), hash, admin: user.admin, privileges: privileges.collect() }
 }
 
 #[cfg(test)]

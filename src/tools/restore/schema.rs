@@ -2,22 +2,16 @@
 
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
 
-use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
+use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
 use crate::repository::snapshot::Snapshot;
 use crate::select::combine;
 
 /// Returns the metadata of `snapshots`, which are given newest first.
 pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let meta = combine::objects(snapshots);
-    let users = meta.users.iter().map(|user| User {
-        name: user.name.clone(),
-        hash: Some(user.hash.clone()).filter(|hash| !hash.is_empty()),
-        admin: user.admin,
-        privileges: user.privileges.clone(),
-    });
     Schema {
         databases: meta.databases.iter().map(|info| convert_database(info, &meta)).collect(),
-        users: users.collect(),
+        users: meta.users.clone(),
         is_selection: snapshots.iter().all(|it| it.scope.database.is_some() || it.scope.policy.is_some()),
         is_copy: false,
     }

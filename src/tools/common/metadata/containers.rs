@@ -3,11 +3,11 @@
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
     ClusterMeta, Command, Privilege, RetentionPolicyChange, RetentionPolicyInfo, RetentionPolicySpec,
-    WriteLimitsChange,
+    UserInfo, WriteLimitsChange,
 };
 
 use super::object::{self, Expected, Object};
-use super::{Database, Outcome, Policy, Schema, User};
+use super::{Database, Outcome, Policy, Schema};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
@@ -93,9 +93,10 @@ impl Planner<'_> {
         self.expect(object, "", command);
     }
 
-    fn add_user(&mut self, user: &User) {
+    fn add_user(&mut self, user: &UserInfo) {
         let (object, existing) = (Object::User(user.name.clone()), self.target.user(&user.name));
-        match (&user.hash, existing) {
+        let hash = Some(&user.hash).filter(|hash| !hash.is_empty());
+        match (hash, existing) {
             (None, None) => {
                 return self
                     .plan
@@ -112,7 +113,7 @@ impl Planner<'_> {
             (Some(hash), Some(it)) if it.hash != *hash => self.keep(&object, "its own password"),
             _ => {}
         }
-        if let Some(hash) = user.hash.clone() {
+        if let Some(hash) = hash.cloned() {
             let command = Command::CreateUser { name: user.name.clone(), hash, admin: user.admin };
             self.expect(object, if user.admin { ", an administrator" } else { "" }, command);
         }

@@ -28,7 +28,7 @@ use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
-use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, WriteLimits};
+use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
 
 pub(crate) use self::containers::Containers;
 pub(crate) use self::queries::Queries;
@@ -42,7 +42,8 @@ pub(crate) const QUERY_DELAY_NS: i64 = 60_000_000_000;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Schema {
     pub databases: Vec<Database>,
-    pub users: Vec<User>,
+    /// A user with an empty hash is not created, and gets the privileges only if the target has the user.
+    pub users: Vec<UserInfo>,
     /// Whether this is only a part of the source. A continuous query that uses another part is left out.
     pub is_selection: bool,
     /// Whether the database was given another name.
@@ -77,16 +78,6 @@ pub(crate) struct ContinuousQuery {
     pub query: String,
     /// The progress to resume from. Its database id and name are ignored.
     pub run: Option<ContinuousQueryRun>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct User {
-    pub name: String,
-    /// If `None`, the user is not created, and gets the privileges only if the target has the user.
-    pub hash: Option<String>,
-    pub admin: bool,
-    /// Privileges by database name.
-    pub privileges: Vec<(String, Privilege)>,
 }
 
 /// The result of applying metadata.

@@ -21,7 +21,7 @@ impl Schema {
             database.policies.retain(|candidate| policy.is_none_or(|name| candidate.name == name));
         }
         for user in &mut self.users {
-            user.hash = None;
+            user.hash.clear();
             user.privileges.retain(|(name, _)| self.databases.iter().any(|database| database.name == *name));
         }
         self.users.retain(|user| !user.privileges.is_empty());
@@ -100,9 +100,9 @@ fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Res
 
 #[cfg(test)]
 mod tests {
-    use tidemark_meta::{Privilege, SubscriptionInfo, SubscriptionMode};
+    use tidemark_meta::{Privilege, SubscriptionInfo, SubscriptionMode, UserInfo};
 
-    use super::super::{Policy, User};
+    use super::super::Policy;
     use super::*;
 
     fn statement(database: &str, into: &str, from: &str) -> String {
@@ -129,9 +129,9 @@ mod tests {
             policies: vec![policy("a"), policy("b")],
             continuous_queries: vec![query],
         };
-        let user = |database: &str| User {
+        let user = |database: &str| UserInfo {
             name: database.into(),
-            hash: Some("hash".into()),
+            hash: "hash".into(),
             admin: false,
             privileges: vec![(database.into(), Privilege::Read)],
         };
@@ -166,7 +166,10 @@ mod tests {
         assert!(schema.rename(Some("d"), Some("a")).is_empty() && schema == selected);
         assert_eq!(schema.rename(Some("e"), Some("c")).len(), 1);
         let privileges = vec![("e".into(), Privilege::Read)];
-        assert_eq!(schema.users, [User { name: "d".into(), hash: None, admin: false, privileges }]);
+        assert_eq!(
+            schema.users,
+            [UserInfo { name: "d".into(), hash: String::new(), admin: false, privileges }]
+        );
         assert_eq!(schema.databases[0].default_policy, "c");
         assert_eq!(schema.databases[0].policies, [Policy { name: "c".into(), ..Policy::default() }]);
     }
