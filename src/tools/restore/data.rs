@@ -11,7 +11,7 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, FieldType, NodeId, Rows, ShardRef, TimeRange, series_key};
+use tidemark_engine::model::{Column, FieldType, NodeId, Rows, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
@@ -25,7 +25,7 @@ use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
-use crate::select::{Part, Selected};
+use crate::select::{Part, Selected, shard_refs};
 use crate::{Result, to_message};
 
 /// The pauses before a shard is sent again to a replica that is corrupt, and that the cluster is repairing.
@@ -146,9 +146,8 @@ impl GroupRestore<'_> {
             let is_same_layout = has_all_fields
                 && [part.time, part.group.info.range()] == [group.range(); 2]
                 && part.group.info.shards.len() == group.shards.len();
-            for (position, source) in part.group.info.shards.iter().enumerate() {
+            for (position, source) in shard_refs(part.group.info).enumerate() {
                 let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
-                let source = ShardRef { group: part.group.info.id, shard: source.id };
                 let read =
                     self.selected.read_shard(&checkout, (part.snapshot, source), Verification::Required);
                 let result = read.and_then(|read| {

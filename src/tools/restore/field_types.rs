@@ -15,7 +15,7 @@ use tidemark_engine::compact::offline::RowReader;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{FieldType, ShardRef, TimeRange};
+use tidemark_engine::model::{FieldType, TimeRange};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::ClusterMeta;
 
@@ -29,7 +29,7 @@ use crate::common::plan::{Line, Plan};
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
-use crate::select::Selected;
+use crate::select::{Selected, shard_refs};
 
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
     let [field, measurement] = quoted_names(restored);
@@ -127,16 +127,11 @@ impl TypeCheck<'_> {
         mut read: impl FnMut(&BlockingDisk, &str, TimeRange) -> tidemark_engine::Result<()>,
     ) -> Result<()> {
         for part in tasks.iter().flat_map(|task| &task.parts) {
-            for shard in &part.group.info.shards {
-                let shard = ShardRef { group: part.group.info.id, shard: shard.id };
+            for shard in shard_refs(part.group.info) {
                 let mut attempt = |verification| {
                     let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
-                    if self
-                        .selected
-                        .read_shard(&checkout, (part.snapshot, shard), verification)?
-                        .files
-                        .is_none()
-                    {
+                    let found = self.selected.read_shard(&checkout, (part.snapshot, shard), verification)?;
+                    if found.files.is_none() {
                         return Ok(());
                     }
                     let result = read(&BlockingDisk::new(checkout.path()), &shard_dir(shard), part.time);

@@ -23,7 +23,7 @@ use std::time::Instant;
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::model::{ShardId, ShardRef};
+use tidemark_engine::model::ShardId;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::directory_kind::is_backup;
 
@@ -44,7 +44,7 @@ use crate::common::units::{format_duration, format_size};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::{Repository, has_history};
-use crate::select::{Request, Selected};
+use crate::select::{Request, Selected, shard_refs};
 use crate::storage::Access;
 
 /// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
@@ -263,9 +263,7 @@ fn plan_points(tasks: &[Task<'_>], selected: &Selected, kind: Line, plan: &mut P
     let mut missing = Vec::new();
     for task in tasks {
         for part in &task.parts {
-            let shards =
-                part.group.info.shards.iter().map(|it| ShardRef { group: part.group.info.id, shard: it.id });
-            for gap in shards.flat_map(|shard| selected.known_gaps(part.snapshot, shard)) {
+            for gap in shard_refs(part.group.info).flat_map(|it| selected.known_gaps(part.snapshot, it)) {
                 plan.push(Line::Missing, format!("{}: {gap}", task.target.describe()));
                 missing.push(task.target.clone());
             }

@@ -25,7 +25,7 @@ use tidemark_engine::model::ShardRef;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use self::clusters::Index;
-pub(crate) use self::snapshots::{Part, Request};
+pub(crate) use self::snapshots::{Part, Request, shard_refs};
 use crate::Result;
 use crate::common::plan::{Line, Plan};
 use crate::repository::Repository;
@@ -83,9 +83,8 @@ impl Selected {
     /// Returns what each snapshot supplies: the requested data that no newer one covers.
     pub(crate) fn parts(&self) -> Vec<Part<'_>> {
         let has_data = |snapshot: &Snapshot, group: &ShardGroupInfo| {
-            let mut shards = group.shards.iter().map(|it| ShardRef { group: group.id, shard: it.id });
             snapshots::has_files(snapshot, group)
-                || shards.any(|it| !self.known_gaps(snapshot, it).is_empty())
+                || shard_refs(group).any(|it| !self.known_gaps(snapshot, it).is_empty())
         };
         snapshots::parts(&self.snapshots, &self.request.scope, has_data)
     }
@@ -97,10 +96,8 @@ impl Selected {
         meta: &'a ClusterMeta,
     ) -> impl Iterator<Item = (Group<'a>, &'a Snapshot, ShardRef)> {
         self.request.scope.groups(meta).flat_map(move |group| {
-            let id = group.info.id;
-            let snapshot = self.snapshots.iter().find(|it| it.meta.live_group(id).is_some());
-            let shards = group.info.shards.iter().map(move |shard| ShardRef { group: id, shard: shard.id });
-            shards.filter_map(move |shard| Some((group, snapshot?, shard)))
+            let snapshot = self.snapshots.iter().find(|it| it.meta.live_group(group.info.id).is_some());
+            shard_refs(group.info).filter_map(move |shard| Some((group, snapshot?, shard)))
         })
     }
 }

@@ -58,6 +58,10 @@ pub(crate) struct Part<'s> {
     pub time: TimeRange,
 }
 
+pub(crate) fn shard_refs(group: &ShardGroupInfo) -> impl Iterator<Item = ShardRef> {
+    group.shards.iter().map(|shard| ShardRef { group: group.id, shard: shard.id })
+}
+
 /// What the snapshots of a cluster have of a request. The request has its `-shard` resolved.
 pub(super) enum Found {
     /// Holds the reason.
@@ -204,24 +208,20 @@ impl Selector<'_> {
                 || request.scope.database.is_some()
                 || request.measurement.is_some()
         };
-        for group in request.scope.groups(&snapshot.meta).filter(is_relevant) {
-            for shard in
-                group.info.shards.iter().map(|shard| ShardRef { group: group.info.id, shard: shard.id })
-            {
-                let (Ok(stored), None) = (snapshot.shard(shard.shard), snapshot.shortfall(shard.shard))
-                else {
-                    return Ok(true);
-                };
-                let content = format!("{:?}", (&stored.files, &stored.manifest.tombstones));
-                if stored.files.is_empty() || empty_shards.contains(&content) {
-                    continue;
-                }
-                let is_whole = !request.selects_points() && stored.manifest.tombstones.is_empty();
-                if is_whole || !self.is_empty((shard, stored), request)? {
-                    return Ok(true);
-                }
-                empty_shards.insert(content);
+        let groups = request.scope.groups(&snapshot.meta).filter(is_relevant);
+        for shard in groups.flat_map(|group| shard_refs(group.info)) {
+            let (Ok(stored), None) = (snapshot.shard(shard.shard), snapshot.shortfall(shard.shard)) else {
+                return Ok(true);
+            };
+            let content = format!("{:?}", (&stored.files, &stored.manifest.tombstones));
+            if stored.files.is_empty() || empty_shards.contains(&content) {
+                continue;
             }
+            let is_whole = !request.selects_points() && stored.manifest.tombstones.is_empty();
+            if is_whole || !self.is_empty((shard, stored), request)? {
+                return Ok(true);
+            }
+            empty_shards.insert(content);
         }
         Ok(false)
     }
