@@ -16,7 +16,7 @@ pub(super) struct Index<'a> {
     repository: &'a Repository,
     /// Oldest first, each with its cluster unless it is unreadable.
     entries: Vec<(Entry, Option<u64>)>,
-    /// Each cluster with its last address, in the order of their newest snapshots, newest first.
+    /// Each cluster with the flag that chooses it, in the order of their newest snapshots, newest first.
     clusters: Vec<(u64, String)>,
     /// Whether a flag has chosen the cluster.
     is_chosen: bool,
@@ -43,9 +43,9 @@ impl<'a> Index<'a> {
             let loaded = repository.load(&entry).map(|it| (it.meta.cluster_id, it.source));
             entries.push((entry, loaded.as_ref().ok().map(|it| it.0)));
             match loaded {
-                Ok(cluster) => {
-                    clusters.retain(|it| it.0 != cluster.0);
-                    clusters.insert(0, cluster);
+                Ok((id, source)) => {
+                    clusters.retain(|it| it.0 != id);
+                    clusters.insert(0, (id, format!("-cluster {id} ({source})")));
                 }
                 Err(problem) => unreadable = Some(problem.with_advice("choose another with -snapshot")),
             }
@@ -87,12 +87,8 @@ impl<'a> Index<'a> {
         let best = results.iter().map(|(_, found)| found.rank()).max();
         results.retain(|(_, found)| Some(found.rank()) == best);
         let refuse = |reason: &str| {
-            let choices = results.iter().map(|((id, source), _)| format!("-cluster {id} ({source})"));
-            Err(format!(
-                "{reason} {}; choose with {}",
-                request.describe(),
-                Vec::from_iter(choices).join(" or ")
-            ))
+            let flags = Vec::from_iter(results.iter().map(|((_, flag), _)| flag.as_str()));
+            Err(format!("{reason} {}; choose with {}", request.describe(), flags.join(" or ")))
         };
         let found = match own_result {
             Some(own) if Some(own.rank()) < best => {
@@ -113,9 +109,8 @@ impl<'a> Index<'a> {
     }
 
     pub(super) fn note_other_clusters(&self, chosen: u64) -> Option<String> {
-        let others = self.clusters.iter().filter(|it| it.0 != chosen);
-        let choices = Vec::from_iter(others.map(|(id, source)| format!("-cluster {id} ({source})")));
-        (!choices.is_empty())
-            .then(|| format!("to read another cluster's snapshots, add {}", choices.join(" or ")))
+        let flags = Vec::from_iter(self.clusters.iter().filter(|it| it.0 != chosen).map(|it| it.1.as_str()));
+        (!flags.is_empty())
+            .then(|| format!("to read another cluster's snapshots, add {}", flags.join(" or ")))
     }
 }

@@ -9,30 +9,27 @@ use tidemark_meta::ClusterMeta;
 
 use crate::repository::scope::Scope;
 
-/// The cluster and the id of each object that was seen under another name than the requested one.
+/// The id of each object that was seen under another name than the requested one.
 #[derive(Default)]
-pub(super) struct OtherNames(HashSet<(u64, u64)>);
+pub(super) struct OtherNames(HashSet<u64>);
 
 impl OtherNames {
     /// Records the names in a snapshot, before later renames are applied to it.
     pub(super) fn record(&mut self, scope: &Scope, meta: &ClusterMeta) {
         for database in &meta.databases {
             if !scope.has_database(&database.name) {
-                self.0.insert((meta.cluster_id, database.id.0));
+                self.0.insert(database.id.0);
             }
             let policies = database.retention_policies.iter();
             let others = policies.filter(|it| scope.policy.as_ref().is_some_and(|name| *name != it.name));
-            self.0.extend(others.map(|it| (meta.cluster_id, it.id.0)));
+            self.0.extend(others.map(|it| it.id.0));
         }
     }
 
     /// Returns whether `scope` names an object in `older` that is neither the one in `newest` nor its
     /// predecessor. Call it for each snapshot, newest first.
     pub(super) fn is_unrelated(&mut self, scope: &Scope, newest: &ClusterMeta, older: &ClusterMeta) -> bool {
-        let cluster = newest.cluster_id;
-        let Some(name) = scope.database.as_ref().filter(|_| older.cluster_id == cluster) else {
-            return false;
-        };
+        let Some(name) = &scope.database else { return false };
         let ids = |meta: &ClusterMeta| {
             let policy = scope.policy.as_ref().and_then(|policy| meta.retention_policy(name, policy));
             [meta.database(name).map(|it| it.id.0), policy.map(|it| it.id.0)]
@@ -41,9 +38,9 @@ impl OtherNames {
         let Some((own, other)) = pairs.find(|(own, other)| own != other) else { return false };
         // Ids ascend, so it existed while the other one had the name.
         if own <= older.last_id {
-            self.0.insert((cluster, own));
+            self.0.insert(own);
         }
-        self.0.contains(&(cluster, own)) || self.0.contains(&(cluster, other))
+        self.0.contains(&own) || self.0.contains(&other)
     }
 }
 

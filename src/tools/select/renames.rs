@@ -11,9 +11,8 @@ use crate::repository::snapshot::Snapshot;
 
 /// Applies the renames that `newer`, given newest first, show.
 pub(super) fn follow(mut older: Snapshot, newer: &[Snapshot]) -> Result<Snapshot> {
-    let (cluster_id, index) = (older.meta.cluster_id, older.meta.index);
-    let newer = newer.iter().filter(|newer| newer.meta.cluster_id == cluster_id);
-    let newer = Vec::from_iter(newer.flat_map(|newer| &newer.meta.databases).map(|it| &**it));
+    let index = older.meta.index;
+    let newer = Vec::from_iter(newer.iter().flat_map(|newer| &newer.meta.databases).map(|it| &**it));
     follow_databases(&mut older, &newer)
         .map_err(|error| format!("failed to apply a later rename to snapshot {}: {error}", older.id))?;
     older.meta.index = index;
