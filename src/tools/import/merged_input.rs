@@ -321,6 +321,11 @@ impl<'a> MergedSeriesCursor<'a> {
 }
 
 impl Values<'_> {
+    /// Returns the blocks in a TSM file. The WAL has none.
+    pub(crate) fn blocks(&self) -> &[BlockEntry] {
+        if let Self::Blocks { entries, .. } = self { entries } else { &[] }
+    }
+
     /// Returns whether all timestamps are within `span`.
     pub(crate) fn are_within(&self, span: TimeRange) -> bool {
         match self {

@@ -236,21 +236,11 @@ pub(crate) fn rows(mut fields: Vec<(FieldId, TimedValues)>) -> BlockRows {
 
 /// Splits `time` into ranges in which the series' data fits in memory.
 pub(crate) fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange; 1]> {
-    let blocks = |values: &Values<'_>| match values {
-        Values::Blocks { entries, .. } => {
-            entries.iter().map(|entry| (entry.min_time, u64::from(entry.size))).collect()
-        }
-        Values::Wal(_) => Vec::new(),
-    };
-    let parts = || series.fields.iter().flat_map(|field| &field.parts);
-    let bytes_of = |values: &Values<'_>| match values {
-        Values::Blocks { entries, .. } => entries.iter().map(|entry| u64::from(entry.size)).sum(),
-        Values::Wal(_) => 0,
-    };
-    if parts().map(|part| bytes_of(&part.values)).sum::<u64>() <= SPAN_BYTES {
+    let blocks = || series.fields.iter().flat_map(|field| &field.parts).flat_map(|part| part.values.blocks());
+    if blocks().map(|entry| u64::from(entry.size)).sum::<u64>() <= SPAN_BYTES {
         return smallvec![time];
     }
-    let mut block_starts: Vec<(i64, u64)> = parts().flat_map(|part| blocks(&part.values)).collect();
+    let mut block_starts = Vec::from_iter(blocks().map(|entry| (entry.min_time, u64::from(entry.size))));
     block_starts.sort_unstable();
     let (mut spans, mut start, mut bytes) = (SmallVec::new(), time.start, 0);
     for (block_start, size) in block_starts {
