@@ -34,7 +34,6 @@ mod metadata;
 mod migration;
 mod progress;
 mod released;
-mod renamed_target;
 mod restore;
 mod retention;
 mod series_reader;

@@ -2,6 +2,8 @@
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
 use tidemark_cli::server::RestoreArgs;
+use tidemark_engine::model::ShardGroupId;
+use tidemark_meta::ClusterMeta;
 
 use super::importer::Importer;
 use super::inventory::location;
@@ -10,7 +12,7 @@ use super::source::{Source, SourceGroup};
 use super::state::State;
 use super::step::Pass;
 use super::target_check::wait_for_deletes;
-use super::{backups, progress, renamed_target};
+use super::{backups, progress};
 use crate::Result;
 use crate::common::metadata::expiry::Expiry;
 use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
@@ -18,7 +20,9 @@ use crate::common::plan::{Line, Plan};
 use crate::common::restore_target::{only_database, subscription_choice, with_client};
 use crate::common::target::Target;
 use crate::common::units::parse_time;
-use crate::repository::scope::Scope;
+use crate::repository::scope::{Scope, policies};
+use crate::restore::NewNames;
+use crate::restore::destination::Identities;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -41,7 +45,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let inventory = backups::list(&args.dir, scope.database.as_deref(), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();
-    let all_groups = source.groups.clone();
+    let identities = identify(&source, &target.meta);
     select(&mut source, scope.clone(), args)?;
     if args.ignore_missing {
         source.ignore_missing();
@@ -49,9 +53,9 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     let mut plan = Plan::default();
     plan.push(Line::Source, format!("the backups of server {cluster_id} in {}", args.dir.display()));
     plan.push(Line::Target, target.to_string());
-    let check = renamed_target::check(cluster_id, &all_groups, &source.groups, args, &target.meta);
-    plan.extend(Line::Conflict, check.err());
-    plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
+    let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
+    plan.extend(Line::Conflict, identities.check(&source.schema, names, &target.meta).err());
+    plan.extend(Line::LeftOut, rename(&mut source, names)?);
     let expiry = Expiry::for_restore(&source.schema, target, args)?;
     let groups = source.groups.iter().filter(|it| !it.is_empty()).map(SourceGroup::required_range);
     expiry.plan(groups.collect(), args.skip_expired, scope.database.as_deref(), &mut plan);
@@ -80,6 +84,22 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
             Ok(is_complete)
         })
     })
+}
+
+/// Finds the source's databases and policies in `target`. The backup lacks their ids, but its shard groups
+/// keep theirs. Compares time ranges too, because an export to InfluxDB keeps the cluster id and then assigns
+/// group ids of its own.
+fn identify(source: &Source, target: &ClusterMeta) -> Identities {
+    let mut identities = Identities::default();
+    for group in source.groups.iter().filter(|group| group.server_id == target.cluster_id) {
+        let found = policies(target).find(|(_, policy)| {
+            policy.shard_groups.get(ShardGroupId(group.id)).is_some_and(|it| it.range() == group.time_range())
+        });
+        let Some((database, policy)) = found else { continue };
+        identities.ids.insert((group.database.clone(), None), database.id.0);
+        identities.ids.insert((group.database.clone(), Some(group.policy.clone())), policy.id.0);
+    }
+    identities
 }
 
 /// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.
@@ -132,7 +152,7 @@ fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<(
     Ok(())
 }
 
-fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<Vec<String>> {
+fn rename(source: &mut Source, NewNames { database, policy }: NewNames<'_>) -> Result<Vec<String>> {
     if policy.is_some() && source.schema.databases.iter().any(|database| database.policies.len() > 1) {
         return Err("-newrp requires -rp, because the backup has several retention policies".to_owned());
     }

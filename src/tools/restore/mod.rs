@@ -12,7 +12,7 @@
 //! Every step can be repeated, so running the same command again completes an interrupted restore.
 
 mod data;
-mod destination;
+pub(crate) mod destination;
 mod field_types;
 pub(crate) mod replicas;
 mod schema;
@@ -28,9 +28,11 @@ use tidemark_meta::ClusterMeta;
 use tidemark_meta::directory_kind::is_backup;
 
 use self::data::GroupRestore;
+use self::destination::Identities;
 use self::field_types::TypeCheck;
 use self::replicas::{obstacle, wait_for_replicas};
-use self::tasks::{NewNames, Task};
+pub(crate) use self::tasks::NewNames;
+use self::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
@@ -241,10 +243,13 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
             || "continuous queries and subscriptions, because only some points are selected".to_owned();
         plan.extend(Line::LeftOut, has_services.then(text));
     }
-    let later = repository.entries().unwrap_or_default().into_iter().rev();
-    let later = later.take_while(|entry| entry.id != snapshots[0].id);
-    let later = Vec::from_iter(later.filter_map(|entry| repository.load(&entry).ok().map(|it| it.meta)));
-    plan.extend(Line::Conflict, destination::check(snapshots, &later, &schema, names, target).err());
+    if selected.cluster_id() == target.cluster_id {
+        let later = repository.entries().unwrap_or_default().into_iter().rev();
+        let later = later.take_while(|entry| entry.id != snapshots[0].id);
+        let later = later.filter_map(|entry| repository.load(&entry).ok().map(|it| it.meta));
+        let identities = Identities::new(snapshots, later.filter(|it| it.cluster_id == target.cluster_id));
+        plan.extend(Line::Conflict, identities.check(&schema, names, target).err());
+    }
     plan.extend(Line::LeftOut, schema.rename(names.database, names.policy));
     schema
 }

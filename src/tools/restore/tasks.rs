@@ -11,7 +11,7 @@ use crate::select::Part;
 
 /// The new names of the database and the retention policy, if they change.
 #[derive(Clone, Copy)]
-pub(super) struct NewNames<'a> {
+pub(crate) struct NewNames<'a> {
     pub database: Option<&'a str>,
     pub policy: Option<&'a str>,
 }
