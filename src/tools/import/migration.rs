@@ -20,7 +20,9 @@ use super::{finish, progress, released, retention};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
-use crate::common::metadata::{Containers, ExistingResults, Outcome, Queries, Subscriptions};
+use crate::common::metadata::{
+    ExistingResults, Objects, Outcome, Queries, plan_containers, plan_subscriptions,
+};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
@@ -32,9 +34,9 @@ pub(super) struct Migration {
     ignore_missing: bool,
     source: Source,
     state: State,
-    containers: Containers,
+    containers: Objects,
     /// `None` unless this step is the last one.
-    services: Option<(Queries, Subscriptions)>,
+    services: Option<(Queries, Objects)>,
 }
 
 impl Migration {
@@ -78,7 +80,7 @@ impl Migration {
             _ => {}
         }
         let schema = retention::plan_pause(&source, is_running && !is_last, &mut state.progress, meta, plan);
-        let containers = Containers::plan(&schema, meta, plan);
+        let containers = plan_containers(&schema, meta, plan);
         if step != Step::Metadata {
             let expired = retention::expired_groups(&source, &Expiry { schema: &schema, target: meta, now });
             let note = |((database, policy), count)| {
@@ -92,7 +94,7 @@ impl Migration {
             // A query that needs a dropped policy is missing, so retention keeps its input.
             let schema = if args.ignore_missing { &source.schema } else { &with_dropped };
             let queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
-            (queries, Subscriptions::plan(&source.schema, target, choice, plan))
+            (queries, plan_subscriptions(&source.schema, target, choice, plan))
         });
         Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })
     }

@@ -15,7 +15,7 @@ use super::target_check::wait_for_deletes;
 use super::{backups, progress};
 use crate::Result;
 use crate::common::metadata::expiry::Expiry;
-use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
+use crate::common::metadata::{ExistingResults, Queries, plan_containers, plan_subscriptions};
 use crate::common::plan::{Line, Plan};
 use crate::common::restore_target::{only_database, subscription_choice, with_client};
 use crate::common::target::Target;
@@ -63,11 +63,11 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
     progress::plan_points(&source, pass, target, &state, &mut plan)?;
-    let containers = Containers::plan(&source.schema, &target.meta, &mut plan);
+    let containers = plan_containers(&source.schema, &target.meta, &mut plan);
     let queries =
         Queries::plan(&source.schema, target, ExistingResults::Keep, &source.missing_ranges(), &mut plan);
     let choice = subscription_choice(target, cluster_id, args);
-    let subscriptions = Subscriptions::plan(&source.schema, target, choice, &mut plan);
+    let subscriptions = plan_subscriptions(&source.schema, target, choice, &mut plan);
     let (source, state, replace) = (&source, &mut state, args.replace);
     plan.carry_out(args.dry_run, |mut is_complete| {
         with_client(target, args, |target, temp| {

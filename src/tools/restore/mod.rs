@@ -36,7 +36,9 @@ use self::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::Expiry;
-use crate::common::metadata::{Containers, ExistingResults, Queries, Schema, Subscriptions};
+use crate::common::metadata::{
+    ExistingResults, Objects, Queries, Schema, plan_containers, plan_subscriptions,
+};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
 use crate::common::restore_target::{self, only_database, subscription_choice, temp_dir, with_client};
@@ -94,9 +96,9 @@ struct Restore<'a> {
     target: &'a Target,
     replace: bool,
     schema: Schema,
-    containers: Containers,
+    containers: Objects,
     tasks: Vec<Task<'a>>,
-    services: (Queries, Subscriptions),
+    services: (Queries, Objects),
 }
 
 impl<'a> Restore<'a> {
@@ -114,7 +116,7 @@ impl<'a> Restore<'a> {
         }
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
-        let containers = Containers::plan(&schema, &target.meta, plan);
+        let containers = plan_containers(&schema, &target.meta, plan);
         let mut tasks = tasks::tasks(&selected.parts(), names, &target.meta);
         let expiry = Expiry::for_restore(&schema, target, args)?;
         let groups = tasks.iter().filter(|it| it.bytes() > 0 || expiry.is_expired(&it.target));
@@ -131,7 +133,7 @@ impl<'a> Restore<'a> {
             let choice = subscription_choice(target, selected.cluster_id(), args);
             services = (
                 Queries::plan(&schema, target, ExistingResults::Keep, &missing, plan),
-                Subscriptions::plan(&schema, target, choice, plan),
+                plan_subscriptions(&schema, target, choice, plan),
             );
         }
         Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, services })

@@ -6,35 +6,26 @@ use tidemark_meta::{
     UserInfo, WriteLimitsChange,
 };
 
-use super::object::{self, Expected, Object};
-use super::{Database, Outcome, Policy, Schema};
+use super::object::{Object, Objects};
+use super::{Database, Policy, Schema};
 use crate::Result;
-use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
 
 /// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
 
-pub(crate) struct Containers(Vec<Expected>);
-
-impl Containers {
-    pub(crate) fn plan(schema: &Schema, target: &ClusterMeta, plan: &mut Plan) -> Self {
-        let mut planner = Planner { schema, target, plan, expected: Vec::new() };
-        schema.databases.iter().for_each(|database| planner.add_database(database));
-        schema.users.iter().for_each(|user| planner.add_user(user));
-        Self(planner.expected)
-    }
-
-    pub(crate) fn create(&self, target: &AdminClient) -> Result<Outcome> {
-        object::create(&self.0, target)
-    }
+pub(crate) fn plan_containers(schema: &Schema, target: &ClusterMeta, plan: &mut Plan) -> Objects {
+    let mut planner = Planner { schema, target, plan, expected: Objects::default() };
+    schema.databases.iter().for_each(|database| planner.add_database(database));
+    schema.users.iter().for_each(|user| planner.add_user(user));
+    planner.expected
 }
 
 struct Planner<'a> {
     schema: &'a Schema,
     target: &'a ClusterMeta,
     plan: &'a mut Plan,
-    expected: Vec<Expected>,
+    expected: Objects,
 }
 
 impl Planner<'_> {
@@ -42,7 +33,7 @@ impl Planner<'_> {
     fn expect(&mut self, object: Object, detail: &str, command: Command) {
         let is_new = !object.exists(self.target);
         self.plan.extend(Line::Create, is_new.then(|| format!("{object}{detail}")));
-        self.expected.push((object, is_new.then_some(command)));
+        self.expected.0.push((object, is_new.then_some(command)));
     }
 
     fn keep(&mut self, object: &Object, difference: &str) {

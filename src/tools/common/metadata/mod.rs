@@ -30,9 +30,10 @@ use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
 use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
 
-pub(crate) use self::containers::Containers;
+pub(crate) use self::containers::plan_containers;
+pub(crate) use self::object::Objects;
 pub(crate) use self::queries::Queries;
-pub(crate) use self::subscriptions::Subscriptions;
+pub(crate) use self::subscriptions::plan_subscriptions;
 use crate::Result;
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.

@@ -57,25 +57,28 @@ impl fmt::Display for Object {
     }
 }
 
-/// An object that the target must have in the end, and the command that creates it. There is none if the
-/// plan found the object.
-pub(super) type Expected = (Object, Option<Command>);
+/// The objects that the target must have in the end, each with the command that creates it. There is none if
+/// the plan found the object.
+#[derive(Default)]
+pub(crate) struct Objects(pub(super) Vec<(Object, Option<Command>)>);
 
-/// Creates the objects in order, and reads them back. A failed object does not stop the others.
-pub(super) fn create(objects: &[Expected], target: &AdminClient) -> Result<Outcome> {
-    let (before, mut outcome) = (target.metadata()?, Outcome::default());
-    let results = Vec::from_iter(objects.iter().map(|(object, command)| {
-        command.as_ref().filter(|_| !object.exists(&before)).map(|command| target.propose(command))
-    }));
-    let after = target.metadata()?;
-    for ((object, _), result) in objects.iter().zip(results) {
-        // A command whose response was lost is sent again, and may then be rejected as a duplicate.
-        match (object.exists(&after), result) {
-            (true, Some(_)) => outcome.created += 1,
-            (true, None) => outcome.existing += 1,
-            (false, Some(Err(error))) => outcome.failures.push(format!("{object}: {error}")),
-            (false, _) => outcome.failures.push(format!("{object}: it was dropped meanwhile")),
+impl Objects {
+    /// Creates the objects in order, and reads them back. A failed object does not stop the others.
+    pub(crate) fn create(&self, target: &AdminClient) -> Result<Outcome> {
+        let (before, mut outcome) = (target.metadata()?, Outcome::default());
+        let results = Vec::from_iter(self.0.iter().map(|(object, command)| {
+            command.as_ref().filter(|_| !object.exists(&before)).map(|command| target.propose(command))
+        }));
+        let after = target.metadata()?;
+        for ((object, _), result) in self.0.iter().zip(results) {
+            // A command whose response was lost is sent again, and may then be rejected as a duplicate.
+            match (object.exists(&after), result) {
+                (true, Some(_)) => outcome.created += 1,
+                (true, None) => outcome.existing += 1,
+                (false, Some(Err(error))) => outcome.failures.push(format!("{object}: {error}")),
+                (false, _) => outcome.failures.push(format!("{object}: it was dropped meanwhile")),
+            }
         }
+        Ok(outcome)
     }
-    Ok(outcome)
 }

@@ -8,7 +8,7 @@ use tidemark_query::plan::check_continuous_query;
 use tidemark_query::plan::compile::compile;
 use tidemark_query::window_history::ignores_late_results;
 
-use super::object::{self, Object};
+use super::object::{Object, Objects};
 use super::{ContinuousQuery, Database, Outcome, Schema, location, measurements, missed_windows};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -156,7 +156,7 @@ impl Queries {
         if target.connection.target().unix.is_none() {
             failures.extend(missed_windows::wait(&objects, target)?);
         }
-        let found = object::create(&Vec::from_iter(objects.into_iter().map(|it| (it, None))), target)?;
+        let found = Objects(objects.into_iter().map(|it| (it, None)).collect()).create(target)?;
         let created = self.new.len().min(found.existing);
         failures.extend(found.failures);
         Ok(Outcome { created, existing: found.existing - created, failures })

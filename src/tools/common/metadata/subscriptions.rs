@@ -1,43 +1,26 @@
 //! Plans and creates subscriptions. They change data on other servers, so they are never created on a guess.
+//! They are created after the queries have computed their missed windows, which the source has forwarded.
 
 use tidemark_cli::server::SubscriptionChoice;
 use tidemark_meta::{Command, SubscriptionInfo};
 
-use super::object::{self, Expected, Object};
-use super::{Outcome, Schema};
-use crate::Result;
-use crate::common::admin_client::AdminClient;
+use super::Schema;
+use super::object::{Object, Objects};
 use crate::common::plan::{Line, Plan};
 use crate::common::target::{Target, host_and_port};
 
-#[derive(Default)]
-pub(crate) struct Subscriptions(Vec<Expected>);
-
-impl Subscriptions {
-    /// Without a `choice`, the subscriptions that the target lacks are reported as missing.
-    pub(crate) fn plan(
-        schema: &Schema,
-        target: &Target,
-        choice: Option<SubscriptionChoice>,
-        plan: &mut Plan,
-    ) -> Self {
-        let mut planned = Self::default();
-        for (database, policy) in schema.policies() {
-            for subscription in &policy.subscriptions {
-                planned.add((database, &policy.name, subscription), target, choice, plan);
-            }
-        }
-        planned
-    }
-
-    fn add(
-        &mut self,
-        (database, policy, SubscriptionInfo { name, mode, destinations }): (&str, &str, &SubscriptionInfo),
-        target: &Target,
-        choice: Option<SubscriptionChoice>,
-        plan: &mut Plan,
-    ) {
-        let (database, policy) = (database.to_owned(), policy.to_owned());
+/// Without a `choice`, the subscriptions that the target lacks are reported as missing.
+pub(crate) fn plan_subscriptions(
+    schema: &Schema,
+    target: &Target,
+    choice: Option<SubscriptionChoice>,
+    plan: &mut Plan,
+) -> Objects {
+    let mut objects = Vec::new();
+    let subscriptions = schema.policies().flat_map(|(database, policy)| {
+        policy.subscriptions.iter().map(move |it| (database.to_owned(), policy.name.clone(), it))
+    });
+    for (database, policy, SubscriptionInfo { name, mode, destinations }) in subscriptions {
         let object =
             Object::Subscription { database: database.clone(), policy: policy.clone(), name: name.clone() };
         let (loops, destinations): (Vec<_>, Vec<_>) =
@@ -47,7 +30,8 @@ impl Subscriptions {
             if existing.mode != *mode || existing.destinations != destinations {
                 plan.push(Line::Keep, format!("{object} already exists with different destinations"));
             }
-            return self.0.push((object, None));
+            objects.push((object, None));
+            continue;
         }
         // A URL may have a password.
         let describe = |urls: &[String]| {
@@ -75,13 +59,9 @@ impl Subscriptions {
                 let (retention_policy, name, mode) = (policy, name.clone(), *mode);
                 let command =
                     Command::CreateSubscription { database, retention_policy, name, mode, destinations };
-                self.0.push((object, Some(command)));
+                objects.push((object, Some(command)));
             }
         }
     }
-
-    /// Call it after the queries have computed their missed windows, which the source has already forwarded.
-    pub(crate) fn create(&self, target: &AdminClient) -> Result<Outcome> {
-        object::create(&self.0, target)
-    }
+    Objects(objects)
 }
