@@ -221,7 +221,7 @@ fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
 /// Collects the fields that have values within `time`. Also returns whether any value is outside
 /// `group_range`, the time range of the source shard group.
 fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fields, bool) {
-    let (mut fields, mut last_measurement_index, mut keys) = (Fields::default(), 0, KeyReader::default());
+    let (mut fields, mut keys) = (Fields::default(), KeyReader::default());
     // Discard diagnostics here, because reading the values reports them again.
     let mut diagnostics = Diagnostics::default();
     let (mut cursor, mut series) = (inputs.series_cursor(&mut diagnostics), Series::default());
@@ -246,11 +246,7 @@ fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fie
             let input_and_type =
                 |part: &super::merged_input::Part<'_>| Some((part.input, part.values.type_within(time)?));
             if let Some((input, field_type)) = field.parts.iter().rev().find_map(input_and_type) {
-                fields.get_or_insert_measurement(&name, &mut last_measurement_index).record_field(
-                    &field.name,
-                    field_type,
-                    input,
-                );
+                fields.measurement(&name).record_field(&field.name, field_type, input);
             }
         }
     }
@@ -266,7 +262,7 @@ async fn write(
     skipped: &mut SkippedWriter,
     diagnostics: &mut Diagnostics,
 ) -> Result<()> {
-    let (mut reader, mut keys, mut last_measurement_index) = (Reader::new(inputs), KeyReader::default(), 0);
+    let (mut reader, mut keys) = (Reader::new(inputs), KeyReader::default());
     let (mut cursor, mut series, mut rejected) =
         (inputs.series_cursor(diagnostics), Series::default(), Vec::new());
     while cursor.next(&mut series, diagnostics) {
@@ -282,7 +278,7 @@ async fn write(
         let (hash, name, mut is_series_started) =
             (series_key::hash(key), series_key::measurement(key), false);
         for span in series_reader::spans(&series, task.time) {
-            let measurement = fields.get_or_insert_measurement(&name, &mut last_measurement_index);
+            let measurement = fields.measurement(&name);
             let mut span_columns = Vec::with_capacity(series.fields.len());
             for (field_index, field) in series.fields.iter().enumerate() {
                 let Some(state) = measurement.fields.get_mut(&field.name) else { continue };

@@ -90,27 +90,20 @@ pub(crate) struct Fields {
     pub measurements: Vec<Measurement>,
     /// Maps a measurement's name to its index in `measurements`.
     by_name: HashMap<Vec<u8>, usize>,
+    /// The index that was used last. Adjacent series usually share a measurement.
+    last_index: usize,
 }
 
 impl Fields {
-    /// Returns the named measurement, adding it if necessary. `last_index` caches the previous result's
-    /// index, because adjacent series usually share a measurement.
-    pub(crate) fn get_or_insert_measurement(
-        &mut self,
-        name: &[u8],
-        last_index: &mut usize,
-    ) -> &mut Measurement {
-        if self.measurements.get(*last_index).is_none_or(|existing| existing.name != name) {
-            *last_index = match self.by_name.get(name) {
-                Some(at) => *at,
-                None => {
-                    self.by_name.insert(name.to_vec(), self.measurements.len());
-                    self.measurements.push(Measurement { name: name.to_vec(), fields: HashMap::new() });
-                    self.measurements.len() - 1
-                }
-            };
+    /// Returns the named measurement, adding it if necessary.
+    pub(crate) fn measurement(&mut self, name: &[u8]) -> &mut Measurement {
+        if self.measurements.get(self.last_index).is_none_or(|existing| existing.name != name) {
+            self.last_index = *self.by_name.entry(name.to_vec()).or_insert_with(|| {
+                self.measurements.push(Measurement { name: name.to_vec(), fields: HashMap::new() });
+                self.measurements.len() - 1
+            });
         }
-        &mut self.measurements[*last_index]
+        &mut self.measurements[self.last_index]
     }
 
     pub(crate) fn definitions(&self) -> Vec<FieldDefinition> {
@@ -136,10 +129,8 @@ impl Fields {
 
     /// Applies the field types that the server decided.
     pub(crate) fn apply_types(&mut self, accepted: &[FieldDefinition]) {
-        let mut last_index = 0;
         for definition in accepted {
-            let measurement = self.get_or_insert_measurement(&definition.measurement, &mut last_index);
-            if let Some(state) = measurement.fields.get_mut(&definition.field) {
+            if let Some(state) = self.measurement(&definition.measurement).fields.get_mut(&definition.field) {
                 state.field_type = definition.field_type;
             }
         }
