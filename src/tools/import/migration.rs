@@ -19,10 +19,14 @@ use super::verify::{self, Mode};
 use super::{finish, progress, released, retention};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::{Containers, ExistingResults, Outcome, Queries, Subscriptions};
+use crate::common::metadata::expiry::Expiry;
+use crate::common::metadata::{
+    ExistingResults, Objects, Outcome, Queries, plan_containers, plan_subscriptions,
+};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
+use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 
 pub(super) struct Migration {
@@ -30,9 +34,9 @@ pub(super) struct Migration {
     ignore_missing: bool,
     source: Source,
     state: State,
-    containers: Containers,
+    containers: Objects,
     /// `None` unless this step is the last one.
-    services: Option<(Queries, Subscriptions)>,
+    services: Option<(Queries, Objects)>,
 }
 
 impl Migration {
@@ -76,9 +80,9 @@ impl Migration {
             _ => {}
         }
         let schema = retention::plan_pause(&source, is_running && !is_last, &mut state.progress, meta, plan);
-        let containers = Containers::plan(&schema, meta, plan);
+        let containers = plan_containers(&schema, meta, plan);
         if step != Step::Metadata {
-            let expired = retention::expired_groups(&source.groups, &schema, meta, now);
+            let expired = retention::expired_groups(&source, &Expiry { schema: &schema, target: meta, now });
             let note = |((database, policy), count)| {
                 format!("retention deletes {count} expired shard groups of {database}.{policy}")
             };
@@ -90,7 +94,7 @@ impl Migration {
             // A query that needs a dropped policy is missing, so retention keeps its input.
             let schema = if args.ignore_missing { &source.schema } else { &with_dropped };
             let queries = Queries::plan(schema, target, ExistingResults::Recompute, &missing, plan);
-            (queries, Subscriptions::plan(&source.schema, target, choice, plan))
+            (queries, plan_subscriptions(&source.schema, target, choice, plan))
         });
         Ok(Self { step, ignore_missing: args.ignore_missing, source, state, containers, services })
     }
@@ -104,7 +108,8 @@ impl Migration {
             return Err("nothing was changed; settle the differences, or add -ignore-missing".to_owned());
         }
         let name = work.path().file_name().unwrap_or_default().display();
-        let mut skipped = SkippedFile::new(work.path().with_file_name(format!("{name}-left-out.txt")));
+        let mut skipped =
+            SkippedFile::new(work.path().with_file_name(format!("{name}-left-out.txt")), work.owner);
         self.state.attach(work, target.metadata()?.cluster_id)?;
         released::save_skipped(work, &mut skipped)?;
         work.clean()?;
@@ -118,7 +123,6 @@ impl Migration {
         let is_last = self.services.is_some();
         metadata.merge(self.finish(target, &totals, is_complete)?);
         is_complete &= metadata.print();
-        outln!("{}", metadata.totals());
         if let Step::Import { pass, .. } = self.step {
             if is_complete {
                 self.state.reset_tasks(&self.source)?;
@@ -173,9 +177,10 @@ impl Migration {
         skipped: SkippedFile,
     ) -> Result<Totals> {
         let (source, state, ignore_missing) = (&self.source, &mut self.state, self.ignore_missing);
-        let replace = pass == Pass::Replace;
+        let temp = TempDir::new_in(work.path())?;
+        let (scratch, replace) = (temp.path(), pass == Pass::Replace);
         let totals =
-            Importer { source, target, work, state, skipped, replace, ignore_missing }.import_values();
+            Importer { source, target, scratch, state, skipped, replace, ignore_missing }.import_values();
         if pass == Pass::Again && !totals.as_ref().is_ok_and(Totals::is_complete) {
             outln!("note: when you run the command again to resume, leave out -reimport");
         }

@@ -1,29 +1,28 @@
 //! `tidemarkd restore` of a backup in InfluxDB's portable or legacy format. Unlike an import, it is complete
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
-use std::collections::BTreeSet;
-
-use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
+use tidemark_engine::model::ShardGroupId;
 use tidemark_meta::ClusterMeta;
 
 use super::importer::Importer;
 use super::inventory::location;
-use super::retention::{expired_groups, is_expired};
 use super::skipped::SkippedFile;
 use super::source::{Source, SourceGroup};
 use super::state::State;
 use super::step::Pass;
 use super::target_check::wait_for_deletes;
-use super::{act, backups, progress, renamed_target};
+use super::{backups, progress};
 use crate::Result;
-use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
-use crate::common::metadata::{Containers, ExistingResults, Queries, Subscriptions};
+use crate::common::metadata::expiry::Expiry;
+use crate::common::metadata::{ExistingResults, Queries, plan_containers, plan_subscriptions};
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{retention_time, subscription_choice, with_client};
+use crate::common::restore_target::{only_database, subscription_choice, with_client};
 use crate::common::target::Target;
-use crate::common::units::{format_time, parse_time};
-use crate::common::work_dir::WorkDir;
+use crate::common::units::parse_time;
+use crate::repository::scope::{Scope, policies};
+use crate::restore::NewNames;
+use crate::restore::destination::Identities;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -42,80 +41,90 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
     }
     let until = args.choice.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
-    let inventory = backups::list(&args.dir, non_empty(args.selection.database()), until)?;
+    let scope = Scope::from_flags(&args.selection, None, None)?;
+    let inventory = backups::list(&args.dir, scope.database.as_deref(), until)?;
     let cluster_id = inventory.metadata.cluster_id;
     let mut source = inventory.into_source();
-    let all_groups = source.groups.clone();
-    select(&mut source, args)?;
+    let identities = identify(&source, &target.meta);
+    select(&mut source, scope.clone(), args)?;
     if args.ignore_missing {
         source.ignore_missing();
     }
     let mut plan = Plan::default();
     plan.push(Line::Source, format!("the backups of server {cluster_id} in {}", args.dir.display()));
     plan.push(Line::Target, target.to_string());
-    let check = renamed_target::check(cluster_id, &all_groups, &source.groups, args, &target.meta);
-    plan.extend(Line::Conflict, check.err());
-    plan.extend(Line::LeftOut, rename(&mut source, args.newdb.as_deref(), args.newrp.as_deref())?);
-    check_retention(&mut source, &target.meta, retention_time(target, args)?, args, &mut plan);
+    let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
+    plan.extend(Line::Conflict, identities.check(&source.schema, names, &target.meta).err());
+    plan.extend(Line::LeftOut, rename(&mut source, names)?);
+    let expiry = Expiry::for_restore(&source.schema, target, args)?;
+    let groups = source.groups.iter().filter(|it| !it.is_empty()).map(SourceGroup::required_range);
+    expiry.plan(groups.collect(), args.skip_expired, scope.database.as_deref(), &mut plan);
+    let expired = source.groups.extract_if(.., |group| expiry.is_expired(&group.required_range()));
+    source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     let (pass, mut state) = (if args.replace { Pass::Replace } else { Pass::Again }, State::default());
     progress::plan_points(&source, pass, target, &state, &mut plan)?;
-    let containers = Containers::plan(&source.schema, &target.meta, &mut plan);
+    let containers = plan_containers(&source.schema, &target.meta, &mut plan);
     let queries =
         Queries::plan(&source.schema, target, ExistingResults::Keep, &source.missing_ranges(), &mut plan);
     let choice = subscription_choice(target, cluster_id, args);
-    let subscriptions = Subscriptions::plan(&source.schema, target, choice, &mut plan);
+    let subscriptions = plan_subscriptions(&source.schema, target, choice, &mut plan);
     let (source, state, replace) = (&source, &mut state, args.replace);
-    act(plan, args.dry_run, |mut is_complete| {
+    plan.carry_out(args.dry_run, |mut is_complete| {
         with_client(target, args, |target, temp| {
-            let work = &WorkDir::open(&temp.path().join("work"))?;
-            let skipped = SkippedFile::new(temp.path().with_file_name(SKIPPED_FILE));
+            let scratch = temp.path();
+            let skipped = SkippedFile::new(scratch.with_file_name(SKIPPED_FILE), None);
             wait_for_deletes(source, target)?;
             let mut metadata = containers.create(target)?;
-            let totals = Importer { source, target, work, state, skipped, replace, ignore_missing: false }
+            let totals = Importer { source, target, scratch, state, skipped, replace, ignore_missing: false }
                 .import_values()?;
             metadata.merge(queries.create(target, &totals.missing_groups)?);
             metadata.merge(subscriptions.create(target)?);
             is_complete &= metadata.print() && totals.is_complete();
-            outln!("{}", metadata.totals());
             totals.print_result("restore", source, pass, is_complete);
             Ok(is_complete)
         })
     })
 }
 
-fn non_empty(name: &str) -> Option<&str> {
-    Some(name).filter(|name| !name.is_empty())
+/// Finds the source's databases and policies in `target`. The backup lacks their ids, but its shard groups
+/// keep theirs. Compares time ranges too, because an export to InfluxDB keeps the cluster id and then assigns
+/// group ids of its own.
+fn identify(source: &Source, target: &ClusterMeta) -> Identities {
+    let mut identities = Identities::default();
+    for group in source.groups.iter().filter(|group| group.server_id == target.cluster_id) {
+        let found = policies(target).find(|(_, policy)| {
+            policy.shard_groups.get(ShardGroupId(group.id)).is_some_and(|it| it.range() == group.time_range())
+        });
+        let Some((database, policy)) = found else { continue };
+        identities.ids.insert((group.database.clone(), None), database.id.0);
+        identities.ids.insert((group.database.clone(), Some(group.policy.clone())), policy.id.0);
+    }
+    identities
 }
 
 /// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.
-fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
-    let mut database = non_empty(args.selection.database()).map(str::to_owned);
-    let mut policy = non_empty(args.selection.retention_policy()).map(str::to_owned);
-    let matches =
-        |selected: &Option<String>, name: &str| selected.as_ref().is_none_or(|selected| selected == name);
-    source.groups.retain(|group| matches(&database, &group.database) && matches(&policy, &group.policy));
+fn select(source: &mut Source, mut scope: Scope, args: &RestoreArgs) -> Result<()> {
+    source.groups.retain(|group| scope.has_policy(&group.database, &group.policy));
     if let Some(id) = args.shard {
         source.groups.iter_mut().for_each(|group| group.shards.retain(|shard| shard.id == id));
         source.groups.retain(|group| !group.is_empty());
         let group =
             source.groups.first().ok_or(format!("the selected part of the backup has no shard {id}"))?;
-        (database, policy) = (Some(group.database.clone()), Some(group.policy.clone()));
+        (scope.database, scope.policy) = (Some(group.database.clone()), Some(group.policy.clone()));
     }
-    if database.is_none() && args.newdb.is_some() {
-        database = Some(only_database(source)?);
-        source.groups.retain(|group| matches(&database, &group.database));
+    if scope.database.is_none() && args.newdb.is_some() {
+        let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
+        let listed = source.schema.databases.iter().map(|database| &database.name);
+        scope.database = Some(only_database(with_data).or_else(|_| only_database(listed))?);
+        source.groups.retain(|group| scope.has_database(&group.database));
     }
-    if database.is_none() && policy.is_none() {
+    if scope == Scope::ALL {
         return Ok(());
     }
+    let Scope { database, policy, .. } = &scope;
     source.schema.select(database.as_deref(), policy.as_deref());
-    let selection = [
-        database.as_ref().map(|name| format!("database {name:?}")),
-        policy.as_ref().map(|name| format!("retention policy {name:?}")),
-    ];
-    let selection = Vec::from_iter(selection.into_iter().flatten()).join(" with ");
     if source.schema.databases.is_empty() {
-        return Err(format!("the backup has no {selection}"));
+        return Err(format!("the backup has nothing in {scope}"));
     }
     let is_selected = |place: &str| {
         database.as_ref().is_none_or(|name| place.starts_with(&location(name, "")))
@@ -134,7 +143,7 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
     }
     // influxd saves all metadata, even if it backs up the shards of only one database.
     if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
-        return Err(format!("the backup has the metadata of {selection}, but none of its shards"));
+        return Err(format!("the backup has the metadata of {scope}, but none of its shards"));
     }
     source.unlisted.retain(|shard| {
         (is_selected(&shard.location) || shard.location.is_empty())
@@ -143,21 +152,7 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the name of the only database with data besides `_internal`.
-fn only_database(source: &Source) -> Result<String> {
-    let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
-    let mut names: BTreeSet<&String> = with_data.filter(|name| *name != MONITOR_DATABASE).collect();
-    if names.is_empty() {
-        let all = source.schema.databases.iter().map(|database| &database.name);
-        names.extend(all.filter(|name| *name != MONITOR_DATABASE));
-    }
-    match (names.first(), names.len()) {
-        (Some(name), 1) => Ok((*name).clone()),
-        (_, count) => Err(format!("-newdb requires -db, because the backup has {count} databases")),
-    }
-}
-
-fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<Vec<String>> {
+fn rename(source: &mut Source, NewNames { database, policy }: NewNames<'_>) -> Result<Vec<String>> {
     if policy.is_some() && source.schema.databases.iter().any(|database| database.policies.len() > 1) {
         return Err("-newrp requires -rp, because the backup has several retention policies".to_owned());
     }
@@ -166,20 +161,4 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
         policy.inspect(|name| (*name).clone_into(&mut group.policy));
     }
     Ok(source.schema.rename(database, policy))
-}
-
-/// Leaves out the groups that retention would delete at once.
-fn check_retention(source: &mut Source, target: &ClusterMeta, now: i64, args: &RestoreArgs, plan: &mut Plan) {
-    let expired = expired_groups(&source.groups, &source.schema, target, now);
-    let remaining =
-        source.groups.iter().filter(|it| !it.is_empty() && !is_expired(it, &source.schema, target, now));
-    let remaining = remaining.map(|group| (&*group.database, &*group.policy)).collect();
-    let expiry = Expiry { now, expired: expired.keys().copied().collect(), remaining };
-    expiry.check(args.skip_expired, non_empty(args.selection.database()), (&source.schema, target), plan);
-    let notes = expired.iter().map(|((database, policy), count)| {
-        format!("{count} shard groups of {database}.{policy}, which have expired as of {}", format_time(now))
-    });
-    plan.extend(Line::LeftOut, notes);
-    let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target, now));
-    source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
 }

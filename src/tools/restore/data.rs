@@ -11,20 +11,21 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{Column, FieldType, NodeId, Rows, ShardRef, TimeRange, series_key};
+use tidemark_engine::model::{Column, FieldType, NodeId, Rows, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
-use super::field_types::{conflict_error, several_types};
+use super::field_types::conflict_error;
+use super::tasks::Task;
 use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
-use crate::common::field_types::hides;
+use crate::common::field_types::{hides, several_types};
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
-use crate::select::{Part, Selected};
+use crate::select::{Part, Selected, shard_refs};
 use crate::{Result, to_message};
 
 /// The pauses before a shard is sent again to a replica that is corrupt, and that the cluster is repairing.
@@ -75,17 +76,12 @@ struct ShardFiles {
 }
 
 impl GroupRestore<'_> {
-    /// Restores the rows of `parts` that are within the time range of `group`, without the `excluded` fields.
-    /// An error is one that would affect the other groups too, such as a full disk.
-    pub(super) fn run(
-        &self,
-        parts: &[Part<'_>],
-        group: &ShardGroupInfo,
-        mut excluded: Vec<FieldDefinition>,
-    ) -> Result<GroupOutcome> {
-        let mut outcome = GroupOutcome::default();
+    /// Restores the rows of `task` that are within the time range of `group`. An error is one that would affect
+    /// the other groups too, such as a full disk.
+    pub(super) fn run(&self, task: &Task<'_>, group: &ShardGroupInfo) -> Result<GroupOutcome> {
+        let (mut outcome, mut excluded) = (GroupOutcome::default(), task.excluded.clone());
         let converted = loop {
-            let converted = self.convert(parts, group, &excluded)?;
+            let converted = self.convert(&task.parts, group, &excluded)?;
             match self.register_fields(group, &converted) {
                 Ok(conflicts) if conflicts.is_empty() => break converted,
                 Ok(conflicts) => {
@@ -150,9 +146,8 @@ impl GroupRestore<'_> {
             let is_same_layout = has_all_fields
                 && [part.time, part.group.info.range()] == [group.range(); 2]
                 && part.group.info.shards.len() == group.shards.len();
-            for (position, source) in part.group.info.shards.iter().enumerate() {
+            for (position, source) in shard_refs(part.group.info).enumerate() {
                 let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
-                let source = ShardRef { group: part.group.info.id, shard: source.id };
                 let read =
                     self.selected.read_shard(&checkout, (part.snapshot, source), Verification::Required);
                 let result = read.and_then(|read| {

@@ -5,7 +5,7 @@
 //! data has too is no conflict, because an interrupted run may have written it. A conflict leaves out
 //! only the values of that field and type.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures_lite::future::block_on;
@@ -15,25 +15,24 @@ use tidemark_engine::compact::offline::RowReader;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{FieldType, ShardRef, TimeRange};
+use tidemark_engine::model::{FieldType, TimeRange};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
 use super::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::field_types::{PREFERENCE, Types, hides, live_types, preferred};
+use crate::common::field_types::{
+    PREFERENCE, Types, hides, live_types, preferred, quoted_names, several_types,
+};
 use crate::common::plan::{Line, Plan};
-use crate::common::shard_groups::RequiredRange;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::shard_dir;
-use crate::select::Selected;
+use crate::select::{Selected, shard_refs};
 
 pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> String {
-    let [measurement, field] =
-        [&restored.measurement, &restored.field].map(|it| quote_ident(&String::from_utf8_lossy(it)));
+    let [field, measurement] = quoted_names(restored);
     format!(
         "field {field} of {measurement} is {} on the server, so its {} values, which would hide those, are \
          left out; restore a copy with -newdb or -newrp, or first run DROP FIELD {field} FROM {measurement}, \
@@ -43,33 +42,22 @@ pub(super) fn conflict_error(restored: &FieldDefinition, live: FieldType) -> Str
     )
 }
 
-/// The fields and types to leave out, by database and retention policy.
-#[derive(Default)]
-pub(super) struct Conflicts(BTreeMap<(String, String), Vec<FieldDefinition>>);
-
-impl Conflicts {
-    pub(super) fn of(&self, range: &RequiredRange) -> Vec<FieldDefinition> {
-        self.0.get(&(range.database.clone(), range.policy.clone())).cloned().unwrap_or_default()
-    }
-}
-
 pub(super) struct TypeCheck<'a> {
     pub selected: &'a Selected,
     pub temp_parent: &'a Path,
 }
 
 impl TypeCheck<'_> {
-    /// Finds the fields that `tasks` would make queries read as another type. Changes nothing.
+    /// Excludes from `tasks` the fields that they would make queries read as another type.
     pub(super) fn run(
         &self,
-        tasks: &[Task<'_>],
+        tasks: &mut [Task<'_>],
         target: &AdminClient,
         meta: &ClusterMeta,
         plan: &mut Plan,
-    ) -> Result<Conflicts> {
-        let mut conflicts = Conflicts::default();
-        for tasks in tasks.chunk_by(|a, b| a.policy() == b.policy()) {
-            let (database, policy) = tasks[0].policy();
+    ) -> Result<()> {
+        for tasks in tasks.chunk_by_mut(|a, b| a.target.names() == b.target.names()) {
+            let (database, policy) = tasks[0].target.names();
             if meta.retention_policy(database, policy).is_none() {
                 continue;
             }
@@ -77,7 +65,7 @@ impl TypeCheck<'_> {
                 Ok(live) => {
                     let found = self.conflicts(tasks, live, plan);
                     let found = found.map_err(|error| format!("{database}.{policy}: {error}"))?;
-                    conflicts.0.insert((database.to_owned(), policy.to_owned()), found);
+                    tasks.iter_mut().for_each(|task| task.excluded.clone_from(&found));
                 }
                 // The restore may be what repairs the target.
                 Err(error) => plan.push(
@@ -89,7 +77,7 @@ impl TypeCheck<'_> {
                 ),
             }
         }
-        Ok(conflicts)
+        Ok(())
     }
 
     /// Returns the fields and types with which the tasks of one policy would hide `live` values.
@@ -124,7 +112,7 @@ impl TypeCheck<'_> {
                 plan.push(Line::Note, several_types(&field));
                 continue;
             };
-            let (database, policy) = tasks[0].policy();
+            let (database, policy) = tasks[0].target.names();
             plan.push(Line::Missing, format!("{database}.{policy}: {}", conflict_error(&field, *hidden)));
             let types = restored[&key].iter().filter(|it| hides(**it, *hidden));
             conflicts.extend(types.map(|it| FieldDefinition { field_type: *it, ..field.clone() }));
@@ -139,16 +127,11 @@ impl TypeCheck<'_> {
         mut read: impl FnMut(&BlockingDisk, &str, TimeRange) -> tidemark_engine::Result<()>,
     ) -> Result<()> {
         for part in tasks.iter().flat_map(|task| &task.parts) {
-            for shard in &part.group.info.shards {
-                let shard = ShardRef { group: part.group.info.id, shard: shard.id };
+            for shard in shard_refs(part.group.info) {
                 let mut attempt = |verification| {
                     let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
-                    if self
-                        .selected
-                        .read_shard(&checkout, (part.snapshot, shard), verification)?
-                        .files
-                        .is_none()
-                    {
+                    let found = self.selected.read_shard(&checkout, (part.snapshot, shard), verification)?;
+                    if found.files.is_none() {
                         return Ok(());
                     }
                     let result = read(&BlockingDisk::new(checkout.path()), &shard_dir(shard), part.time);
@@ -162,17 +145,6 @@ impl TypeCheck<'_> {
         }
         Ok(())
     }
-}
-
-/// Says that a field has several types after the restore, of which queries read `preferred`.
-pub(super) fn several_types(preferred: &FieldDefinition) -> String {
-    let [measurement, field] =
-        [&preferred.measurement, &preferred.field].map(|it| String::from_utf8_lossy(it));
-    format!(
-        "field {field} of {measurement} has several types, and queries prefer {}; select another with \
-         {field}::TYPE",
-        preferred.field_type.name()
-    )
 }
 
 /// Adds the types that the files of a shard list.

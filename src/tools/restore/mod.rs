@@ -12,7 +12,7 @@
 //! Every step can be repeated, so running the same command again completes an interrupted restore.
 
 mod data;
-mod destination;
+pub(crate) mod destination;
 mod field_types;
 pub(crate) mod replicas;
 mod schema;
@@ -23,28 +23,32 @@ use std::time::Instant;
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::model::{ShardId, ShardRef};
+use tidemark_engine::model::ShardId;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::directory_kind::is_backup;
 
 use self::data::GroupRestore;
-use self::field_types::{Conflicts, TypeCheck};
+use self::destination::Identities;
+use self::field_types::TypeCheck;
 use self::replicas::{obstacle, wait_for_replicas};
-use self::tasks::{NewNames, Task};
+pub(crate) use self::tasks::NewNames;
+use self::tasks::Task;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::expiry::{Expiry, MONITOR_DATABASE};
-use crate::common::metadata::{Containers, ExistingResults, Queries, Schema, Subscriptions};
+use crate::common::metadata::expiry::Expiry;
+use crate::common::metadata::{
+    ExistingResults, Objects, Queries, Schema, plan_containers, plan_subscriptions,
+};
 use crate::common::pinned_names::PinnedNames;
 use crate::common::plan::{Line, Plan};
-use crate::common::restore_target::{self, retention_time, subscription_choice, temp_dir, with_client};
-use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use crate::common::restore_target::{self, only_database, subscription_choice, temp_dir, with_client};
+use crate::common::shard_groups::{RequiredRange, describe, ensure_shard_groups};
 use crate::common::target::Target;
-use crate::common::units::{format_duration, format_size, format_time};
+use crate::common::units::{format_duration, format_size};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::{Repository, has_history};
-use crate::select::{Request, Selected};
+use crate::select::{Request, Selected, shard_refs};
 use crate::storage::Access;
 
 /// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
@@ -76,28 +80,14 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let mut selected =
         Selected::new(repository, &args.choice, &request, &|id| target.is_cluster(id), temp.path())?;
     if args.newdb.is_some() && selected.request.scope.database.is_none() {
-        selected.request.scope.database = Some(only_database(&selected)?);
+        let databases = selected.snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases);
+        selected.request.scope.database = Some(only_database(databases.map(|it| &it.name))?);
     }
     let restore = Restore::plan(args, &selected, &target, temp.path(), &mut plan)?;
     drop(temp);
-    let is_complete = plan.print()?;
-    if args.dry_run {
-        outln!("nothing was changed, because this is a dry run");
-        return Ok(is_complete);
-    }
-    with_client(&target, args, |client, temp| restore.run(client, temp.path(), is_complete))
-}
-
-fn only_database(selected: &Selected) -> Result<String> {
-    let databases =
-        selected.snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases).map(|it| &it.name);
-    let mut names: Vec<&String> = databases.filter(|name| *name != MONITOR_DATABASE).collect();
-    names.sort();
-    names.dedup();
-    match names[..] {
-        [name] => Ok(name.clone()),
-        _ => Err(format!("-newdb requires -database, because the backup has {} databases", names.len())),
-    }
+    plan.carry_out(args.dry_run, |is_complete| {
+        with_client(&target, args, |client, temp| restore.run(client, temp.path(), is_complete))
+    })
 }
 
 /// A planned restore. Its names are those on the target.
@@ -106,11 +96,9 @@ struct Restore<'a> {
     target: &'a Target,
     replace: bool,
     schema: Schema,
-    containers: Containers,
+    containers: Objects,
     tasks: Vec<Task<'a>>,
-    /// `None` if the target is stopped, and so cannot list its fields yet.
-    conflicts: Option<Conflicts>,
-    services: (Queries, Subscriptions),
+    services: (Queries, Objects),
 }
 
 impl<'a> Restore<'a> {
@@ -128,47 +116,47 @@ impl<'a> Restore<'a> {
         }
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
-        let containers = Containers::plan(&schema, &target.meta, plan);
-        let tasks = tasks::tasks(&selected.parts(), names, &target.meta);
-        let tasks = without_expired(tasks, args, selected, (&schema, target), plan)?;
+        let containers = plan_containers(&schema, &target.meta, plan);
+        let mut tasks = tasks::tasks(&selected.parts(), names, &target.meta);
+        let expiry = Expiry::for_restore(&schema, target, args)?;
+        let groups = tasks.iter().filter(|it| it.bytes() > 0 || expiry.is_expired(&it.target));
+        let groups = groups.map(|it| it.target.clone()).collect();
+        expiry.plan(groups, args.skip_expired, selected.request.scope.database.as_deref(), plan);
+        tasks.retain(|it| !expiry.is_expired(&it.target));
         let missing =
             plan_points(&tasks, selected, if args.replace { Line::Replace } else { Line::Add }, plan);
-        let check = |client| TypeCheck { selected, temp_parent }.run(&tasks, client, &target.meta, plan);
-        let conflicts = target.client().map(check).transpose()?;
+        if let Some(client) = target.client() {
+            TypeCheck { selected, temp_parent }.run(&mut tasks, client, &target.meta, plan)?;
+        }
         let mut services = Default::default();
         if !selected.request.selects_points() {
             let choice = subscription_choice(target, selected.cluster_id(), args);
             services = (
                 Queries::plan(&schema, target, ExistingResults::Keep, &missing, plan),
-                Subscriptions::plan(&schema, target, choice, plan),
+                plan_subscriptions(&schema, target, choice, plan),
             );
         }
-        Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, conflicts, services })
+        Ok(Self { selected, target, replace: args.replace, schema, containers, tasks, services })
     }
 
     /// `is_complete` says whether the plan is.
     fn run(mut self, client: &AdminClient, temp_parent: &Path, mut is_complete: bool) -> Result<bool> {
-        let (started, before, mut late_plan) = (Instant::now(), &self.target.meta, Plan::default());
-        let check = || {
-            TypeCheck { selected: self.selected, temp_parent }.run(
-                &self.tasks,
-                client,
-                before,
-                &mut late_plan,
-            )
-        };
-        let conflicts = self.conflicts.take().map_or_else(check, Ok)?;
-        is_complete &= late_plan.print()?;
+        let (started, before, selected) = (Instant::now(), &self.target.meta, self.selected);
+        // A stopped server could not list its fields for the plan.
+        if self.target.client().is_none() {
+            let mut plan = Plan::default();
+            TypeCheck { selected, temp_parent }.run(&mut self.tasks, client, before, &mut plan)?;
+            is_complete &= plan.print()?;
+        }
         let mut pinned = PinnedNames::new(&self.schema, before);
         pinned.check(&client.metadata()?)?;
         let mut metadata = self.containers.create(client)?;
         pinned.merge(PinnedNames::new(&self.schema, &client.metadata()?));
-        let (missing, values) = self.restore_data(client, &pinned, &conflicts, temp_parent)?;
+        let (missing, values) = self.restore_data(client, &pinned, temp_parent)?;
         metadata.merge(self.services.0.create(client, &missing)?);
         metadata.merge(self.services.1.create(client)?);
         pinned.check(&client.metadata()?)?;
         is_complete &= metadata.print() && missing.is_empty();
-        outln!("{}", metadata.totals());
         let (total, elapsed) = (self.tasks.len(), format_duration(started.elapsed()));
         outln!("restored {} of {total} shard groups, {values} values in {elapsed}", total - missing.len());
         if !is_complete {
@@ -182,7 +170,6 @@ impl<'a> Restore<'a> {
         &self,
         target: &AdminClient,
         pinned: &PinnedNames,
-        conflicts: &Conflicts,
         temp_parent: &Path,
     ) -> Result<(Vec<RequiredRange>, u64)> {
         // A policy that could not be created has been reported, and its tasks fail below.
@@ -210,14 +197,20 @@ impl<'a> Restore<'a> {
                     problems.push(obstacle);
                     continue;
                 }
-                let outcome = restore.run(&task.parts, group, conflicts.of(&task.target))?;
+                let outcome = restore.run(task, group)?;
                 is_exact &= outcome.is_exact;
                 has_target_failed |= !outcome.target_problems.is_empty();
                 problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));
                 values += outcome.values;
             }
-            outln!("[{}/{}] {}: {} values", at + 1, tasks.len(), task.describe(), values - values_before);
-            problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.describe()));
+            outln!(
+                "[{}/{}] {}: {} values",
+                at + 1,
+                tasks.len(),
+                task.target.describe(),
+                values - values_before
+            );
+            problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.target.describe()));
             match problems.is_empty() && is_exact {
                 true => written.push((task, groups)),
                 false => missing.push(task.target.clone()),
@@ -230,7 +223,7 @@ impl<'a> Restore<'a> {
         pinned.check(&meta)?;
         for (task, groups) in written {
             if groups.iter().any(|group| meta.live_group(group.id).is_none()) {
-                outln!("MISSING: {}: the shard group was dropped during the restore", task.describe());
+                outln!("MISSING: {}: the shard group was dropped during the restore", task.target.describe());
                 missing.push(task.target.clone());
             }
         }
@@ -245,61 +238,40 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
     if request.selects_points() {
         // A restore of some points must not bring back dropped users.
-        schema.users.iter_mut().for_each(|user| user.hash = None);
+        schema.users.iter_mut().for_each(|user| user.hash.clear());
         let has_services = schema.queries().next().is_some()
-            || schema.databases.iter().flat_map(|it| &it.policies).any(|it| !it.subscriptions.is_empty());
+            || schema.policies().any(|(_, it)| !it.subscriptions.is_empty());
         let text =
             || "continuous queries and subscriptions, because only some points are selected".to_owned();
         plan.extend(Line::LeftOut, has_services.then(text));
     }
-    let later = repository.entries().unwrap_or_default().into_iter().rev();
-    let later = later.take_while(|entry| entry.id != snapshots[0].id);
-    let later = Vec::from_iter(later.filter_map(|entry| repository.load(&entry).ok().map(|it| it.meta)));
-    plan.extend(Line::Conflict, destination::check(snapshots, &later, &schema, names, target).err());
+    if selected.cluster_id() == target.cluster_id {
+        let later = repository.entries().unwrap_or_default().into_iter().rev();
+        let later = later.take_while(|entry| entry.id != snapshots[0].id);
+        let later = later.filter_map(|entry| repository.load(&entry).ok().map(|it| it.meta));
+        let identities = Identities::new(snapshots, later.filter(|it| it.cluster_id == target.cluster_id));
+        plan.extend(Line::Conflict, identities.check(&schema, names, target).err());
+    }
     plan.extend(Line::LeftOut, schema.rename(names.database, names.policy));
     schema
 }
 
-/// Returns the tasks whose points retention would not delete at once.
-fn without_expired<'a>(
-    tasks: Vec<Task<'a>>,
-    args: &RestoreArgs,
-    selected: &Selected,
-    (schema, target): (&Schema, &Target),
-    plan: &mut Plan,
-) -> Result<Vec<Task<'a>>> {
-    let now = retention_time(target, args)?;
-    let (expired, tasks): (Vec<_>, Vec<_>) =
-        tasks.into_iter().partition(|it| it.is_expired(schema, &target.meta, now));
-    let remaining = tasks.iter().filter(|task| task.bytes() > 0).map(Task::policy).collect();
-    let expiry = Expiry { now, expired: expired.iter().map(Task::policy).collect(), remaining };
-    expiry.check(args.skip_expired, selected.request.scope.database.as_deref(), (schema, &target.meta), plan);
-    for tasks in expired.chunk_by(|a, b| a.policy() == b.policy()) {
-        plan.push(
-            Line::LeftOut,
-            format!("{}, which have expired as of {}", tasks::describe(tasks), format_time(now)),
-        );
-    }
-    Ok(tasks)
-}
-
 /// Adds a line of the given `kind` for each retention policy. Returns the tasks whose source has a known gap.
 fn plan_points(tasks: &[Task<'_>], selected: &Selected, kind: Line, plan: &mut Plan) -> Vec<RequiredRange> {
-    for tasks in tasks.chunk_by(|a, b| a.policy() == b.policy()) {
+    for tasks in tasks.chunk_by(|a, b| a.target.names() == b.target.names()) {
         let bytes = format_size(tasks.iter().map(Task::bytes).fold(0, u64::saturating_add));
         let filter = match selected.request.selects_points() {
             true => format!("; only {}", selected.request.describe()),
             false => String::new(),
         };
-        plan.push(kind, format!("{}, up to {bytes}{filter}", tasks::describe(tasks)));
+        let groups = Vec::from_iter(tasks.iter().map(|it| it.target.clone()));
+        plan.push(kind, format!("{}, up to {bytes}{filter}", describe(&groups)));
     }
     let mut missing = Vec::new();
     for task in tasks {
         for part in &task.parts {
-            let shards =
-                part.group.info.shards.iter().map(|it| ShardRef { group: part.group.info.id, shard: it.id });
-            for gap in shards.flat_map(|shard| selected.known_gaps(part.snapshot, shard)) {
-                plan.push(Line::Missing, format!("{}: {gap}", task.describe()));
+            for gap in shard_refs(part.group.info).flat_map(|it| selected.known_gaps(part.snapshot, it)) {
+                plan.push(Line::Missing, format!("{}: {gap}", task.target.describe()));
                 missing.push(task.target.clone());
             }
         }

@@ -28,11 +28,12 @@ use tidemark_cli::outln;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
-use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo, WriteLimits};
+use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
 
-pub(crate) use self::containers::Containers;
+pub(crate) use self::containers::plan_containers;
+pub(crate) use self::object::Objects;
 pub(crate) use self::queries::Queries;
-pub(crate) use self::subscriptions::Subscriptions;
+pub(crate) use self::subscriptions::plan_subscriptions;
 use crate::Result;
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.
@@ -42,7 +43,8 @@ pub(crate) const QUERY_DELAY_NS: i64 = 60_000_000_000;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Schema {
     pub databases: Vec<Database>,
-    pub users: Vec<User>,
+    /// A user with an empty hash is not created, and gets the privileges only if the target has the user.
+    pub users: Vec<UserInfo>,
     /// Whether this is only a part of the source. A continuous query that uses another part is left out.
     pub is_selection: bool,
     /// Whether the database was given another name.
@@ -79,16 +81,6 @@ pub(crate) struct ContinuousQuery {
     pub run: Option<ContinuousQueryRun>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct User {
-    pub name: String,
-    /// If `None`, the user is not created, and gets the privileges only if the target has the user.
-    pub hash: Option<String>,
-    pub admin: bool,
-    /// Privileges by database name.
-    pub privileges: Vec<(String, Privilege)>,
-}
-
 /// The result of applying metadata.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
@@ -105,16 +97,12 @@ impl Outcome {
         self.failures.extend(other.failures);
     }
 
-    /// Prints the failures. Returns whether there were none.
+    /// Prints the failures and the number of objects by result. Returns whether none has failed.
     pub(crate) fn print(&self) -> bool {
         self.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
-        self.failures.is_empty()
-    }
-
-    /// Returns a line with the number of objects by result.
-    pub(crate) fn totals(&self) -> String {
         let (created, existing, failed) = (self.created, self.existing, self.failures.len());
-        format!("metadata: {created} objects created, {existing} already existed, {failed} failed")
+        outln!("metadata: {created} objects created, {existing} already existed, {failed} failed");
+        failed == 0
     }
 }
 
@@ -123,8 +111,13 @@ impl Schema {
         self.databases.iter().flat_map(|it| it.continuous_queries.iter().map(move |query| (it, query)))
     }
 
+    /// Returns each retention policy with the name of its database.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = (&str, &Policy)> {
+        self.databases.iter().flat_map(|it| it.policies.iter().map(move |policy| (it.name.as_str(), policy)))
+    }
+
     /// An empty `name` stands for the database's default.
-    fn has_policy(&self, database: &str, name: &str) -> bool {
+    pub(crate) fn has_policy(&self, database: &str, name: &str) -> bool {
         let has_it = |it: &Database| it.has_policy(if name.is_empty() { &it.default_policy } else { name });
         self.databases.iter().any(|it| it.name == database && has_it(it))
     }
