@@ -314,7 +314,7 @@ fn portable_restore_spares_a_database_that_took_the_name() {
     write(&node, "e", &["m v=2 2"]);
     let backup = portable_backup(&node);
     execute(&node, "DROP DATABASE d; ALTER DATABASE e RENAME TO d");
-    backup.restore(&node, "-db d").fails_with("-db d -newdb NAME");
+    backup.restore(&node, "-db d").fails_with("-database d -newdb NAME");
     backup.restore(&node, "-db d -newdb z").succeeds();
     assert_points(&node, "d", &["m v=2 2"]);
 }
@@ -325,6 +325,6 @@ fn hiding_the_values_of_another_shard_group_is_noted() {
     let backup = portable_backup(&node);
     execute(&node, "DROP FIELD v FROM m");
     write(&node, "d", &["m v=true 1000"]);
-    backup.restore(&node, "").succeeds().prints("read field v of m as float");
+    backup.restore(&node, "").succeeds().prints("select those with v::TYPE");
     assert!(execute(&node, "SELECT v::boolean FROM m").contains("true"));
 }
