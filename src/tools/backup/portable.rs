@@ -13,6 +13,7 @@ use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::{Value, json};
 use tidemark_cli::outln;
+use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::model::ShardRef;
 use tidemark_meta::ClusterMeta;
@@ -93,7 +94,7 @@ impl Staging {
 /// the number of fields that it lacks.
 fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, input: &Path, dir: &Path) -> Result<(String, usize)> {
     let (meta, unpacked) = (&snapshot.meta, input.join("influxdb"));
-    let left_out = write_tsm_files(meta, input, &unpacked)?.left_out;
+    let left_out = write_tsm_files(meta, &BlockingDisk::new(input), &unpacked)?.left_out;
     left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     let file_prefix = unused_file_prefix(dir, snapshot.time)?;
     let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());

@@ -11,6 +11,7 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{ShardGroupId, ShardRef};
 use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
+use super::admin_client::AdminClient;
 use super::tsm1_files;
 use crate::repository::legacy::shard_dir;
 use crate::repository::scope::{Group, policies};
@@ -33,14 +34,13 @@ fn directory_name(name: &str) -> Result<&str> {
 pub(crate) struct Written {
     /// The database, name and number of values of each retention policy.
     pub values: Vec<(String, String, u64)>,
-    /// A message for each field of a shard group that lacks the values of one of its types.
+    /// A message for each corrupt shard group, and each field that lacks the values of one of its types.
     pub left_out: Vec<(ShardGroupId, String)>,
 }
 
-/// Writes InfluxDB TSM files for each shard group under `dir`. The input, `root`, has the layout of a
-/// Tidemark data directory.
-pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<Written> {
-    let (disk, mut written) = (BlockingDisk::new(root), Written::default());
+/// Writes InfluxDB TSM files for each shard group under `dir`. `disk` has the layout of a data directory.
+pub(crate) fn write_tsm_files(meta: &ClusterMeta, disk: &BlockingDisk, dir: &Path) -> Result<Written> {
+    let mut written = Written::default();
     for (database, policy) in policies(meta) {
         let mut value_count = 0;
         for info in policy.live_groups() {
@@ -48,12 +48,19 @@ pub(crate) fn write_tsm_files(meta: &ClusterMeta, root: &Path, dir: &Path) -> Re
             let (database_dir, policy_dir) = (directory_name(&database.name)?, directory_name(&policy.name)?);
             let output_dir = dir.join(format!("data/{database_dir}/{policy_dir}/{}", info.id));
             fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
-            let (count, hidden) = block_on(tsm1_files::write(&disk, &Vec::from_iter(shards), &output_dir))?;
-            value_count += count;
+            let problems = match block_on(tsm1_files::write(disk, &Vec::from_iter(shards), &output_dir)) {
+                Ok((count, hidden)) => {
+                    value_count += count;
+                    hidden.iter().map(describe_hidden).collect()
+                }
+                Err(error) if AdminClient::is_corruption(&error) => {
+                    fs::remove_dir_all(&output_dir).map_err(failed_to("delete", &output_dir))?;
+                    vec![format!("{error}; `tidemarkd inspect export` has its readable points")]
+                }
+                Err(error) => return Err(error),
+            };
             let group = Group { database, policy, info };
-            written
-                .left_out
-                .extend(hidden.iter().map(|it| (info.id, format!("{group}: {}", describe_hidden(it)))));
+            written.left_out.extend(problems.iter().map(|it| (info.id, format!("{group}: {it}"))));
         }
         written.values.push((database.name.clone(), policy.name.clone(), value_count));
     }

@@ -5,21 +5,17 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_cli::server::{ExportArgs, SnapshotChoice, config_file};
+use tidemark_cli::server::{ExportArgs, SnapshotChoice};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
-use tidemark_meta::store::offline;
 
-use super::common::admin_client::{AdminClient, RetryPolicy};
 use super::common::file_owner::{Owner, create_owned_dir};
 use super::common::influxdb_dir::{Written, to_influxdb_meta, write_tsm_files};
-use super::common::offline_server::{OfflineServer, load_config};
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::plan::{Line, Plan};
 use super::common::temp_dir::TempDir;
-use super::common::work_dir::WorkDir;
+use super::inspect::{DataLayout, replay_into_overlay};
 use super::repository::Repository;
 use super::repository::checkout::{Checkout, Verification};
 use super::repository::scope::{Scope, policies};
@@ -38,7 +34,7 @@ pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
         None if args.choice != SnapshotChoice::default() => {
             Err("the flags that choose a snapshot require -backup".to_owned())
         }
-        None => export_server(config_file(args.config.as_ref()).as_deref(), args),
+        None => export_server(args),
     }
 }
 
@@ -66,44 +62,25 @@ fn print_plan(mut plan: Plan, meta: &ClusterMeta, args: &ExportArgs) -> Result<b
     plan.carry_out(args.dry_run, Ok)
 }
 
-/// Exports a stopped single-node server.
-fn export_server(config_path: Option<&Path>, args: &ExportArgs) -> Result<bool> {
-    let config = load_config(config_path)?;
-    let stored_meta = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
-    if stored_meta.meta.nodes.len() > 1 {
-        return Err(
-            "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
-             BACKUP_DIR`, then `tidemarkd export-influxdb -backup BACKUP_DIR DIR`"
-                .to_owned(),
-        );
+/// Exports a stopped single-node server. It is only read, so an earlier release can still start on it.
+fn export_server(args: &ExportArgs) -> Result<bool> {
+    let (mut layout, mut plan) = (DataLayout::configured(args.config.as_ref(), Scope::ALL)?, Plan::default());
+    let (meta, dir) = (layout.metadata.clone(), layout.location.display());
+    plan.push(Line::Source, format!("cluster {}, stopped, in {dir}", meta.cluster_id));
+    if meta.nodes.len() > 1 {
+        let text = "this node holds only part of the cluster's data; run `tidemarkd backup`, and use -backup";
+        plan.push(Line::Conflict, text);
+    } else if !layout.corruptions.is_empty() {
+        plan.push(Line::Conflict, "the metadata is corrupt; export a backup with -backup");
     }
-    if !config.meta.dir.join("journal").is_dir() {
-        return Err(format!(
-            "{} has no server's metadata; name the source with -config or -backup",
-            config.meta.dir.display()
-        ));
-    }
-    let mut plan = Plan::default();
-    plan.push(
-        Line::Source,
-        format!("cluster {}, stopped, in {}", stored_meta.meta.cluster_id, config.data.dir.display()),
-    );
-    print_plan(plan, &stored_meta.meta, args)?;
+    print_plan(plan, &meta, args)?;
     if args.dry_run {
         return Ok(true);
     }
-    let work = WorkDir::open(&config.data.dir.join("move-out"))?;
-    // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
-    // cache.
-    let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
-    let client = AdminClient::new(connection)?;
-    let meta = client.metadata()?;
-    for (group, shard) in meta.live_shards() {
-        client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff)?;
-    }
-    server.stop()?;
-    let is_complete = write(&meta, &config.data.dir, &args.dir)?;
-    work.remove().map(|()| is_complete)
+    create_output(&args.dir)?;
+    let overlay = TempDir::new_in(&args.dir)?;
+    replay_into_overlay(&mut layout, overlay.path())?;
+    Ok(write(&meta, &layout.disk, &args.dir)? && layout.corruptions.is_empty())
 }
 
 fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
@@ -132,7 +109,7 @@ fn export_backup(backup: &Path, args: &ExportArgs) -> Result<bool> {
             is_complete = false;
         }
     }
-    Ok(write(&meta, checkout.path(), &args.dir)? && is_complete)
+    Ok(write(&meta, &BlockingDisk::new(checkout.path()), &args.dir)? && is_complete)
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
@@ -155,11 +132,10 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
     Ok(owner)
 }
 
-/// Converts the data directory or backup at `root` to an InfluxDB directory at `dir`. Returns whether it
-/// has all values.
-fn write(meta: &ClusterMeta, root: &Path, dir: &Path) -> Result<bool> {
+/// Converts the shards on `disk` to an InfluxDB directory at `dir`. Returns whether it has all values.
+fn write(meta: &ClusterMeta, disk: &BlockingDisk, dir: &Path) -> Result<bool> {
     let owner = create_output(dir)?;
-    let Written { values: written, left_out } = write_tsm_files(meta, root, dir)?;
+    let Written { values: written, left_out } = write_tsm_files(meta, disk, dir)?;
     left_out.iter().for_each(|(_, reason)| outln!("MISSING: {reason}"));
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");

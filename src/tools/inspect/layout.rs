@@ -73,32 +73,32 @@ impl DataLayout {
     }
 
     fn locate(dir: Option<&Path>, args: &InspectArgs, scope: Scope) -> Result<Self> {
-        let has_choice = args.choice != SnapshotChoice::default();
-        if has_choice && dir.is_none() {
-            return Err("the flags that choose a snapshot require a repository".to_owned());
+        let dir = match (dir, args.choice != SnapshotChoice::default()) {
+            (None, true) => return Err("the flags that choose a snapshot require a repository".to_owned()),
+            (None, false) => return Self::configured(args.config.as_ref(), scope),
+            (Some(dir), false) if !has_history(dir)? && !dir.join(METADATA_KEY).is_file() => dir,
+            (Some(dir), _) => return Self::open_snapshots(dir, &args.choice, scope),
+        };
+        // The meta directory is either inside the data directory or next to it.
+        let meta = [dir, dir.parent().unwrap_or(Path::new("."))].map(|dir| dir.join("meta"));
+        let meta = meta.into_iter().find(|meta| meta.join("journal").is_dir());
+        match meta.filter(|_| dir.join("data").is_dir() || dir.join("wal").exists()) {
+            Some(meta) => Self::open_server(dir, &meta, scope),
+            None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
         }
-        if let Some(dir) = dir {
-            if has_choice || has_history(dir)? || dir.join(METADATA_KEY).is_file() {
-                return Self::open_snapshots(dir, &args.choice, scope);
-            }
-            // The meta directory is either inside the data directory or next to it.
-            let parent = dir.parent().unwrap_or(Path::new("."));
-            let meta = [dir, parent].map(|dir| dir.join("meta"));
-            let meta = meta.into_iter().find(|meta| meta.join("journal").is_dir());
-            let is_data = dir.join("data").is_dir() || dir.join("wal").exists();
-            return match meta.filter(|_| is_data) {
-                Some(meta) => Self::open_server(dir, &meta, scope),
-                None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
-            };
-        }
-        let config = load_config(config_file(args.config.as_ref()).as_deref())?;
-        if !config.meta.dir.join("journal").is_dir() {
+    }
+
+    /// Opens the stopped server that the value of `-config` selects.
+    pub(crate) fn configured(flag: Option<&PathBuf>, scope: Scope) -> Result<Self> {
+        let config = load_config(config_file(flag).as_deref())?;
+        let dir = &config.meta.dir;
+        if !dir.join("journal").is_dir() {
             return Err(format!(
                 "{}: no metadata found; use -config to select another server",
-                config.meta.dir.display()
+                dir.display()
             ));
         }
-        Self::open_server(&config.data.dir, &config.meta.dir, scope)
+        Self::open_server(&config.data.dir, dir, scope)
     }
 
     fn open_snapshots(location: &Path, choice: &SnapshotChoice, scope: Scope) -> Result<Self> {
@@ -130,7 +130,7 @@ impl DataLayout {
     }
 
     fn open_server(dir: &Path, meta_dir: &Path, scope: Scope) -> Result<Self> {
-        let lock = lock_data_dir(dir, File::try_lock_shared, "stop it, or inspect a backup instead")?;
+        let lock = lock_data_dir(dir, File::try_lock_shared, "stop it, or use a backup instead")?;
         let stored = block_on(offline::read(BlockingDisk::new(meta_dir), "journal"));
         let corruptions = CorruptionLog::new(dir);
         corruptions.report_records(meta_dir, &stored.report.corruptions);

@@ -24,7 +24,8 @@ mod wal;
 use tidemark_cli::server::{InspectArgs, InspectCommand, InspectedDirectory, SnapshotChoice};
 
 use crate::{Result, repository};
-use layout::DataLayout;
+pub(crate) use layout::DataLayout;
+pub(crate) use wal::replay_into_overlay;
 
 /// Runs a subcommand and returns whether the data is free of corruption.
 pub fn inspect(args: &InspectArgs) -> Result<bool> {
