@@ -14,7 +14,8 @@ use clap::{Arg, ArgMatches, Command};
 const REDACTED: &str = "[REDACTED]";
 
 /// The flags that select data. Repeating one looks as if it selected more, so two values are refused.
-const SELECTORS: [&str; 7] = ["database", "db", "retention", "rp", "measurement", "shard", "snapshot"];
+const SELECTORS: [&[&str]; 5] =
+    [&["database", "db"], &["retention", "rp"], &["measurement"], &["shard"], &["snapshot"]];
 
 /// The reason that a command line does not run a command.
 #[derive(Debug, PartialEq)]
@@ -81,10 +82,10 @@ pub(crate) fn parse(
 
 impl Translation {
     fn check_selectors(&self) -> Result<(), Error> {
-        for name in SELECTORS {
-            let prefix = format!("--{name}=");
-            let mut values = self.flags.iter().filter(|flag| flag.starts_with(&prefix));
-            if values.next().is_some_and(|first| values.any(|other| other != first)) {
+        for names in SELECTORS {
+            let flags = self.flags.iter().filter_map(|flag| flag.strip_prefix("--")?.split_once('='));
+            let mut flags = flags.filter(|(name, _)| names.contains(name));
+            if let Some((name, _)) = flags.next().and_then(|first| flags.find(|other| other.1 != first.1)) {
                 let message = format!("flag -{name} takes one value; run the command once for each");
                 return Err(Error::Flag(message));
             }

@@ -253,7 +253,7 @@ pub struct ImportArgs {
     pub work: Option<PathBuf>,
     /// Leave out absent and unlisted shards or archives, and keep Tidemark's values where the source has
     /// changed since an earlier import. Corrupt files are still errors. With `-finish`, accept an incomplete
-    /// import, and the differences that `-verify` finds.
+    /// import, but never a difference that `-verify` finds.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Import the shard groups that an earlier run completed again. Points that were deleted since come back.
@@ -310,8 +310,7 @@ pub struct Login {
     pub unsafe_ssl: bool,
 }
 
-/// The database and retention policy that a command is limited to. The short names are separate flags because
-/// the long names take precedence, in any order.
+/// The database and retention policy that a command is limited to.
 #[derive(Debug, PartialEq, Args)]
 pub struct Selection {
     /// Include only this database.
@@ -329,6 +328,11 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Returns whether a flag has an empty value, as an unset shell variable gives it.
+    pub fn has_empty_name(&self) -> bool {
+        [&self.database, &self.db, &self.retention, &self.rp].iter().any(|name| name.as_deref() == Some(""))
+    }
+
     /// Returns the selected database, or an empty string if all databases are selected.
     pub fn database(&self) -> &str {
         self.database.as_deref().or(self.db.as_deref()).unwrap_or_default()
@@ -492,8 +496,11 @@ mod tests {
     }
 
     #[test]
-    fn database_flag_takes_precedence_over_db() {
-        let Command::Backup(args) = command("backup -database a -db b -rp c dir") else {
+    fn long_and_short_selectors_must_agree() {
+        for flags in ["-database a -db b", "-rp a -retention b"] {
+            assert!(parse(&format!("backup {flags} dir")).unwrap_err().contains("takes one value"));
+        }
+        let Command::Backup(args) = command("backup -database a -db a -rp c dir") else {
             panic!("wrong command")
         };
         assert_eq!((args.selection.database(), args.selection.retention_policy()), ("a", "c"));

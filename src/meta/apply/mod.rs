@@ -586,7 +586,8 @@ fn check_policy(policy: &RetentionPolicyInfo) -> Result<(), MetaError> {
     Ok(())
 }
 
-fn check_name(name: &str) -> Result<(), MetaError> {
+/// Checks the name of a database or retention policy.
+pub fn check_name(name: &str) -> Result<(), MetaError> {
     if name.len() > NAME_BYTES_MAX {
         return Err(MetaError::NameTooLong);
     }

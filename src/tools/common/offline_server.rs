@@ -24,11 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed for shutdown, which flushes the caches.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time to wait for the directory lock, which the server of a recently killed run may still hold.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Part of the error that a server logs when another process has locked its data directory.
-const LOCKED_MESSAGE: &str = "in use by another process";
-
 /// Number of log lines shown if the server fails to start.
 const LINES_SHOWN: usize = 5;
 
@@ -74,18 +69,6 @@ impl OfflineServer {
         config: &Config,
         work: &Path,
     ) -> Result<(Self, Connection)> {
-        let started_at = Instant::now();
-        loop {
-            match Self::try_to_start(config_path, config, work) {
-                Err(error) if error.contains(LOCKED_MESSAGE) && started_at.elapsed() < LOCK_TIMEOUT => {
-                    std::thread::sleep(POLL_INTERVAL);
-                }
-                result => return result,
-            }
-        }
-    }
-
-    fn try_to_start(config_path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let (dir, log) = (work.join("server"), work.join("offline-server.log"));
         // Clean up after a killed run.
         remove_socket_directory(&dir);

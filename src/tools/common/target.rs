@@ -1,8 +1,10 @@
 //! The server that a restore or import writes to. Opening it changes nothing, so a plan can be refused
 //! before a stopped server's directories are created or upgraded.
 
+use std::fs::File;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use tidemark_cli::server::{Login, config_file};
@@ -14,9 +16,12 @@ use tidemark_shell::connection::Address;
 
 use super::admin_client::AdminClient;
 use super::login::connect;
-use super::offline_server::{OfflineServer, load_config};
+use super::offline_server::{OfflineServer, load_config, lock_data_dir};
 use super::server_clock::ServerClock;
 use crate::Result;
+
+/// Time to wait for the directory lock, which the server of a recently killed run may still hold.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Target {
     /// As of when the target was opened. It is empty for a server that has never run.
@@ -39,7 +44,21 @@ impl Target {
     pub(crate) fn stopped(flag: Option<&PathBuf>) -> Result<Self> {
         let config_path = config_file(flag);
         let config = Box::new(load_config(config_path.as_deref())?);
-        let meta = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal")).meta;
+        let lock = || lock_data_dir(&config.data.dir, File::try_lock_shared, "stop it, or use -host");
+        let started_at = Instant::now();
+        while lock().is_err() && started_at.elapsed() < LOCK_TIMEOUT {
+            std::thread::sleep(LOCK_TIMEOUT / 100);
+        }
+        let _lock = lock()?;
+        let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
+        let (meta, has_error) =
+            (stored.meta, stored.error.is_some() || !stored.report.corruptions.is_empty());
+        if has_error && config.meta.dir.join("journal").exists() {
+            return Err(format!(
+                "failed to read {}; run `tidemarkd inspect verify`",
+                config.meta.dir.display()
+            ));
+        }
         if meta.nodes.len() > 1 {
             return Err(format!(
                 "{} belongs to one of the {} nodes of a cluster; start the cluster, and use -host",

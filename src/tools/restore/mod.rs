@@ -25,6 +25,7 @@ use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::model::ShardId;
 use tidemark_meta::ClusterMeta;
+use tidemark_meta::apply::check_name;
 use tidemark_meta::directory_kind::is_backup;
 
 use self::data::GroupRestore;
@@ -54,12 +55,11 @@ use crate::storage::Access;
 /// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
 /// restored.
 pub fn restore(args: &RestoreArgs) -> Result<bool> {
-    if let Some((flag, _)) =
-        [("newdb", &args.newdb), ("newrp", &args.newrp)].iter().find(|it| it.1.as_deref() == Some(""))
-    {
-        return Err(format!(
-            "-{flag} is empty; give a name, or leave the flag out to restore under the old one"
-        ));
+    for name in args.newdb.iter().chain(&args.newrp) {
+        check_name(name).map_err(|error| format!("cannot restore under the name {name:?}: {error}"))?;
+    }
+    if args.replace && args.selection.has_empty_name() {
+        return Err("the selected name is empty; leave its flag out to replace everything".to_owned());
     }
     // A directory may hold both kinds.
     let prefers_influxdb = args.portable || !is_backup(&args.dir) && !has_history(&args.dir)?;
