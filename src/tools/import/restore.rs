@@ -55,6 +55,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, target: &Target) -> Re
     plan.push(Line::Target, target.to_string());
     let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
     plan.extend(Line::Conflict, identities.check(&source.schema, names, &target.meta).err());
+    source.schema.original_ids.extend(identities.ids.values());
     plan.extend(Line::LeftOut, rename(&mut source, names)?);
     let expiry = Expiry::for_restore(&source.schema, target, args)?;
     let groups = source.groups.iter().filter(|it| !it.is_empty()).map(SourceGroup::required_range);

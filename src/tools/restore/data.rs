@@ -120,11 +120,10 @@ impl GroupRestore<'_> {
             }
         }
         outcome.source_problems.extend(converted.problems);
-        if self.replace && converted.shards.iter().any(|it| it.may_be_outdated) {
-            outcome
-                .source_problems
-                .push("an incomplete shard only adds points, and replaces none".to_owned());
-        }
+        let text = "an incomplete shard adds points, replaces none, and may bring overwritten values back; \
+                    correct them with -replace from a complete copy";
+        let is_partial = converted.shards.iter().any(|it| it.may_be_outdated);
+        outcome.source_problems.extend(is_partial.then(|| text.to_owned()));
         Ok(GroupOutcome { is_exact: converted.is_exact, ..outcome })
     }
 

@@ -160,7 +160,7 @@ impl<'a> Restore<'a> {
         let (total, elapsed) = (self.tasks.len(), format_duration(started.elapsed()));
         outln!("restored {} of {total} shard groups, {values} values in {elapsed}", total - missing.len());
         if !is_complete {
-            outln!("the restore is incomplete; fix what is MISSING above, and run the same command again");
+            outln!("the restore is incomplete; settle what is MISSING above, and restore again");
         }
         Ok(is_complete)
     }
@@ -251,6 +251,7 @@ fn plan_schema(selected: &Selected, names: NewNames<'_>, target: &ClusterMeta, p
         let later = later.filter_map(|entry| repository.load(&entry).ok().map(|it| it.meta));
         let identities = Identities::new(snapshots, later.filter(|it| it.cluster_id == target.cluster_id));
         plan.extend(Line::Conflict, identities.check(&schema, names, target).err());
+        schema.original_ids.extend(identities.ids.values());
     }
     plan.extend(Line::LeftOut, schema.rename(names.database, names.policy));
     schema

@@ -1,6 +1,6 @@
 //! Converts the metadata of snapshots to a [`Schema`].
 
-use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo};
+use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo};
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema};
 use crate::repository::snapshot::Snapshot;
@@ -10,25 +10,30 @@ use crate::select::combine;
 pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let meta = combine::objects(snapshots);
     Schema {
-        databases: meta.databases.iter().map(|info| convert_database(info, &meta)).collect(),
+        databases: meta.databases.iter().map(|info| convert_database(info, snapshots)).collect(),
         users: meta.users.clone(),
         is_selection: snapshots.iter().all(|it| it.scope.database.is_some() || it.scope.policy.is_some()),
-        is_copy: false,
+        ..Schema::default()
     }
 }
 
-fn convert_database(info: &DatabaseInfo, meta: &ClusterMeta) -> Database {
-    let queries = info.continuous_queries.iter().map(|query| {
-        let run =
-            meta.continuous_query_runs.iter().find(|run| run.database == info.id && run.name == query.name);
-        ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: run.cloned() }
-    });
-    Database {
+fn convert_database(info: &DatabaseInfo, snapshots: &[Snapshot]) -> Database {
+    let mut database = Database {
         name: info.name.clone(),
         default_policy: info.default_retention_policy.clone(),
         policies: info.retention_policies.iter().map(|it| convert_policy(it)).collect(),
-        continuous_queries: queries.collect(),
+        continuous_queries: Vec::new(),
+    };
+    for query in &info.continuous_queries {
+        let mut query = ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: None };
+        // Every snapshot has the progress of all queries, but it must match the results that are restored.
+        let (into, policy) = database.destination(&query).unwrap_or_default();
+        let with_results = snapshots.iter().filter(|it| it.meta.retention_policy(&into, &policy).is_some());
+        let mut runs = with_results.chain(snapshots).flat_map(|it| &it.meta.continuous_query_runs);
+        query.run = runs.find(|run| run.database == info.id && run.name == query.name).cloned();
+        database.continuous_queries.push(query);
     }
+    database
 }
 
 fn convert_policy(info: &RetentionPolicyInfo) -> Policy {

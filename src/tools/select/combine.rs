@@ -27,10 +27,6 @@ pub(crate) fn objects(snapshots: &[Snapshot]) -> ClusterMeta {
                     retention_policies: policies,
                     ..DatabaseInfo::clone(info)
                 }));
-                // Every snapshot has the progress of all queries, even those outside its scope.
-                let runs = meta.continuous_query_runs.iter().filter(|run| run.database == info.id);
-                combined.continuous_query_runs.retain(|run| run.database != info.id);
-                combined.continuous_query_runs.extend(runs.cloned());
             }
         }
         for info in meta.users.iter().filter(|_| newer.iter().all(|it| it.scope.database.is_some())) {

@@ -49,6 +49,8 @@ pub(crate) struct Schema {
     pub is_selection: bool,
     /// Whether the database was given another name.
     pub is_copy: bool,
+    /// The IDs of the target's objects that are the very ones that were backed up.
+    pub original_ids: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -126,6 +128,12 @@ impl Schema {
 impl Database {
     fn has_policy(&self, name: &str) -> bool {
         self.policies.iter().any(|policy| policy.name == name)
+    }
+
+    /// Returns the database and the retention policy that one of its continuous queries writes to.
+    pub(crate) fn destination(&self, query: &ContinuousQuery) -> Option<(String, String)> {
+        let into = self.parse(query).ok()?.select.target?.measurement;
+        Some((into.database?, into.retention_policy.unwrap_or_default()))
     }
 
     /// Parses a continuous query of this database, and qualifies its measurements with the database and the

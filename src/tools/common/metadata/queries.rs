@@ -1,15 +1,17 @@
 //! Plans and creates continuous queries. Each gets a starting point, from which the server computes the
 //! windows that it has missed.
 
-use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
-use tidemark_influxql::parse_statement;
+use tidemark_influxql::ast::{CreateContinuousQuery, MeasurementName, Statement};
+use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
 use tidemark_query::plan::check_continuous_query;
 use tidemark_query::plan::compile::compile;
 use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{Object, Objects};
-use super::{ContinuousQuery, Database, Outcome, Schema, location, measurements, missed_windows};
+use super::{
+    ContinuousQuery, Database, Outcome, QUERY_DELAY_NS, Schema, location, measurements, missed_windows,
+};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::plan::{Line, Plan};
@@ -26,6 +28,8 @@ struct NewQuery {
     create: CreateContinuousQuery,
     run: Option<ContinuousQueryRun>,
     results: ExistingResults,
+    /// Whether it writes to the very retention policy that was backed up.
+    is_at_origin: bool,
     /// The database and name of each retention policy that it uses. Its target is first.
     policies: Vec<(String, String)>,
     /// Whether the source or the target has all of them.
@@ -104,10 +108,10 @@ impl Queries {
             Ok(warning) => plan.extend(Line::Note, warning.map(|warning| format!("{object}: {warning}"))),
             Err(error) => return plan.push(Line::Missing, format!("{object}: {error}")),
         }
-        // A new retention policy has no results to protect, and the backup's last one may be partial.
-        let results =
-            if policies.first().is_some_and(is_on_target) { results } else { ExistingResults::Recompute };
-        self.new.push(NewQuery { create, run: query.run.clone(), results, policies, can_run });
+        let into = policies.first().and_then(|it| target.meta.retention_policy(&it.0, &it.1));
+        let is_at_origin = into.is_some_and(|it| schema.original_ids.contains(&it.id.0));
+        let results = into.map_or(ExistingResults::Recompute, |_| results);
+        self.new.push(NewQuery { create, run: query.run.clone(), results, is_at_origin, policies, can_run });
     }
 
     /// Returns a note if an existing query with this text will ignore the missed windows of a new one.
@@ -145,7 +149,7 @@ impl Queries {
             Some(format!("{}: create {database}.{name}, and run the same command again", query.object()))
         };
         self.new.retain(|query| absent(query).map(|text| failures.push(text)).is_none());
-        let queries = Vec::from_iter(self.new.iter().map(NewQuery::restored));
+        let queries = Vec::from_iter(self.new.iter().map(|query| query.restored(target)));
         // The server sets the time.
         if !queries.is_empty()
             && let Err(error) = target.propose(&Command::RestoreContinuousQueries { queries, now: 0 })
@@ -169,9 +173,24 @@ impl NewQuery {
         Object::Query { database: self.create.database.clone(), name: self.create.name.clone() }
     }
 
-    fn restored(&self) -> RestoredQuery {
+    /// The backup's last result may be partial, so it is kept only among results that the target has computed.
+    fn restored(&self, target: &AdminClient) -> RestoredQuery {
         let CreateContinuousQuery { database, name, .. } = &self.create;
-        RestoredQuery::new(database, name, statement(&self.create), self.run.as_ref(), self.results)
+        let keeps = self.results == ExistingResults::Keep
+            && (self.is_at_origin || self.has_later_results(target).unwrap_or(true));
+        let results = if keeps { ExistingResults::Keep } else { ExistingResults::Recompute };
+        RestoredQuery::new(database, name, statement(&self.create), self.run.as_ref(), results)
+    }
+
+    fn has_later_results(&self, target: &AdminClient) -> Option<bool> {
+        let name = match &self.create.select.target.as_ref()?.measurement.name {
+            MeasurementName::Name(name) => quote_ident(name),
+            _ => "/.*/".to_owned(),
+        };
+        let [database, policy] = self.policies.first().map(|it| [&it.0, &it.1].map(|it| quote_ident(it)))?;
+        let time = self.run.as_ref()?.last_run.saturating_add(QUERY_DELAY_NS);
+        let select = format!("SELECT *::field FROM {database}.{policy}.{name} WHERE time > {time} LIMIT 1");
+        Some(target.select(&select).ok()?.results.iter().any(|result| !result.series.is_empty()))
     }
 
     /// Returns whether the missed windows may read points in `range`, or have their results there.
