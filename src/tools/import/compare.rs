@@ -8,31 +8,30 @@ use super::finish::refuse_replace;
 use super::progress;
 use super::source::Source;
 use super::state::State;
-use super::step::Step;
 use super::verify::{self, Mode};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::metadata::QUERY_DELAY_NS;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
 use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
 
-/// Runs [`Step::Verify`].
+/// Compares the files of a source.
 pub(super) fn files(args: &ImportArgs, source: Source, target: &Target, mut plan: Plan) -> Result<bool> {
     progress::plan_gaps(&source, Line::Missing, &mut plan);
     let groups = Vec::from_iter(source.importable_groups());
     with_target(args, target, plan, |client, temp| verify::files(&source, &groups, client, temp, Mode::Exact))
 }
 
-/// Runs [`Step::VerifyRunning`].
+/// Compares a running InfluxDB. If an import has used the work directory `dir`, records the success there.
 pub(super) fn running(
     args: &ImportArgs,
-    step: Step,
     target: &Target,
-    state: &State,
+    (mut state, dir): (State, &Path),
     mut plan: Plan,
 ) -> Result<bool> {
-    let (url, replace) = (args.source.to_string_lossy(), step == Step::VerifyRunning { replace: true });
+    let (url, replace) = (args.source.to_string_lossy(), args.replace);
     // The URL may have a password.
     plan.push(
         Line::Source,
@@ -40,9 +39,19 @@ pub(super) fn running(
     );
     if replace {
         plan.push(Line::Replace, "the values that Tidemark lacks, or that differ from InfluxDB's");
-        plan.extend(Line::Conflict, refuse_replace(None, &state.progress, &target.meta));
+        let has_query = target.meta.databases.iter().any(|it| !it.continuous_queries.is_empty());
+        plan.extend(Line::Conflict, refuse_replace(None, has_query, &state, &target.meta));
     }
-    with_target(args, target, plan, |client, _| verify::running(&url, client, Mode::Exact, replace))
+    let (time, mut databases) = (target.now_ns() - QUERY_DELAY_NS, Vec::new());
+    let is_equal =
+        with_target(args, target, plan, |client, _| verify::running(&url, client, replace, &mut databases))?;
+    if is_equal && !args.dry_run && state.has_tasks() && target.client().is_some() {
+        let work = WorkDir::open(dir)?;
+        let databases = databases.iter().filter_map(|name| target.meta.database(name));
+        state.progress.complete_until.extend(databases.map(|it| (it.id.0, time)));
+        state.attach(&work, target.meta.cluster_id)?;
+    }
+    Ok(is_equal)
 }
 
 /// Prints the plan, and calls `compare` with a client and a temporary directory.

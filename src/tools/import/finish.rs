@@ -10,6 +10,7 @@ use super::source::{Source, SourceGroup};
 use super::state::{Progress, State};
 use crate::common::metadata::Schema;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
+use crate::common::plan::{Line, Plan};
 use crate::repository::scope::policies;
 
 /// Returns the entry of [`Progress::imported`] for a group, if the target has its retention policy.
@@ -37,6 +38,38 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
         lacking.len(),
         lacking.first()?.name()
     ))
+}
+
+/// Makes the queries compute every window since clients can have begun to switch.
+pub(super) fn rewind_queries(schema: &mut Schema, progress: &Progress, meta: &ClusterMeta) {
+    for database in &mut schema.databases {
+        let time = meta.database(&database.name).and_then(|it| progress.complete_until(it));
+        for run in database.continuous_queries.iter_mut().flat_map(|query| &mut query.run) {
+            run.last_run = run.last_run.min(time.unwrap_or(i64::MAX));
+        }
+    }
+}
+
+/// Refuses a target that has nothing of `schema`, and lists what was imported but is not in it.
+pub(super) fn plan_other_objects(schema: &Schema, progress: &Progress, meta: &ClusterMeta, plan: &mut Plan) {
+    let mut names =
+        schema.databases.iter().map(|it| &it.name).filter(|it| *it != MONITOR_DATABASE).peekable();
+    if names.peek().is_some()
+        && names.all(|it| meta.database(it).is_none() && !progress.names.contains(it, None))
+    {
+        plan.push(
+            Line::Conflict,
+            "the target has none of the source's databases; check -host, or import first",
+        );
+    }
+    for (database, policy) in policies(meta).filter(|it| !schema.has_policy(&it.0.name, &it.1.name)) {
+        let text =
+            format!("{}.{}, which this source lacks, stays without retention", database.name, policy.name);
+        plan.extend(Line::Keep, progress.paused.contains(&policy.id.0).then_some(text));
+    }
+    let users = progress.users.iter().filter(|it| schema.users.iter().all(|user| user.name != **it));
+    let users = users.filter_map(|name| meta.user(name));
+    plan.extend(Line::Keep, users.map(|it| format!("user {}, whom this source lacks", it.name)));
 }
 
 /// Removes the objects that were imported and then dropped on the target, and describes them.
@@ -75,12 +108,19 @@ pub(super) fn policy_ids(schema: Option<&Schema>, meta: &ClusterMeta) -> Vec<u64
 }
 
 /// Returns a conflict if `-finish` has run for the source, or for any source if its `schema` is unknown.
+/// Without progress in the work directory, only the target's queries show that.
 pub(super) fn refuse_replace(
     schema: Option<&Schema>,
-    progress: &Progress,
+    has_query: bool,
+    state: &State,
     meta: &ClusterMeta,
 ) -> Option<String> {
-    policy_ids(schema, meta).iter().any(|id| progress.finished.contains(id)).then(|| {
+    if has_query && !state.has_tasks() {
+        let text = "a continuous query already runs, so -finish seems to have run; leave out -replace, use the \
+                    import's -work, or drop the queries first";
+        return Some(text.to_owned());
+    }
+    policy_ids(schema, meta).iter().any(|id| state.progress.finished.contains(id)).then(|| {
         "-finish has run, so -replace could overwrite newer values; leave it out, or use another -work if no \
          client has written to these databases"
             .to_owned()

@@ -53,6 +53,9 @@ impl Migration {
         let alternative = |error| format!("{error}, or use another -work to import under the source's names");
         plan.extend(Line::Conflict, renamed.map(alternative));
         retention::record_paused(&source, &mut state.progress, meta, now);
+        if let Step::Finish { .. } = step {
+            finish::rewind_queries(&mut source.schema, &state.progress, meta);
+        }
         let (mut is_last, mut missing, mut with_dropped) = (false, Vec::new(), source.schema.clone());
         match step {
             Step::Import { pass, .. } => {
@@ -60,6 +63,7 @@ impl Migration {
                 (is_last, missing) = (!is_running, source.missing_ranges());
             }
             Step::Finish { verify } => {
+                finish::plan_other_objects(&source.schema, &state.progress, meta, plan);
                 plan.extend(Line::LeftOut, finish::remove_dropped(&mut source, &state.progress, meta));
                 if verify {
                     progress::plan_gaps(&source, Line::Conflict, plan);
@@ -101,11 +105,10 @@ impl Migration {
 
     /// `is_complete` says whether the plan is.
     pub(super) fn run(mut self, target: &AdminClient, work: &WorkDir, mut is_complete: bool) -> Result<bool> {
-        if self.step == (Step::Finish { verify: true })
-            && !self.compare(target, work, Mode::Superset)?
-            && !self.ignore_missing
-        {
-            return Err("nothing was changed; settle the differences, or add -ignore-missing".to_owned());
+        if self.step == (Step::Finish { verify: true }) && !self.compare(target, work, Mode::Superset)? {
+            return Err("nothing was changed; add missing values by leaving out -finish -verify, or, if \
+                        clients have changed them, finish with -ignore-missing instead of -verify"
+                .to_owned());
         }
         let name = work.path().file_name().unwrap_or_default().display();
         let mut skipped =
@@ -137,7 +140,7 @@ impl Migration {
             (Step::Finish { .. }, false) => {
                 outln!("retention may still be paused; fix what is MISSING, and run -finish again")
             }
-            _ if is_last => {}
+            _ if is_last || target.connection.target().unix.is_some() => {}
             _ => {
                 outln!("continuous queries and subscriptions wait for -finish, with the work directory {dir}")
             }
@@ -165,6 +168,15 @@ impl Migration {
         progress.users = Vec::from_iter(BTreeSet::from_iter(users.chain(progress.users.drain(..))));
         if let Step::Finish { .. } = self.step {
             progress.finished.extend(finish::policy_ids(Some(schema), &meta));
+        }
+        // Clients may have begun to switch before any later import, unless it replaces values.
+        let replaces = matches!(self.step, Step::Import { pass: Pass::Replace, .. });
+        for (database, query) in schema.queries() {
+            let info =
+                meta.database(&database.name).filter(|it| replaces || progress.complete_until(it).is_none());
+            progress
+                .complete_until
+                .extend(info.zip(query.run.as_ref()).map(|(it, run)| (it.id.0, run.last_run)));
         }
         self.state.save_progress().map(|()| outcome)
     }
@@ -214,20 +226,14 @@ fn plan_import(
     plan: &mut Plan,
 ) -> Result<()> {
     let meta = &target.meta;
-    let running_query = source.schema.queries().find_map(|(database, query)| {
-        meta.database(&database.name)?.continuous_queries.iter().find(|it| it.name == query.name)?;
-        Some(format!("continuous query {} of {} already runs", query.name, database.name))
+    let running = source.schema.queries().find_map(|(database, query)| {
+        meta.database(&database.name)?.continuous_queries.iter().find(|it| it.name == query.name)
     });
-    // Without progress in the work directory, only the queries show that `-finish` has run.
-    let (kind, consequence) = match pass == Pass::Replace && target.client().is_some() && !state.has_tasks() {
-        true => {
-            (Line::Conflict, "so -finish seems to have run; leave out -replace, or drop the queries first")
-        }
-        false => (Line::Note, "and does not recompute windows for imported points"),
-    };
-    plan.extend(kind, running_query.map(|query| format!("{query}, {consequence}")));
+    let note = |name| format!("continuous query {name} already runs, and does not recompute imported points");
+    plan.extend(Line::Note, running.map(|query| note(&query.name)));
     if pass == Pass::Replace {
-        plan.extend(Line::Conflict, finish::refuse_replace(Some(&source.schema), &state.progress, meta));
+        let has_query = running.is_some() && target.client().is_some();
+        plan.extend(Line::Conflict, finish::refuse_replace(Some(&source.schema), has_query, state, meta));
     }
     if pass != Pass::Resume {
         state.reset_tasks(source)?;

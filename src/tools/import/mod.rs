@@ -71,7 +71,7 @@ const ONLINE_WORK_DIR: &str = "tidemark-move-in";
 pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let (step, mut plan) = (Step::new(args)?, Plan::default());
     let source = match step {
-        Step::VerifyRunning { .. } => None,
+        Step::VerifyRunning => None,
         _ => Some(open_source(args, step, &mut plan)?),
     };
     let target = match args.host.is_empty() {
@@ -86,7 +86,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let source = match source {
         Some(source) if step != Step::Verify => source,
         Some(source) => return compare::files(args, source, &target, plan),
-        None => return compare::running(args, step, &target, &read_state()?, plan),
+        None => return compare::running(args, &target, (read_state()?, &dir), plan),
     };
     let migration = Migration::plan(args, step, source, &target, read_state()?, &mut plan)?;
     plan.carry_out(args.dry_run, |is_complete| {

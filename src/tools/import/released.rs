@@ -26,6 +26,13 @@ type Completion = Option<(Vec<(Vec<u8>, i64, Vec<Vec<u8>>)>, Vec<FieldDefinition
 
 /// Returns the progress in `dir`, which has these `files`.
 pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
+    if let Some(name) = files.iter().find(|name| name.starts_with("tidemark-catch-up-")) {
+        return Err(format!(
+            "an earlier release was interrupted while it computed missed windows; drop the continuous queries \
+             that it created, delete {}, and run the command again",
+            dir.join(name).display()
+        ));
+    }
     let mut entries = Vec::new();
     for path in files.iter().map(|name| dir.join(name)) {
         let has = |name| path.with_file_name(name).exists();

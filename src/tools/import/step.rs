@@ -14,7 +14,7 @@ pub(super) enum Step {
     /// Compares the source's files with the target.
     Verify,
     /// Compares a running InfluxDB with the target.
-    VerifyRunning { replace: bool },
+    VerifyRunning,
     /// Starts continuous queries, subscriptions and retention.
     Finish { verify: bool },
 }
@@ -33,7 +33,7 @@ impl Step {
     pub(super) fn new(args: &ImportArgs) -> Result<Self> {
         let ImportArgs { meta_only, finish, reimport, verify, replace, .. } = *args;
         let refusal = match (is_url(&args.source), finish, meta_only) {
-            (true, false, false) if verify && !reimport => return Ok(Self::VerifyRunning { replace }),
+            (true, false, false) if verify && !reimport => return Ok(Self::VerifyRunning),
             (true, ..) => {
                 "a URL works only with -verify, and optionally -replace; the other steps need the directory of \
                  a stopped InfluxDB, or the output of `influxd backup -portable`"
