@@ -162,7 +162,7 @@ mod tests {
     fn copy_has_the_grants_and_default_but_no_subscriptions() {
         let mut schema = schema("n", "m");
         schema.select(Some("d"), Some("a"));
-        let selected = schema.clone();
+        let selected = Schema { is_copy: true, ..schema.clone() };
         assert!(schema.rename(Some("d"), Some("a")).is_empty() && schema == selected);
         assert_eq!(schema.rename(Some("e"), Some("c")).len(), 1);
         let privileges = vec![("e".into(), Privilege::Read)];
