@@ -24,7 +24,8 @@ pub(super) fn files(args: &ImportArgs, source: Source, target: &Target, mut plan
     with_target(args, target, plan, |client, temp| verify::files(&source, &groups, client, temp, Mode::Exact))
 }
 
-/// Compares a running InfluxDB. If an import has used the work directory `dir`, records the success there.
+/// Compares a running InfluxDB. Equality and `-replace` both show that clients have not switched yet, which
+/// is recorded if an import has used the work directory `dir`.
 pub(super) fn running(
     args: &ImportArgs,
     target: &Target,
@@ -45,7 +46,7 @@ pub(super) fn running(
     let (time, mut databases) = (target.now_ns() - QUERY_DELAY_NS, Vec::new());
     let is_equal =
         with_target(args, target, plan, |client, _| verify::running(&url, client, replace, &mut databases))?;
-    if is_equal && !args.dry_run && state.has_tasks() && target.client().is_some() {
+    if (is_equal || replace) && !args.dry_run && state.has_tasks() && target.client().is_some() {
         let work = WorkDir::open(dir)?;
         let databases = databases.iter().filter_map(|name| target.meta.database(name));
         state.progress.complete_until.extend(databases.map(|it| (it.id.0, time)));

@@ -226,7 +226,7 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
     let out = second_dir.path().join("out");
     let out = out.to_str().expect("path is not UTF-8");
     let rejected = tidemarkd(&node, &["export-influxdb", out]);
-    assert!(String::from_utf8_lossy(&rejected.stderr).contains("-backup BACKUP_DIR"));
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("use -backup"));
     let exported = stdout_of_success(&tidemarkd(&node, &["export-influxdb", "-backup", backup_path, out]));
     assert!(exported.contains("two.autogen: 784 values"), "{exported}");
 }

@@ -204,7 +204,7 @@ fn backup_of_a_corrupt_server_file_is_incomplete() {
     }
     assert!(repository.list().iter().all(|snapshot| snapshot["complete"] == false));
     repository.run("backup verify").fails_with("MISSING: d.autogen, group 1 ");
-    repository.restore(&node, "-newdb e").fails_with("MISSING: d.autogen, group 1 ");
+    repository.restore(&node, "-newdb e").fails_with("MISSING: e.autogen from ");
     assert_points(&node, "e", &POINTS[1..]);
 }
 

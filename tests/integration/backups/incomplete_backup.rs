@@ -63,7 +63,7 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     // Restore recovers the available shards and reports the missing ones.
     let (partial_node, code, text) = restore_into_new_node(backup_path);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("MISSING: one.autogen, group ") && !text.contains("MISSING: two."), "{text}");
+    assert!(text.contains("MISSING: one.autogen from ") && !text.contains("MISSING: two."), "{text}");
     assert_eq!(aggregates(&partial_node, "two"), expected[1]);
     let hosts = aggregates(&partial_node, "one").matches("\"host\"").count();
     assert!(hosts > 0 && hosts < 50, "{hosts}");

@@ -152,6 +152,9 @@ fn finish_tolerates_new_values_and_results_that_it_recomputes() {
     write_tsm(&source.path.join("data/d/autogen/1/000000001-000000001.tsm"), &[results]);
     let run = import(&source, &target, "-finish -verify").fails_with("1 missing, 0 different, 0 only");
     assert!(!run.text.contains("-replace"), "{}", run.text);
+    import(&source, &target, "-finish -verify -ignore-missing").fails_with("1 missing");
+    import(&source, &Node::start(QUIET), "-finish -ignore-missing")
+        .fails_with("none of the source's databases");
 
     write_bytes(&target.client(), format!("sums v=1 {}", now - 3 * HOUR).as_bytes());
     import(&source, &target, "-finish -verify").succeeds().prints("1 values are only in Tidemark");
@@ -166,6 +169,10 @@ fn replace_copies_what_differs_and_never_deletes() {
     assert_points(&target, "d", &["m v=1 1", "m v=2 2", "m u=3 3", "m v=4 4"]);
     execute(&target, &format!("DELETE FROM m WHERE time = {}", 4 * HOUR));
     verify(&url, &target, "").succeeds().prints("has all 3 values");
+    execute(&target, &continuous_query("q", "SELECT sum(v) INTO n FROM m GROUP BY time(1h)").query);
+    verify(&url, &target, "-replace").fails_with("-finish seems to have run");
+    execute(&source, "DROP DATABASE d");
+    verify(&url, &target, "").fails_with("the source has no databases");
 }
 
 #[test]
@@ -190,6 +197,18 @@ fn points_that_have_expired_in_the_source_are_not_differences() {
     let (source, target) = (empty_node(""), node_with(&["m v=1 1"]));
     execute(&source, "ALTER RETENTION POLICY autogen ON d DURATION 1000h");
     verify(&as_influxdb(&source, |_| {}), &target, "").succeeds().prints("1 values are only in Tidemark");
+}
+
+#[test]
+fn finish_lists_what_the_source_has_dropped_since_the_import() {
+    let (source, target) = (node_with(&["m v=1 1"]), Node::start(QUIET));
+    execute(&source, "CREATE DATABASE gone WITH DURATION 7d; CREATE USER fired WITH PASSWORD 'secret'");
+    let first = portable_backup(&source);
+    import(&first, &target, "").succeeds();
+    execute(&source, "DROP DATABASE gone; DROP USER fired");
+    let flags = format!("-finish -verify -work {}", first.sibling("tidemark-move-in").display());
+    let run = import(&portable_backup(&source), &target, &flags).succeeds();
+    run.prints("keep: gone.autogen, which this source lacks").prints("keep: user fired");
 }
 
 #[test]

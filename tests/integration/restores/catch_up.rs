@@ -1,6 +1,6 @@
 //! Tests how a server computes the windows that restored or imported continuous queries have missed.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tidemark_meta::codec::{decode_meta, encode_command};
 use tidemark_meta::{Command, ExistingResults, RestoredQuery};
@@ -48,6 +48,60 @@ fn restore_keeps_existing_results_until_a_late_point_arrives() {
 }
 
 #[test]
+fn partial_result_that_an_interrupted_restore_left_is_recomputed() {
+    let (node, backup, hour) = old_backup(&[("q", SUM)]);
+    write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
+    backup.restore(&node, "").succeeds();
+    assert_total(&node, "d..n", 10);
+}
+
+/// Writes the value 7 to `live`, and `result` to `n`, in a window of one second. Returns when that has ended.
+fn write_next_second(node: &Node, result: Option<i64>) {
+    let second = chrono::Utc::now().timestamp() + 1;
+    let result = result.map_or(String::new(), |value| format!("\nn v={value} {second}"));
+    assert_eq!(node.client().write("db=d&precision=s", &format!("live v=7 {second}{result}")).status, 204);
+    wait_until("the window has ended", || chrono::Utc::now().timestamp() > second + 1);
+}
+
+#[test]
+fn policy_that_was_backed_up_keeps_even_its_last_result() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    execute(&node, &continuous_query("q", &SUM.replace("1h", "1s")).query);
+    repository.snapshot(&node, "");
+    execute(&node, "DROP CONTINUOUS QUERY q ON d");
+    write_next_second(&node, Some(100));
+    repository.restore(&node, "").succeeds();
+    assert_total(&node, "d..n", 100);
+}
+
+#[test]
+fn query_resumes_from_the_snapshot_that_has_its_results() {
+    let (source, repository) = (Node::start("[continuous_queries]\nenabled = false\n"), Repository::new());
+    execute(&source, "CREATE DATABASE d; CREATE RETENTION POLICY sums ON d DURATION INF REPLICATION 1");
+    execute(&source, &continuous_query("q", &SUM.replace("1h", "1s").replace("INTO n", "INTO sums.n")).query);
+    repository.snapshot(&source, "");
+    write_next_second(&source, None);
+    repository.snapshot(&source, "-db d -rp autogen");
+    let node = node_with(&[]);
+    repository.restore(&node, "").succeeds();
+    assert_total(&node, "d.sums.n", 7);
+}
+
+#[test]
+fn finish_recomputes_the_windows_since_the_first_import() {
+    let (node, backup, hour) = old_backup(&[("q", SUM)]);
+    import(&backup, &node, "").succeeds();
+    // InfluxDB kept running while the clients switched, and forwarded a partial result.
+    write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 1)]);
+    let file = std::fs::File::open(backup.path.join("meta.00"));
+    file.and_then(|file| file.set_modified(SystemTime::now())).expect("failed to set the time");
+    for step in ["", "-finish"] {
+        import(&backup, &node, step).succeeds();
+    }
+    assert_total(&node, "d..n", 10);
+}
+
+#[test]
 fn released_tools_can_read_the_metadata_during_a_catch_up() {
     let (node, backup, _) = old_backup(&[("q", &SUM.replace("1h", "2h"))]);
     backup.restore(&node, "").succeeds();
@@ -86,7 +140,7 @@ fn window_with_partly_expired_input_is_not_computed() {
 #[test]
 fn stopped_server_computes_the_windows_when_it_starts() {
     let (mut node, backup, hour) = old_backup(&[("q", SUM)]);
-    write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
+    write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 1)]);
     node.stop();
     backup.restore_stopped(&node, "").succeeds();
     node.restart();
@@ -99,9 +153,8 @@ fn restored_query_that_never_ran_computes_the_windows_since_the_backup() {
     execute(&source, "CREATE DATABASE d");
     execute(&source, &continuous_query("q", &SUM.replace("1h", "1s")).query);
     repository.snapshot(&source, "");
-    let (node, second) = (node_with(&[]), chrono::Utc::now().timestamp());
-    assert_eq!(node.client().write("db=d&precision=s", &format!("live v=7 {second}")).status, 204);
-    wait_until("the window has ended", || chrono::Utc::now().timestamp() > second + 1);
+    let node = node_with(&[]);
+    write_next_second(&node, None);
     repository.restore(&node, "").succeeds();
     assert_total(&node, "d..n", 7);
 }

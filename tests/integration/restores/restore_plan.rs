@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use crate::backups::backup::command;
 use crate::clustering::cluster::three_nodes;
 use crate::support::Node;
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
-use crate::support::repository::{Repository, Run};
+use crate::support::repository::{Fault, Repository, Run, find_files, path_str, read_tree};
 
 fn cluster_of(repository: &Repository, snapshot: usize) -> String {
     repository.list()[snapshot]["cluster"].as_str().expect("no cluster").to_owned()
@@ -108,7 +109,11 @@ fn restore_without_a_named_target_changes_nothing() {
     let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
     repository.snapshot(&node, "");
     execute(&node, "DROP MEASUREMENT m");
-    for (flags, expected) in [("-newdb=", "-newdb is empty"), ("-rp autogen -newrp=", "-newrp is empty")] {
+    for (flags, expected) in [
+        ("-newdb=", "under the name \"\""),
+        ("-db d -rp autogen -newrp=a/b -dry-run", "under the name \"a/b\""),
+        ("-db= -replace", "the selected name is empty"),
+    ] {
         repository.restore(&node, flags).fails_with(expected);
     }
     assert_points(&node, "d", &[]);
@@ -130,4 +135,31 @@ fn stopped_node_of_a_cluster_is_refused_as_a_target() {
     repository.snapshot(&nodes[0], "");
     nodes.iter_mut().for_each(|node| node.kill());
     repository.restore_stopped(&nodes[0], "").fails_with("start the cluster, and use -host");
+}
+
+#[test]
+fn dry_run_refuses_a_target_that_cannot_start() {
+    let (mut node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    repository.snapshot(&node, "");
+    repository.restore_stopped(&node, "-dry-run").fails_with("a server is running on");
+    node.stop();
+    let segments = find_files(node.data_root(), "seg");
+    let journal = segments.iter().find(|path| path.parent().is_some_and(|dir| dir.ends_with("journal")));
+    Fault::FlipEarly.apply(journal.expect("no journal"));
+    repository.restore_stopped(&node, "-dry-run").fails_with("inspect verify");
+}
+
+#[test]
+fn export_only_reads_a_stopped_server_and_survives_a_corrupt_group() {
+    let (mut node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    repository.snapshot(&node, "");
+    write(&node, "d", &["m v=2 1000"]);
+    node.kill();
+    let export =
+        |name: &str| Run::of(&mut command(&node, &["export-influxdb", path_str(&repository.sibling(name))]));
+    let before = read_tree(node.data_root());
+    export("whole").succeeds().prints("d.autogen: 2 values");
+    assert!(read_tree(node.data_root()) == before, "the export has changed the server's files");
+    Fault::FlipEarly.apply(&find_files(node.data_root(), "tsm")[0]);
+    export("partial").fails_with("MISSING: d.autogen, group 1").prints("d.autogen: 1 values");
 }
