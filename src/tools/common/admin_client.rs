@@ -195,10 +195,7 @@ impl AdminClient {
     ) -> Result<Installed> {
         let parameters = [("name", upload_id), ("import", import.id)];
         let body = import.position.as_ref().map(binary::encode).unwrap_or_default();
-        match &self.post("file", &replica.with(&parameters), &body)?[..] {
-            [] => Ok(Installed::Unrecorded),
-            response => decode_response::<Option<ImportPosition>>(response).map(Installed::from),
-        }
+        decode_response(&self.post("file", &replica.with(&parameters), &body)?)
     }
 
     /// Marks an import as complete. Returns false if the replica lacks it.
@@ -275,20 +272,8 @@ pub(crate) struct Import {
     pub position: Option<ImportPosition>,
 }
 
-/// A replica's response to a request to add files.
-pub(crate) enum Installed {
-    At(ImportPosition),
-    /// It cannot add them at the requested position, and is unchanged.
-    Refused,
-    /// It has added them, but runs release 7031218, which records no imports.
-    Unrecorded,
-}
-
-impl From<Option<ImportPosition>> for Installed {
-    fn from(position: Option<ImportPosition>) -> Self {
-        position.map_or(Self::Refused, Self::At)
-    }
-}
+/// Where a replica has added files, or `None` if it cannot add them at the requested position.
+pub(crate) type Installed = Option<ImportPosition>;
 
 /// Whether to retry a request after a temporary failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -68,13 +68,10 @@ fn deliver_to_owners(
     'attempts: for _ in 0..ATTEMPTS {
         let mut import = Import { id: RandomState::new().hash_one(shard.id), position: None };
         for owner in &owners {
-            match install(position, shard, owner.node, &import)? {
-                Installed::At(next) => import.position = Some(next),
-                Installed::Refused => continue 'attempts,
-                Installed::Unrecorded => {}
-            }
+            let Some(next) = install(position, shard, owner.node, &import)? else { continue 'attempts };
+            import.position = Some(next);
         }
-        if import.position.is_none() || shard.owners.len() == 1 {
+        if shard.owners.len() == 1 {
             return Ok(());
         }
         let mut is_complete = true;

@@ -37,6 +37,9 @@ enum Server {
 impl Target {
     pub(crate) fn running(host: &str, login: &Login) -> Result<Self> {
         let client = AdminClient::new(connect(host, login)?)?;
+        if client.is_previous_release()? {
+            return Err("the server runs release 0.1.1 or an earlier one; upgrade it first".to_owned());
+        }
         Ok(Self { meta: client.metadata()?, server: Server::Running(client) })
     }
 

@@ -29,7 +29,7 @@ use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
 use super::state::{MeasurementTotals, TaskId, TaskRecord};
-use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
+use crate::common::admin_client::{AdminClient, Import, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_groups::subtract;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
@@ -168,20 +168,19 @@ fn upload(task: &ImportTask, Converted { files, dir }: &Converted, target: &Admi
             let (uploads, import_id) = (oldest_first.collect::<Result<_>>()?, import.id);
             let request =
                 RestoreRequest { uploads, import_id, position: next, replace: true, ..Default::default() };
-            return Ok(target.restore(replica, &request)?.position.into());
+            return Ok(target.restore(replica, &request)?.position);
         }
         for (remaining, file) in (0..files.len() as u64).rev().zip(files) {
             let id = send(file, series_key::hash(format!("{} {}", task.id.cluster, file.name).as_bytes()))?;
             // The last file has the ID that is marked as complete. The IDs are far apart, because a repeated
             // request takes the next free one.
             let import = Import { id: import.id ^ remaining << 32, position: next.take() };
-            match target.install(replica, id, &import)? {
-                Installed::At(position) => next = Some(position),
-                Installed::Refused => return Ok(Installed::Refused),
-                Installed::Unrecorded => {}
+            next = target.install(replica, id, &import)?;
+            if next.is_none() {
+                break;
             }
         }
-        Ok(next.map_or(Installed::Unrecorded, Installed::At))
+        Ok(next)
     };
     let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
     deliver(target, &task.target, &positions, &mut install).into_iter().collect()

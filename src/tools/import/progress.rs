@@ -59,9 +59,6 @@ pub(super) fn plan_points(
         plan.push(kind, format!("{database}.{policy}: {count} shard groups, {}{detail}", format_size(bytes)));
     }
     plan_gaps(source, Line::Missing, plan);
-    if pass == Pass::Replace && target.client().map_or(Ok(false), AdminClient::is_previous_release)? {
-        plan.push(Line::Conflict, "the server runs an earlier release; upgrade it to use -replace");
-    }
     estimate::plan(&groups, target.client().map(AdminClient::free_space).transpose()?, plan);
     Ok(())
 }

@@ -28,9 +28,6 @@ pub(super) fn unreadable_shards(
     let (meta, mut problems) = (target.metadata()?, Vec::new());
     let tasks = source.importable_groups().flat_map(|group| tasks_on_target(group, before, false));
     let existing = BTreeSet::from_iter(tasks.map(|task| task.target.id));
-    if existing.is_empty() || target.is_previous_release()? {
-        return Ok(problems);
-    }
     for group in existing.into_iter().filter_map(|id| meta.live_group(id)) {
         for shard in &group.shards {
             // A restore of no files verifies the shard, and changes nothing.

@@ -256,7 +256,7 @@ impl GroupRestore<'_> {
                     if outcome.is_repaired {
                         print_repair(shard, owner);
                     }
-                    return Ok(outcome.position.into());
+                    return Ok(outcome.position);
                 }
                 Err(error) => error,
             };

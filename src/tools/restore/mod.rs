@@ -111,9 +111,6 @@ impl<'a> Restore<'a> {
     ) -> Result<Self> {
         selected.describe(plan);
         plan.push(Line::Target, target.to_string());
-        if target.client().map_or(Ok(false), AdminClient::is_previous_release)? {
-            return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
-        }
         let names = NewNames { database: args.newdb.as_deref(), policy: args.newrp.as_deref() };
         let schema = plan_schema(selected, names, &target.meta, plan);
         let containers = plan_containers(&schema, &target.meta, plan);
