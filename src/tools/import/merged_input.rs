@@ -1,27 +1,26 @@
 //! Merges the TSM files and WALs of an InfluxDB shard group into one stream of series, in InfluxDB's key
 //! order. Each series lists its fields and the locations of their values, oldest first.
 
-use std::collections::{HashMap, btree_map};
+use std::collections::btree_map;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use smallvec::SmallVec;
+use tidemark_engine::model::binary::Malformed;
 use tidemark_engine::model::{FieldType, TimeRange};
 
 use super::archives::{Origins, has_extension, unpack};
 use super::source::{ShardFiles, tombstone_path};
 use crate::common::temp_dir::TempDir;
+use crate::tsm1::tombstone::{self, DeletedRanges};
 use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
-use crate::tsm1::{Corruption, key, tombstone};
+use crate::tsm1::{Corruption, key};
 use crate::{Result, failed_to};
 
 /// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
 const WAL_BYTES_MAX: usize = 48 << 20;
-
-/// Deleted time ranges (inclusive) by key.
-type DeletedRanges = HashMap<Vec<u8>, Vec<(i64, i64)>>;
 
 /// Problems found while reading a source.
 #[derive(Debug, Default)]
@@ -159,27 +158,19 @@ impl Inputs {
 }
 
 fn read_tombstones(path: &Path, diagnostics: &mut Diagnostics) -> Result<DeletedRanges> {
-    let mut deleted = DeletedRanges::new();
     let bytes = match fs::read(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(deleted),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(DeletedRanges::new()),
         bytes => bytes.map_err(failed_to("read", path))?,
     };
-    match tombstone::read(&bytes) {
-        Ok(tombstones) => {
-            if tombstones.is_v2 {
-                diagnostics.notes.push(format!(
-                    "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may \
-                     still show the deleted values; they are not imported",
-                    path.display()
-                ));
-            }
-            for entry in tombstones.entries {
-                deleted.entry(entry.key).or_default().push((entry.from, entry.to));
-            }
-        }
-        Err(error) => diagnostics.corruptions.push(Corruption::new(path, 0, error.0)),
+    if tombstone::is_v2(&bytes) {
+        diagnostics.notes.push(format!(
+            "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may still show the \
+             deleted values; they are not imported",
+            path.display()
+        ));
     }
-    Ok(deleted)
+    let report = |error: Malformed| diagnostics.corruptions.push(Corruption::new(path, 0, error.0));
+    Ok(tombstone::read(&bytes).map_err(report).unwrap_or_default())
 }
 
 enum Cursor<'a> {
@@ -267,8 +258,7 @@ impl<'a> Series<'a> {
 
     fn begin_field(&mut self, name: &[u8]) {
         let mut field = self.spare.pop().unwrap_or_default();
-        field.name.clear();
-        field.name.extend_from_slice(name);
+        name.clone_into(&mut field.name);
         field.parts.clear();
         self.fields.push(field);
     }
@@ -292,15 +282,13 @@ impl<'a> MergedSeriesCursor<'a> {
                 Some((key, _)) if !series.fields.is_empty() && series.key != key => return true,
                 Some((key, field)) => {
                     if series.fields.is_empty() {
-                        series.key.clear();
-                        series.key.extend_from_slice(key);
+                        key.clone_into(&mut series.key);
                     }
                     series.begin_field(field);
                 }
                 None => {}
             }
-            self.key.clear();
-            self.key.extend_from_slice(min_key);
+            min_key.clone_into(&mut self.key);
             for (input, cursor) in self.cursors.iter_mut().enumerate() {
                 if cursor.key() == Some(self.key.as_slice()) {
                     if let Some(field) = series.fields.last_mut().filter(|_| has_field) {

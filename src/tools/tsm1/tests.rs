@@ -207,14 +207,13 @@ fn tombstones_of_every_release_are_read() {
     let (a, b) = (record("a", 1, 2), record("b", i64::MIN, i64::MAX));
     let both = [a.clone(), b.clone()].concat();
     for (version, body) in [(2u8, both.clone()), (3, gzip(&both)), (4, [gzip(&a), gzip(&b)].concat())] {
-        let read = tombstone::read(&[&[0, 0, 0x15, version][..], &body].concat()).unwrap();
-        let spans: Vec<_> =
-            read.entries.iter().map(|entry| (entry.key.as_slice(), entry.from, entry.to)).collect();
-        assert_eq!(spans, [(&b"a"[..], 1, 2), (b"b", i64::MIN, i64::MAX)], "version {version}");
-        assert_eq!(read.is_v2, version == 2);
+        let file = [&[0, 0, 0x15, version][..], &body].concat();
+        let expected = [(b"a".to_vec(), vec![(1, 2)]), (b"b".to_vec(), vec![(i64::MIN, i64::MAX)])];
+        assert_eq!(tombstone::read(&file).unwrap(), expected.into(), "version {version}");
+        assert_eq!(tombstone::is_v2(&file), version == 2);
     }
     let read = tombstone::read(b"first#!~#key\nsecond#!~#key\n").unwrap();
-    assert_eq!((read.entries.len(), read.entries[1].from, read.entries[1].to), (2, i64::MIN, i64::MAX));
+    assert_eq!((read.len(), &read[&b"second#!~#key"[..]]), (2, &vec![(i64::MIN, i64::MAX)]));
     let damaged_header = [&[0, 0, 0x35, 2][..], &record("m#!~#v", 1, 2)].concat();
     for corrupt in [&b""[..], b"garbage", &[0, 0, 0x15, 4], &damaged_header] {
         assert!(tombstone::read(corrupt).is_err(), "{corrupt:?}");
@@ -281,13 +280,10 @@ fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
     let value = |values: &ColumnData, at| Column { data: values.clone(), present: None }.get(at).unwrap();
     for path in files(data, ".tsm") {
         let deleted = fs::read(path.with_extension("tombstone"));
-        let deleted = deleted.map_or(Vec::new(), |bytes| tombstone::read(&bytes).unwrap().entries);
+        let deleted = deleted.map(|bytes| tombstone::read(&bytes).unwrap()).unwrap_or_default();
         for (key, (times, values)) in read_file(&path).unwrap() {
             for (at, time) in times.iter().enumerate() {
-                let covers = |entry: &tombstone::Tombstone| {
-                    entry.key == key && entry.from <= *time && *time <= entry.to
-                };
-                if !deleted.iter().any(covers) {
+                if !deleted.get(&key).into_iter().flatten().any(|(from, to)| (from..=to).contains(&time)) {
                     points.insert((key.clone(), *time), value(&values, at));
                 }
             }

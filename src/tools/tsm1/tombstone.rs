@@ -7,6 +7,7 @@
 //! 0000 1504    records, in one gzip member or several
 //! ```
 
+use std::collections::HashMap;
 use std::io::Read;
 
 use flate2::read::MultiGzDecoder;
@@ -18,53 +19,38 @@ const V2_HEADER: u32 = 0x1502;
 const V3_HEADER: u32 = 0x1503;
 const V4_HEADER: u32 = 0x1504;
 
-/// Deletes a key's values in `from..=to`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Tombstone {
-    pub key: Vec<u8>,
-    pub from: i64,
-    pub to: i64,
+/// The inclusive time ranges that are deleted, by key.
+pub(crate) type DeletedRanges = HashMap<Vec<u8>, Vec<(i64, i64)>>;
+
+/// Returns whether a file has the format that InfluxDB 1.4 and later misread.
+pub(crate) fn is_v2(bytes: &[u8]) -> bool {
+    bytes.starts_with(&V2_HEADER.to_be_bytes())
 }
 
-/// The tombstones of a file.
-#[derive(Debug, Default)]
-pub(crate) struct Tombstones {
-    pub entries: Vec<Tombstone>,
-    /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
-    /// values.
-    pub is_v2: bool,
-}
-
-pub(crate) fn read(bytes: &[u8]) -> Result<Tombstones> {
+pub(crate) fn read(bytes: &[u8]) -> Result<DeletedRanges> {
     let mut rest = ByteReader(bytes);
     match rest.u32() {
-        Ok(V2_HEADER) => Ok(Tombstones { entries: records(rest.0)?, is_v2: true }),
+        Ok(V2_HEADER) => records(rest.0),
         Ok(V3_HEADER | V4_HEADER) => {
             let mut decompressed = Vec::new();
-            MultiGzDecoder::new(rest.0)
-                .read_to_end(&mut decompressed)
-                .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
-            Ok(Tombstones { entries: records(&decompressed)?, is_v2: false })
+            let read = MultiGzDecoder::new(rest.0).read_to_end(&mut decompressed);
+            read.map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
+            records(&decompressed)
         }
         // Any file that is damaged at its start would otherwise pass for the format without a header.
         _ if bytes.contains(&0) || key::split(bytes).is_none() => Err(Malformed("not a tombstone file")),
         _ => {
             let keys = bytes.split(|byte| *byte == b'\n').filter(|key| !key.is_empty());
-            let delete_all = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };
-            Ok(Tombstones { entries: keys.map(delete_all).collect(), is_v2: false })
+            Ok(keys.map(|key| (key.to_vec(), vec![(i64::MIN, i64::MAX)])).collect())
         }
     }
 }
 
-fn records(bytes: &[u8]) -> Result<Vec<Tombstone>> {
-    let (mut bytes, mut tombstones) = (ByteReader(bytes), Vec::new());
+fn records(bytes: &[u8]) -> Result<DeletedRanges> {
+    let (mut bytes, mut deleted) = (ByteReader(bytes), DeletedRanges::new());
     while !bytes.is_empty() {
         let length = bytes.u32()? as usize;
-        tombstones.push(Tombstone {
-            key: bytes.bytes(length)?.to_vec(),
-            from: bytes.i64()?,
-            to: bytes.i64()?,
-        });
+        deleted.entry(bytes.bytes(length)?.to_vec()).or_default().push((bytes.i64()?, bytes.i64()?));
     }
-    Ok(tombstones)
+    Ok(deleted)
 }
