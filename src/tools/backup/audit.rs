@@ -27,13 +27,6 @@ const SAMPLE_BYTES_MIN: u64 = 64 << 20;
 /// One file that has not been checked for this long may exceed the size of the sample.
 const OVERDUE_NS: i64 = SAMPLE_DIVISOR as i64 * 86_400 * 1_000_000_000;
 
-/// Which of the seemingly unchanged files to read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sample {
-    Rotating,
-    All,
-}
-
 /// A file that snapshots refer to.
 struct KnownFile {
     file: StoredFile,
@@ -67,8 +60,13 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    /// Reads all snapshots, restores their lost copies, and checks their files.
-    pub(super) fn run(repository: &Repository, meta: &ClusterMeta, sample: Sample, now: i64) -> Result<Self> {
+    /// Reads all snapshots, restores their lost copies, and checks all or a sample of their files.
+    pub(super) fn run(
+        repository: &Repository,
+        meta: &ClusterMeta,
+        reads_all: bool,
+        now: i64,
+    ) -> Result<Self> {
         let reports = meta.losses.reports.iter();
         let reports =
             reports.filter(|it| matches!(it.cause, LossCause::LostDataDirectory | LossCause::RolledBack));
@@ -90,7 +88,7 @@ impl Audit {
             );
         }
         let objects: HashMap<String, Object> = objects.into_iter().map(|it| (it.key.clone(), it)).collect();
-        for check in checks.into_iter().filter(|_| sample == Sample::Rotating) {
+        for check in checks.into_iter().filter(|_| !reads_all) {
             let Some((known, object)) = audit.files.get_mut(&check.key).zip(objects.get(&check.key)) else {
                 continue;
             };

@@ -10,12 +10,12 @@ use tidemark_config::Size;
 use tidemark_engine::model::{ShardId, TimeRange};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command};
 
-use super::audit::{Audit, Sample};
+use super::audit::Audit;
 use super::download::{Download, Downloaded};
 use super::{destination, portable};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::login::{DEFAULT_HOST, connect};
+use crate::common::login::connect;
 use crate::common::server_clock::{ServerClock, snapshot_time};
 use crate::common::units::{format_duration, format_size};
 use crate::repository::Repository;
@@ -26,16 +26,9 @@ use crate::repository::snapshot::Snapshot;
 /// clocks disagree, it saves the snapshot and then fails.
 pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (started, scope) = (Instant::now(), requested_scope(args)?);
-    let bytes_per_second = match args.rate.as_str() {
-        "" => 0,
-        text => {
-            Size::deserialize(Value::from(text))
-                .map_err(|error| format!("invalid size for -rate: {error}"))?
-                .0
-        }
-    };
-    let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
-    let server = AdminClient::new(connect(host, &args.login)?)?;
+    let rate = Size::deserialize(Value::from(if args.rate.is_empty() { "0" } else { &args.rate }));
+    let bytes_per_second = rate.map_err(|error| format!("invalid size for -rate: {error}"))?.0;
+    let server = AdminClient::new(connect(&args.host, &args.login)?)?;
     // Check the request before anything is created.
     let initial = server.metadata()?;
     resolve_scope(&scope, args.shard, &initial)?;
@@ -43,8 +36,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
-    let sample = if args.verify { Sample::All } else { Sample::Rotating };
-    let mut audit = Audit::run(&repository, &initial, sample, server.now_ns())?;
+    let mut audit = Audit::run(&repository, &initial, args.verify, server.now_ns())?;
 
     if initial.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");

@@ -17,7 +17,7 @@ use tidemark_meta::{BackupPoint, ClusterMeta, ShardInfo};
 use super::audit::Audit;
 use super::pacing::{evict_from_page_cache, lower_priority, wait_for_writes, write_behind};
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
-use crate::common::file_owner::Owner;
+use crate::common::file_owner::{Owner, give_away};
 use crate::common::owned_dir::{create_private_directory, private_file};
 use crate::common::temp_dir::TempDir;
 use crate::common::units::format_size;
@@ -72,7 +72,8 @@ struct Worker<'a> {
     /// The files that this thread has stored or adopted.
     stored: HashMap<String, (StoredFile, FileCheck)>,
     started: Instant,
-    downloaded_bytes: u64,
+    /// The number of bytes downloaded.
+    bytes: u64,
 }
 
 /// The reason that a shard could not be backed up.
@@ -99,9 +100,8 @@ impl Download<'_> {
         let mut downloaded = match self.repository.storage.local_path(FILES_DIR) {
             Some(dir) => {
                 let owner = Owner::for_dir(&dir);
-                create_private_directory(&dir)
-                    .and_then(|_| owner.map_or(Ok(()), |owner| owner.chown(&dir)))
-                    .map_err(failed_to("create directory", &dir))?;
+                create_private_directory(&dir).map_err(failed_to("create directory", &dir))?;
+                give_away(owner, &dir)?;
                 self.run_workers(meta, &dir)?
             }
             None => self.run_workers(meta, TempDir::new()?.path())?,
@@ -119,15 +119,9 @@ impl Download<'_> {
         }
         let work = |results: flume::Sender<_>| {
             lower_priority();
-            let (unreachable, started) = (self.point.unreachable.iter().copied().collect(), Instant::now());
-            let mut worker = Worker {
-                job: self,
-                parts_dir,
-                unreachable,
-                stored: HashMap::new(),
-                started,
-                downloaded_bytes: 0,
-            };
+            let (unreachable, stored) = (self.point.unreachable.iter().copied().collect(), HashMap::new());
+            let mut worker =
+                Worker { job: self, parts_dir, unreachable, stored, started: Instant::now(), bytes: 0 };
             for (group, shard) in queue.try_iter() {
                 let _ = results.send((group, shard.id, worker.fetch_shard(group, shard)));
             }
@@ -142,7 +136,7 @@ impl Download<'_> {
             for thread in threads {
                 let worker = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
                 downloaded.checks.extend(worker.stored.into_values().map(|(_, check)| check));
-                downloaded.bytes += worker.downloaded_bytes;
+                downloaded.bytes += worker.bytes;
             }
             Ok(downloaded)
         })
@@ -350,12 +344,8 @@ impl Worker<'_> {
         part: &Path,
     ) -> Result<u64, ShardError> {
         let name = legacy::file_key(shard, file.id);
-        let twin = self
-            .job
-            .audit
-            .lookup(&name)
-            .flatten()
-            .and_then(|_| self.job.repository.storage.local_path(&name));
+        let Download { audit, repository, .. } = self.job;
+        let twin = audit.lookup(&name).flatten().and_then(|_| repository.storage.local_path(&name));
         let twin = twin.filter(|twin| ContentId::of_file(twin) == Ok(content));
         // Share the file with a legacy backup if the file system allows it.
         let is_linked = twin.is_some_and(|twin| {
@@ -384,9 +374,7 @@ impl Worker<'_> {
     /// Downloads a file to `path`, or the rest of it.
     fn download(&mut self, replica: ShardReplica, file: &FileEntry, path: &Path) -> Result<(), ShardError> {
         let output = private_file().create(true).open(path).map_err(failed_to("open", path))?;
-        Owner::for_dir(self.parts_dir)
-            .map_or(Ok(()), |owner| owner.chown(path))
-            .map_err(failed_to("change the owner of", path))?;
+        give_away(Owner::for_dir(self.parts_dir), path)?;
         let present = output.metadata().map_err(failed_to("stat", path))?.len();
         // A complete file may be a link to a legacy backup, which must not be written to.
         if present == file.bytes {
@@ -415,10 +403,9 @@ impl Worker<'_> {
 
     /// Counts downloaded bytes, and sleeps until the average rate since the start is within the limit.
     fn throttle(&mut self, bytes: u64) {
-        self.downloaded_bytes += bytes;
+        self.bytes += bytes;
         if self.job.bytes_per_second > 0 {
-            let due =
-                Duration::from_secs_f64(self.downloaded_bytes as f64 / self.job.bytes_per_second as f64);
+            let due = Duration::from_secs_f64(self.bytes as f64 / self.job.bytes_per_second as f64);
             std::thread::sleep(due.saturating_sub(self.started.elapsed()));
         }
     }

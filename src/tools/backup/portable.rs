@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use tidemark_cli::outln;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::disk::file_system::sync_dir;
-use tidemark_engine::model::ShardRef;
 use tidemark_meta::ClusterMeta;
 
 use crate::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
@@ -23,12 +22,12 @@ use crate::common::owned_dir::{
     Layout, OwnedDirectory, create_private_directory, private_file, write_private,
 };
 use crate::common::temp_dir::TempDir;
-use crate::repository::Repository;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::files::{FILE_KEYS, PART_KEYS};
 use crate::repository::location::reject_server_directory;
 use crate::repository::scope::{Group, groups};
 use crate::repository::snapshot::Snapshot;
+use crate::repository::{Repository, legacy};
 use crate::tsm1::meta::PortableMeta;
 use crate::{Result, failed_to, storage};
 
@@ -75,9 +74,8 @@ impl Staging {
     ) -> Result<(String, usize)> {
         unscoped.users.retain(|_| snapshot.scope.database.is_none());
         let checkout = Checkout::new(TempDir::new_in(self.directory.path())?);
-        for (group, shard) in snapshot.meta.live_shards() {
-            if let Ok(stored) = snapshot.shard(shard.id) {
-                let shard = ShardRef { group: group.id, shard: shard.id };
+        for shard in legacy::shards(&snapshot.meta) {
+            if let Ok(stored) = snapshot.shard(shard.shard) {
                 checkout.add_shard(&repository, (shard, stored), Verification::Skipped)?;
             }
         }

@@ -1,7 +1,6 @@
 //! `tidemarkd cluster decommission`. The cluster does the work, so the command is safe to interrupt.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tidemark_cli::outln;
@@ -9,14 +8,8 @@ use tidemark_cli::server::{DecommissionArgs, NodeArgs};
 use tidemark_meta::admin::{Decommission, DecommissionStage as Stage};
 use tidemark_shell::connection::{Connection, RequestError};
 
-use super::{exit_code, open, parse, request, show};
+use super::{POLL_INTERVAL, exit_code, open, parse, request, retry, show};
 use crate::Result;
-
-/// Each request collects a report from every node.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long requests may fail, which allows for a restart of the node that receives them.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 pub fn decommission(args: &DecommissionArgs) -> Result<ExitCode> {
     let NodeArgs { node, cluster } = &args.target;
@@ -48,23 +41,17 @@ fn has_lost_rows(progress: &Decommission) -> bool {
 }
 
 fn poll(connection: &Connection, node: u64) -> Result<Value> {
-    let started = Instant::now();
-    loop {
-        std::thread::sleep(POLL_INTERVAL);
-        match connection.request_json("GET", "cluster/decommission", &[("node", &node.to_string())]) {
-            Ok(response) => return Ok(response),
-            Err(RequestError::Rejected { status: 400, .. }) => {
-                return Err(format!("node {node} was removed before it was drained; review SHOW LOSS"));
-            }
-            Err(failure) if failure.is_permanent() || started.elapsed() >= OUTAGE_MAX => {
-                return Err(format!(
-                    "failed to get the progress: {failure}; this does not stop the decommission, so repeat \
-                     the command through any member"
-                ));
-            }
-            Err(_) => {}
+    std::thread::sleep(POLL_INTERVAL);
+    let request = || connection.request_json("GET", "cluster/decommission", &[("node", &node.to_string())]);
+    retry(request, |_| {}).map_err(|failure| match failure {
+        RequestError::Rejected { status: 400, .. } => {
+            format!("node {node} was removed before it was drained; review SHOW LOSS")
         }
-    }
+        _ => format!(
+            "failed to get the progress: {failure}; this does not stop the decommission, so repeat the command \
+             through any member"
+        ),
+    })
 }
 
 fn progress_lines(progress: &Decommission) -> Vec<String> {

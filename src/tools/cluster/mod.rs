@@ -7,7 +7,7 @@ mod recovery_report;
 mod repair;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -20,11 +20,15 @@ pub use self::decommission::decommission;
 pub use self::recover::recover;
 pub use self::repair::repair;
 use crate::Result;
-use crate::common::login::{DEFAULT_HOST, connect};
+use crate::common::login::connect;
 use crate::common::request_failure::{explain_refusal, explain_unreachable};
 
 /// Covers the server's waits for the nodes' reports, for a proposal and for the leases.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// A request may collect a report from every node.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// The exit code for a negative answer. Errors have code 1.
 const EXIT_NO: u8 = 2;
@@ -62,14 +66,34 @@ pub fn remove(args: &RemoveArgs) -> Result<ExitCode> {
 }
 
 fn open(args: &ClusterArgs) -> Result<Connection> {
-    let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
-    Ok(connect(host, &args.login)?.with_timeout(REQUEST_TIMEOUT))
+    Ok(connect(&args.host, &args.login)?.with_timeout(REQUEST_TIMEOUT))
 }
 
 fn request(connection: &Connection, method: &str, route: &str, parameters: &[(&str, &str)]) -> Result<Value> {
     connection
         .request_json(method, &format!("cluster/{route}"), parameters)
         .map_err(|failure| explain(connection, method, &failure))
+}
+
+/// Repeats a request for long enough to outlast a restart of the node. Calls `note` with its first failure.
+fn retry(
+    request: impl Fn() -> Result<Value, RequestError>,
+    note: impl Fn(&str),
+) -> Result<Value, RequestError> {
+    let mut first_failure = None;
+    loop {
+        let failure = match request() {
+            Err(failure) if !failure.is_permanent() => failure,
+            result => return result,
+        };
+        if first_failure.is_none() {
+            note(&format!("{failure}; retrying"));
+        }
+        if first_failure.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX {
+            return Err(failure);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 fn explain(connection: &Connection, method: &str, failure: &RequestError) -> String {

@@ -11,10 +11,11 @@ use tidemark_engine::model::NodeId;
 use tidemark_meta::NodeInfo;
 use tidemark_meta::codec::{FORMAT, decode_meta};
 use tidemark_meta::store::recover::{RecoveryPlan, former_journal};
-use tidemark_shell::connection::{Address, Connection, RequestError, Target};
+use tidemark_shell::connection::{Address, RequestError};
 
 use super::recovery_report::Report;
 use crate::common::file_owner::Owner;
+use crate::common::login::anonymous;
 use crate::common::offline_server::{load_config, lock_data_dir};
 use crate::{Result, failed_to};
 
@@ -68,12 +69,10 @@ fn running_peers(plan: &RecoveryPlan, uses_tls: bool) -> Result<Vec<NodeId>> {
 }
 
 /// Returns whether a server that may be `node` responds at its HTTP address. Fails if it belongs to a cluster
-/// that was recovered already. No credentials are sent, so the certificate need not be verified.
+/// that was recovered already.
 fn is_running(plan: &RecoveryPlan, node: &NodeInfo, uses_tls: bool) -> Result<bool> {
     let Ok(address) = Address::parse(&node.http_address, uses_tls) else { return Ok(false) };
-    let target =
-        Target { address, unix: None, unsafe_ssl: true, username: String::new(), password: String::new() };
-    let connection = Connection::new(target, Default::default()).with_timeout(PROBE_TIMEOUT);
+    let connection = anonymous(address, None).with_timeout(PROBE_TIMEOUT);
     if !matches!(connection.ping(), Ok(_) | Err(RequestError::Rejected { .. })) {
         return Ok(false);
     }

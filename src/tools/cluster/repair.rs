@@ -1,21 +1,16 @@
 //! `tidemarkd cluster repair`, which requests one page of shards after another.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tidemark_cli::server::RepairArgs;
 use tidemark_cli::{errln, outln};
 use tidemark_meta::admin::counted;
 use tidemark_meta::repair_report::{RepairReport, UnverifiedShard};
-use tidemark_shell::connection::Connection;
 
-use super::{exit_code, explain, open, parse, print, request, show};
+use super::{exit_code, explain, open, parse, print, request, retry, show};
 use crate::Result;
 use crate::common::units::format_duration;
-
-/// A page is requested again for about a minute, which allows for a restart of the node.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Keeps the output of an outage readable. The JSON lists all shards.
 const ROWS_MAX: usize = 100;
@@ -38,7 +33,9 @@ pub fn repair(args: &RepairArgs) -> Result<ExitCode> {
         let parameters = [("db", &args.database), ("shard", &shard), ("cursor", &report.next)];
         let parameters =
             Vec::from_iter(parameters.iter().filter_map(|(name, it)| Some((*name, it.as_deref()?))));
-        report.append(request_page(&connection, &parameters, progress)?);
+        let page = retry(|| connection.request_json("POST", "cluster/repair", &parameters), progress);
+        // Like a GET, the request leaves no outcome to check.
+        report.append(parse(&page.map_err(|failure| explain(&connection, "GET", &failure))?)?);
         if report.next.is_none() {
             break;
         }
@@ -46,29 +43,6 @@ pub fn repair(args: &RepairArgs) -> Result<ExitCode> {
     }
     show(&args.cluster, &serde_json::json!(report), print_report)?;
     Ok(exit_code(report.is_success()))
-}
-
-fn request_page(
-    connection: &Connection,
-    parameters: &[(&str, &str)],
-    progress: impl Fn(&str),
-) -> Result<RepairReport> {
-    let mut first_failure = None;
-    loop {
-        let failure = match connection.request_json("POST", "cluster/repair", parameters) {
-            Ok(response) => return parse(&response),
-            Err(failure) => failure,
-        };
-        if failure.is_permanent() || first_failure.is_some_and(|at: Instant| at.elapsed() > RETRY_PERIOD) {
-            // Like a GET, the request leaves no outcome to check.
-            return Err(explain(connection, "GET", &failure));
-        }
-        if first_failure.is_none() {
-            progress(&format!("{failure}; retrying"));
-            first_failure = Some(Instant::now());
-        }
-        std::thread::sleep(RETRY_DELAY);
-    }
 }
 
 fn summary(report: &RepairReport) -> String {

@@ -4,6 +4,8 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 use std::{fs, io};
 
+use crate::{Result, failed_to};
+
 /// A non-root user and group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Owner {
@@ -44,17 +46,16 @@ impl Owner {
     }
 }
 
+/// Gives a file to `owner`, who may have to resume a run that root started.
+pub(crate) fn give_away(owner: Option<Owner>, path: &Path) -> Result<()> {
+    owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))
+}
+
 /// Works like [`fs::create_dir_all`], but when run as root, gives new directories the owner of their nearest
-/// existing ancestor. Returns the result of [`Owner::for_dir`].
-pub(crate) fn create_owned_dir(dir: &Path) -> io::Result<Option<Owner>> {
+/// existing ancestor.
+pub(crate) fn create_owned_dir(dir: &Path) -> Result<()> {
     let owner = Owner::for_dir(dir);
-    let new_dirs: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
-    fs::create_dir_all(dir)?;
-    if let Some(owner) = owner {
-        new_dirs
-            .into_iter()
-            .filter(|path| !path.as_os_str().is_empty())
-            .try_for_each(|path| owner.chown(path))?;
-    }
-    Ok(owner)
+    let new = Vec::from_iter(dir.ancestors().take_while(|it| !it.exists() && !it.as_os_str().is_empty()));
+    fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
+    new.into_iter().try_for_each(|path| give_away(owner, path))
 }

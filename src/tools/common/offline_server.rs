@@ -14,9 +14,10 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use tidemark_config::{Config, EffectiveConfig};
-use tidemark_shell::connection::{Address, Connection, Target};
+use tidemark_shell::connection::{Address, Connection};
 
-use super::file_owner::Owner;
+use super::file_owner::{Owner, give_away};
+use super::login::anonymous;
 use crate::{Result, failed_to};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -79,10 +80,7 @@ impl OfflineServer {
             .map_err(|error| format!("failed to locate the tidemarkd executable: {error}"))?;
         let mut command = Command::new(program);
         if let Some(owner) = Owner::for_dir(&config.data.dir) {
-            owner
-                .chown(&dir)
-                .and_then(|()| owner.chown(&log))
-                .map_err(failed_to("change the owner of", work))?;
+            [&dir, &log].into_iter().try_for_each(|path| give_away(Some(owner), path))?;
             command.uid(owner.user).gid(owner.group);
         }
         command.arg("run").arg("-offline-socket").arg(socket_in(0));
@@ -98,16 +96,7 @@ impl OfflineServer {
             command.spawn().map_err(|error| format!("failed to start a temporary server: {error}"))?;
         let socket = socket_in(socket_dir.as_raw_fd());
         let mut server = Self { child, dir, _socket_dir: socket_dir, log };
-        let connection = Connection::new(
-            Target {
-                address: Address::parse(&config.http.bind_address, false)?,
-                unix: Some(socket),
-                unsafe_ssl: false,
-                username: String::new(),
-                password: String::new(),
-            },
-            Default::default(),
-        );
+        let connection = anonymous(Address::parse(&config.http.bind_address, false)?, Some(socket));
         while connection.ping().is_err() {
             if server.child.try_wait().is_ok_and(|status| status.is_some()) {
                 return Err(server.startup_error());
@@ -120,10 +109,8 @@ impl OfflineServer {
     fn startup_error(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        format!(
-            "the server failed to start:\n{}",
-            lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n")
-        )
+        let last = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n");
+        format!("the server failed to start:\n{last}")
     }
 
     /// Shuts the server down gracefully.

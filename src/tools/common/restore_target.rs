@@ -15,11 +15,8 @@ use crate::{Result, failed_to};
 
 /// Fails if nothing names a target.
 pub(crate) fn open(args: &RestoreArgs) -> Result<Target> {
-    if !args.host.is_empty() {
+    if !args.host.is_empty() || (args.portable || args.online) && args.config.is_none() {
         return Target::running(&args.host, &args.login);
-    }
-    if (args.portable || args.online) && args.config.is_none() {
-        return Target::running(DEFAULT_HOST, &args.login);
     }
     let target = Target::stopped(args.config.as_ref())?;
     if target.is_unnamed() {

@@ -21,21 +21,15 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that an unresponsive node can delay the comparison at the start.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The cluster id and the URL of the first node that reported one.
-#[derive(Default)]
-struct ExpectedCluster(OnceLock<(u64, String)>);
-
-impl ExpectedCluster {
-    fn check(&self, node: &Connection, id: u64) -> Result<()> {
-        let url = node.target().address.url();
-        let (expected_id, first_url) = self.0.get_or_init(|| (id, url.clone()));
-        if id == *expected_id {
-            return Ok(());
-        }
-        Err(format!(
-            "{first_url} and {url} belong to different clusters ({expected_id} and {id}); list only the \
-             nodes of one cluster in -host"
-        ))
+/// `expected` holds the cluster id and the URL of the first node that reported one.
+fn check(expected: &OnceLock<(u64, String)>, node: &Connection, id: u64) -> Result<()> {
+    let url = node.target().address.url();
+    match expected.get_or_init(|| (id, url.clone())) {
+        (first_id, _) if *first_id == id => Ok(()),
+        (first_id, first_url) => Err(format!(
+            "{first_url} and {url} belong to different clusters ({first_id} and {id}); list only the nodes of \
+             one cluster in -host"
+        )),
     }
 }
 
@@ -45,14 +39,14 @@ pub(super) fn restrict(connection: Connection) -> Result<Connection> {
     if connection.node_count() == 1 {
         return Ok(connection);
     }
-    let expected = ExpectedCluster::default();
-    let compare = |node: Connection| identify(&node)?.map_or(Ok(()), |id| expected.check(&node, id));
+    let expected = OnceLock::new();
+    let compare = |node: Connection| identify(&node)?.map_or(Ok(()), |id| check(&expected, &node, id));
     thread::scope(|scope| {
         let threads = Vec::from_iter(connection.nodes().map(|node| scope.spawn(move || compare(node))));
         threads.into_iter().try_for_each(|thread| thread.join().expect("BUG: a cluster check panicked"))
     })?;
     Ok(connection.with_node_check(Arc::new(move |node| {
-        expected.check(node, cluster_id(node)?).map_err(RequestError::Unreachable)
+        check(&expected, node, cluster_id(node)?).map_err(RequestError::Unreachable)
     })))
 }
 

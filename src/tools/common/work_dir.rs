@@ -6,7 +6,7 @@ use std::path::Path;
 
 use tidemark_engine::model::binary;
 
-use super::file_owner::{Owner, create_owned_dir};
+use super::file_owner::{Owner, create_owned_dir, give_away};
 use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};
 use crate::{Result, failed_to};
 
@@ -21,7 +21,7 @@ pub(crate) struct WorkDir {
     _lock: File,
 }
 
-/// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory, or created
+/// Every file that `import-influxdb` and `restore` create in a work directory, or created
 /// in an earlier release, must be listed here, except for those in a `TempDir`.
 fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
@@ -57,7 +57,7 @@ fn is_unmarked(path: &Path, listing: &Listing) -> bool {
 impl WorkDir {
     /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
-        dir.parent().map_or(Ok(None), create_owned_dir).map_err(failed_to("create directory", dir))?;
+        dir.parent().map_or(Ok(()), create_owned_dir)?;
         let owner = Owner::for_dir(dir);
         let directory = OwnedDirectory::claim(dir, &layout())?;
         let path = dir.join(LOCK);
@@ -67,10 +67,9 @@ impl WorkDir {
                 [dir, &dir.join(MARKER), &path].into_iter().try_for_each(|path| give_away(owner, path))?;
                 Ok(Self { directory, owner, _lock: lock })
             }
-            Err(TryLockError::WouldBlock) => Err(format!(
-                "work directory {} is in use by another import, export or restore",
-                dir.display()
-            )),
+            Err(TryLockError::WouldBlock) => {
+                Err(format!("work directory {} is in use by another import or restore", dir.display()))
+            }
             Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
         }
     }
@@ -106,9 +105,4 @@ impl Drop for WorkDir {
             }
         }
     }
-}
-
-/// Gives a file to the `owner` of a work directory, who may resume a run that root started.
-pub(crate) fn give_away(owner: Option<Owner>, path: &Path) -> Result<()> {
-    owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))
 }

@@ -10,7 +10,7 @@ use tidemark_cli::server::{ExportArgs, SnapshotChoice};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 
-use super::common::file_owner::{Owner, create_owned_dir};
+use super::common::file_owner::{Owner, create_owned_dir, give_away};
 use super::common::influxdb_dir::{Written, to_influxdb_meta, write_tsm_files};
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::plan::{Line, Plan};
@@ -123,11 +123,11 @@ fn require_empty(dir: &Path) -> Result<()> {
 
 /// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.
 fn create_output(dir: &Path) -> Result<Option<Owner>> {
-    dir.parent().map_or(Ok(None), create_owned_dir).map_err(failed_to("create directory", dir))?;
+    dir.parent().map_or(Ok(()), create_owned_dir)?;
     let owner = Owner::for_dir(dir);
     for path in [dir, &dir.join("meta"), &dir.join("data")] {
         create_private_directory(path).map_err(failed_to("create directory", path))?;
-        owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))?;
+        give_away(owner, path)?;
     }
     Ok(owner)
 }
@@ -148,8 +148,6 @@ fn write(meta: &ClusterMeta, disk: &BlockingDisk, dir: &Path) -> Result<bool> {
         meta.users.len(),
         written.iter().map(|(_, _, values)| values).sum::<u64>()
     );
-    owner
-        .map_or(Ok(()), |owner| owner.chown_recursive(dir))
-        .map_err(failed_to("change the owner of", dir))?;
+    owner.iter().try_for_each(|it| it.chown_recursive(dir)).map_err(failed_to("change the owner of", dir))?;
     Ok(left_out.is_empty())
 }

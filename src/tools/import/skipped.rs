@@ -9,9 +9,8 @@ use tidemark_engine::model::Value;
 use tidemark_line_protocol::format::{put_field_key, put_value};
 
 use super::source::SourceGroup;
-use crate::common::file_owner::Owner;
+use crate::common::file_owner::{Owner, give_away};
 use crate::common::owned_dir::private_file;
-use crate::common::work_dir::give_away;
 use crate::{Result, failed_to};
 
 /// Writes skipped values to a file, which is created on first use.

@@ -21,9 +21,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::released;
 use super::source::Source;
+use crate::common::file_owner::give_away;
 use crate::common::owned_dir::private_file;
 use crate::common::pinned_names::PinnedNames;
-use crate::common::work_dir::{WorkDir, give_away};
+use crate::common::work_dir::WorkDir;
 use crate::{Result, failed_to};
 
 const HEADER: &[u8] = b"tidemark import state 1\n";

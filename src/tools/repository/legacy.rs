@@ -51,7 +51,7 @@ pub(crate) fn is_shard_key(key: &str) -> bool {
     KEYS.is_match(key)
 }
 
-fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
+pub(crate) fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
     meta.live_shards().map(|(group, shard)| ShardRef { group: group.id, shard: shard.id })
 }
 
