@@ -83,8 +83,7 @@ impl ShardWriters {
         };
         self.current = (shard, at);
         let open_file = &mut self.shards[shard][at];
-        open_file.last_key.clear();
-        open_file.last_key.extend_from_slice(key);
+        key.clone_into(&mut open_file.last_key);
         open_file.writer.begin_series(key).map_err(to_message)
     }
 

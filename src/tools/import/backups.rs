@@ -18,7 +18,6 @@ use super::inventory::{
     Absence, EMPTY_TAR_BYTES, FoundShards, Inventory, ListedShard, listed_shards, location,
 };
 use super::source::{entries, modified_at, read_metadata_file, reject_version_2};
-use crate::common::metadata::QUERY_DELAY_NS;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
 use crate::{Result, failed_to};
 
@@ -155,11 +154,9 @@ pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Re
             path.display()
         ));
     }
-    if inventory.shards.values().any(|shard| shard.files.archives.len() > 1) {
-        inventory
-            .notes
-            .push("merging several backups: data that was deleted between them may reappear".into());
-    }
+    let is_merged = inventory.shards.values().any(|shard| shard.files.archives.len() > 1);
+    let note = "merging several backups: data that was deleted between them may reappear";
+    inventory.notes.extend(is_merged.then(|| note.to_owned()));
     Ok(inventory)
 }
 
@@ -323,7 +320,6 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         false => Absence::NotBackedUp,
     });
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
-    let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 
@@ -359,12 +355,6 @@ fn follow_renames(shards: &mut FoundShards, older: &InfluxMeta, locations: &BTre
     }
 }
 
-/// Moves the time of a backup back, because it lacks the results of a continuous query that was due or
-/// running at that moment.
-fn before_last_run(time: i64) -> i64 {
-    time.saturating_sub(QUERY_DELAY_NS)
-}
-
 fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut metadata_paths, mut archives) = (BTreeMap::new(), BTreeMap::<_, BTreeMap<u64, &Path>>::new());
     for (name, path) in files {
@@ -391,10 +381,8 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
         for (increment, path) in increments {
             if increment != expected {
                 let absent = path.with_extension(format!("{expected:02}"));
-                shard
-                    .files
-                    .missing
-                    .push(format!("{} does not exist, but a later archive does", absent.display()));
+                let message = format!("{} does not exist, but a later archive does", absent.display());
+                shard.files.missing.push(message);
             }
             expected = increment.saturating_add(1);
             shard.origin = path.display().to_string();
@@ -402,12 +390,8 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
             shard.files.archives.push(path.to_owned());
         }
     }
-    let mut notes = Vec::new();
-    if shards.is_empty() {
-        notes.push(
-            "the backup contains no data: `influxd backup` without -database saves only metadata".into(),
-        );
-    }
+    let note = "the backup contains no data: `influxd backup` without -database saves only metadata";
+    let notes = Vec::from_iter(shards.is_empty().then(|| note.to_owned()));
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
     let (written_at, dir) = (modified_at(&metadata_path), dir.to_owned());
     let archived =
@@ -421,7 +405,6 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
             (false, false) => Absence::NotBackedUp,
         }
     });
-    let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 

@@ -23,7 +23,7 @@ use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
 use tidemark_meta::{ShardGroupInfo, ShardInfo, shard_group};
 
-use super::fields::{Checksum, Fields};
+use super::fields::{Checksum, Fields, Measurement};
 use super::merged_input::{Diagnostics, Inputs, Series};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
@@ -60,10 +60,8 @@ pub(super) struct ImportTask {
 impl ImportTask {
     /// Returns the prefix for this task's files.
     fn name(&self) -> String {
-        format!(
-            "{}-{}-{:x}-{:016x}",
-            self.group.id, self.target.id.0, self.time.start as u64, self.group.server_id
-        )
+        let TaskId { source_group, target_group, start, .. } = self.id;
+        format!("{source_group}-{target_group}-{start:x}-{:016x}", self.group.server_id)
     }
 
     /// Returns the file that lists the skipped values, if there are any.
@@ -204,7 +202,7 @@ fn truncate_messages(messages: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
-    let totals = |measurement: &super::fields::Measurement| {
+    let totals = |measurement: &Measurement| {
         let mut checksum = Checksum::default();
         measurement.fields.values().for_each(|state| checksum.merge(state.checksum));
         MeasurementTotals {
@@ -330,19 +328,11 @@ async fn verify(disk: &BlockingDisk, files: &[ShardFile], fields: &Fields) -> Re
     for file in files {
         read_back(disk, &file.name, &mut output_checksums).await.map_err(|error| error.to_string())?;
     }
-    for measurement in &fields.measurements {
-        for (field, state) in &measurement.fields {
-            let written =
-                output_checksums.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
-            if written != state.checksum {
-                return Err(format!(
-                    "BUG: checksum mismatch for field {:?} of {:?}: {} values in the source, {} in \
-                     the new files",
-                    String::from_utf8_lossy(field),
-                    String::from_utf8_lossy(&measurement.name),
-                    state.checksum.values,
-                    written.values
-                ));
+    for Measurement { name, fields } in &fields.measurements {
+        for (field, state) in fields {
+            if output_checksums.remove(&(name.clone(), field.clone())).unwrap_or_default() != state.checksum {
+                let (field, name) = (field.escape_ascii(), name.escape_ascii());
+                return Err(format!("BUG: the new files have other values of field {field} of {name}"));
             }
         }
     }

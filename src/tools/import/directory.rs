@@ -42,15 +42,8 @@ pub(super) fn list(path: &Path) -> Result<Inventory> {
             false => Absence::Lost(parent.join(shard.id.to_string())),
         }
     });
-    Ok(Inventory {
-        metadata,
-        metadata_path,
-        shards,
-        explain_absence,
-        has_older_backups: false,
-        written_at,
-        notes,
-    })
+    let has_older_backups = false;
+    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 
 /// Returns the process ID of an influxd that has a file of `source` open. InfluxDB takes no lock, so this finds
@@ -120,10 +113,8 @@ impl Dirs {
             let found = shards.entry(key).or_insert_with(|| {
                 let data_dir = self.data.join(&shard);
                 let missing = vec![format!("{} does not exist, but its WAL does", data_dir.display())];
-                FoundShard {
-                    origin: dir.display().to_string(),
-                    files: ShardFiles { missing, ..Default::default() },
-                }
+                let files = ShardFiles { missing, ..Default::default() };
+                FoundShard { origin: dir.display().to_string(), files }
             });
             found.files.wal = segments(&dir)?;
         }
@@ -160,12 +151,8 @@ fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), 
                         path.display()
                     ));
                 }
-                if path.is_dir() {
-                    shards.push((
-                        (location(&database, &policy), id),
-                        [&database, &policy, &name].iter().collect(),
-                    ));
-                }
+                let relative = PathBuf::from_iter([&database, &policy, &name]);
+                shards.extend(path.is_dir().then(|| ((location(&database, &policy), id), relative)));
             }
         }
     }
@@ -175,16 +162,11 @@ fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), 
 /// Lists TSM files by name, which is oldest first. Includes files that influxd renamed to `.tsm.bad`.
 fn data_files(dir: &Path, notes: &mut Vec<String>) -> Result<ShardFiles> {
     let (mut files, entries) = (ShardFiles::default(), entries(dir)?);
-    for (name, path) in &entries {
-        if name.ends_with(".tsm.bad") {
-            notes.push(format!(
-                "{}: influxd marked this file as corrupt; trying to import it anyway",
-                path.display()
-            ));
-        }
-        if name.ends_with(".tsm") || name.ends_with(".tsm.bad") {
-            files.tsm.push(path.clone());
-        }
+    for (name, path) in entries.iter().filter(|it| it.0.ends_with(".tsm") || it.0.ends_with(".tsm.bad")) {
+        let note =
+            || format!("{}: influxd marked this file as corrupt; trying to import it anyway", path.display());
+        notes.extend(name.ends_with(".bad").then(note));
+        files.tsm.push(path.clone());
     }
     let expected: Vec<PathBuf> = files.tsm.iter().map(|tsm| tombstone_path(tsm)).collect();
     for (_, path) in

@@ -107,17 +107,18 @@ impl Fields {
     }
 
     pub(crate) fn definitions(&self) -> Vec<FieldDefinition> {
-        let definitions = |measurement: &Measurement| {
-            let define = |(name, state): (&Vec<u8>, &FieldState)| FieldDefinition {
-                measurement: measurement.name.clone(),
-                field: name.clone(),
-                field_type: state.field_type,
-            };
-            measurement.fields.iter().map(define).collect::<Vec<_>>()
-        };
-        let mut sorted_definitions: Vec<_> = self.measurements.iter().flat_map(definitions).collect();
-        sorted_definitions.sort();
-        sorted_definitions
+        let mut definitions = Vec::new();
+        for Measurement { name, fields } in &self.measurements {
+            for (field, &FieldState { field_type, .. }) in fields {
+                definitions.push(FieldDefinition {
+                    measurement: name.clone(),
+                    field: field.clone(),
+                    field_type,
+                });
+            }
+        }
+        definitions.sort();
+        definitions
     }
 
     /// Returns a checksum of all values that also covers the names of their fields.
@@ -140,15 +141,10 @@ impl Fields {
 impl Measurement {
     /// Records that an input contains a field of this type.
     pub(crate) fn record_field(&mut self, field: &[u8], field_type: FieldType, input: usize) {
-        match self.fields.get_mut(field) {
-            Some(existing) if existing.input <= input => {
-                (existing.field_type, existing.input) = (field_type, input)
-            }
-            Some(_) => {}
-            None => {
-                let state = FieldState { field_type, input, checksum: Checksum::default(), skipped: 0 };
-                self.fields.insert(field.to_vec(), state);
-            }
+        let new = FieldState { field_type, input, checksum: Checksum::default(), skipped: 0 };
+        let state = self.fields.entry_ref(field).or_insert(new);
+        if state.input <= input {
+            (state.field_type, state.input) = (field_type, input);
         }
     }
 }

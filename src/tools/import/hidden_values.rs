@@ -18,11 +18,8 @@ impl<'a> InitialTypes<'a> {
         let with_groups = schema.policies().filter(|(database, policy)| {
             meta.retention_policy(database, &policy.name).is_some_and(|it| it.live_groups().next().is_some())
         });
-        Self(
-            with_groups
-                .map(|(database, it)| (database, &*it.name, list(target, database, &it.name)))
-                .collect(),
-        )
+        let types = with_groups.map(|(database, it)| (database, &*it.name, list(target, database, &it.name)));
+        Self(types.collect())
     }
 
     /// Prints a note for each field that queries now read as another type.

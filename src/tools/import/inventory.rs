@@ -15,6 +15,7 @@ use std::path::PathBuf;
 
 use super::metadata::to_schema;
 use super::source::{ShardFiles, Source, SourceGroup, UnlistedShard};
+use crate::common::metadata::QUERY_DELAY_NS;
 use crate::tsm1::meta::{Group, InfluxMeta};
 
 /// Maximum number of shard ids in a note.
@@ -119,7 +120,8 @@ impl Inventory {
                 unlisted.extend(messages.into_iter().map(shard));
             }
         }
-        let schema = to_schema(&self.metadata, self.written_at);
+        // The source lacks the results of a continuous query that was due or running at that moment.
+        let schema = to_schema(&self.metadata, self.written_at.map(|it| it.saturating_sub(QUERY_DELAY_NS)));
         Source { schema, groups, unlisted, skipped_shards, left_out, notes: self.notes }
     }
 
@@ -127,11 +129,8 @@ impl Inventory {
     /// corrupt, so its shards count as unlisted.
     fn repair_time_ranges(&mut self) {
         for policy in self.metadata.databases.iter_mut().flat_map(|it| &mut it.policies) {
-            policy
-                .groups
-                .iter_mut()
-                .filter(|it| it.end < 0 && it.start > 0)
-                .for_each(|it| it.start = i64::MIN);
+            let overflowed = policy.groups.iter_mut().filter(|it| it.end < 0 && it.start > 0);
+            overflowed.for_each(|it| it.start = i64::MIN);
             policy.groups.retain(|group| group.start < group.end);
         }
     }
@@ -170,15 +169,8 @@ impl Inventory {
                 shards.push(files);
             }
             let (database, policy) = (database.to_owned(), policy.to_owned());
-            result.push(SourceGroup {
-                database,
-                policy,
-                server_id: self.metadata.cluster_id,
-                id: group.id,
-                start: group.start,
-                end: group.end,
-                shards,
-            });
+            let (server_id, &Group { id, start, end, .. }) = (self.metadata.cluster_id, group);
+            result.push(SourceGroup { database, policy, server_id, id, start, end, shards });
         }
         for ((location, is_left_out), ids) in without_files {
             let (lines, reason) = match is_left_out {

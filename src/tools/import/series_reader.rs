@@ -152,10 +152,8 @@ impl<'a> Reader<'a> {
             out.times.extend_from_slice(&cached.times);
         } else {
             self.decoder.times(block.times, &mut out.times).map_err(corrupt)?;
-            cached.bytes.clear();
-            cached.bytes.extend_from_slice(block.times);
-            cached.times.clear();
-            cached.times.extend_from_slice(&out.times[before..]);
+            block.times.clone_into(&mut cached.bytes);
+            out.times[before..].clone_into(&mut cached.times);
         }
         self.decoder.values(block.values, &mut out.values).map_err(corrupt)?;
         let times = &out.times[before..];

@@ -149,11 +149,8 @@ impl Source {
 
     /// Returns the groups that lack files.
     pub(crate) fn missing_ranges(&self) -> Vec<RequiredRange> {
-        self.groups
-            .iter()
-            .filter(|it| it.missing().next().is_some())
-            .map(SourceGroup::required_range)
-            .collect()
+        let lacking = self.groups.iter().filter(|it| it.missing().next().is_some());
+        lacking.map(SourceGroup::required_range).collect()
     }
 
     /// Returns a message for each absent or unlisted file.

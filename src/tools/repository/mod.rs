@@ -191,8 +191,8 @@ impl Repository {
     /// Replaces a bad copy with the other one.
     pub(crate) fn repair_copy(&self, entry: &Entry, bad: &BadCopy) -> Result<()> {
         let [first, second] = entry.keys();
-        self.storage
-            .put(&bad.key, &read_object(&*self.storage, if bad.key == first { &second } else { &first })?)
+        let intact = if bad.key == first { second } else { first };
+        self.storage.put(&bad.key, &read_object(&*self.storage, &intact)?)
     }
 
     /// Saves a snapshot as the newest one, sets its ID, and reads it back.

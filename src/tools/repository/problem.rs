@@ -47,10 +47,8 @@ impl Problem {
 
     /// Returns the message, followed by `advice` for a damaged object.
     pub(crate) fn with_advice(&self, advice: &str) -> String {
-        format!(
-            "{self}; {}",
-            if self.may_be_intact() { "run the command again when it can be read" } else { advice }
-        )
+        let advice = if self.may_be_intact() { "run the command again when it can be read" } else { advice };
+        format!("{self}; {advice}")
     }
 }
 

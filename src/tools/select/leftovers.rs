@@ -67,11 +67,8 @@ pub(super) fn notes(
             ));
         } else if selected.iter().all(|used| used.time < other.time) {
             // The previous release can update its own backup after snapshots were added.
-            notes.push(format!(
-                "{} may be newer; to restore it, add -snapshot {}",
-                other.describe(),
-                other.id
-            ));
+            let id = &other.id;
+            notes.push(format!("{} may be newer; to restore it, add -snapshot {id}", other.describe()));
         }
     }
     notes

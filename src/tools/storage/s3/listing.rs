@@ -61,24 +61,15 @@ pub(super) fn objects(client: &Client, dir: &str) -> S3Result<Vec<Object>> {
 
 pub(super) fn top_level_names(client: &Client) -> S3Result<Vec<String>> {
     let prefix = client.config.prefix.as_str();
-    collect(
-        client,
-        "ListBucketResult",
-        &[("list-type", "2"), ("prefix", prefix), ("delimiter", "/")],
-        |page| {
-            let objects = page.children("Contents").map(|object| object.required("Key"));
-            let directories = page.children("CommonPrefixes").map(|directory| directory.required("Prefix"));
-            let mut names = Vec::new();
-            for key in objects.chain(directories) {
-                match relative(key?, prefix)? {
-                    // The directory marker of the prefix itself.
-                    "" => {}
-                    name => names.push(name.strip_suffix('/').unwrap_or(name).to_owned()),
-                }
-            }
-            Ok(names)
-        },
-    )
+    let query = [("list-type", "2"), ("prefix", prefix), ("delimiter", "/")];
+    collect(client, "ListBucketResult", &query, |page| {
+        let objects = page.children("Contents").map(|object| object.required("Key"));
+        let directories = page.children("CommonPrefixes").map(|directory| directory.required("Prefix"));
+        // The directory marker of the prefix itself has an empty name.
+        let names =
+            objects.chain(directories).map(|key| relative(key?, prefix)).filter(|it| !matches!(it, Ok("")));
+        names.map(|name| name.map(|it| it.strip_suffix('/').unwrap_or(it).to_owned())).collect()
+    })
 }
 
 /// Returns the key and id of each unfinished multipart upload.
