@@ -143,9 +143,7 @@ fn dry_run_refuses_a_target_that_cannot_start() {
     repository.snapshot(&node, "");
     repository.restore_stopped(&node, "-dry-run").fails_with("a server is running on");
     node.stop();
-    let segments = find_files(node.data_root(), "seg");
-    let journal = segments.iter().find(|path| path.parent().is_some_and(|dir| dir.ends_with("journal")));
-    Fault::FlipEarly.apply(journal.expect("no journal"));
+    Fault::FlipEarly.apply(&find_files(&node.data_root().join("meta"), "snap")[0]);
     repository.restore_stopped(&node, "-dry-run").fails_with("inspect verify");
 }
 

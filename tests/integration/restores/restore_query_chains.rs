@@ -31,7 +31,7 @@ fn chain_is_computed_whatever_the_order_of_creation() {
     let middle = hourly("sum(v)", "y", "d.autogen.x");
     execute(&node, &format!("CREATE DATABASE e; CREATE CONTINUOUS QUERY middle ON e BEGIN {middle} END"));
     execute(&node, &continuous_query("old", &hourly("cumulative_sum(sum(v))", "w", "x")).query);
-    write(&node, "d", &[&format!("z v=100 {hour}")]);
+    write(&node, "d", &[&format!("z v=100 {}", hour + 1)]);
     let run = backup.restore(&node, "").succeeds().prints("continuous query old of d ignores late points");
     assert!(!run.text.contains("middle"), "{}", run.text);
     assert_total(&node, "e..y", 10);
