@@ -39,7 +39,7 @@ impl Identity {
     }
 
     /// Like [`load`](Self::load), but does not modify the directory.
-    pub(crate) async fn read<D: Disk>(disk: &D) -> Result<Option<Self>> {
+    pub async fn read<D: Disk>(disk: &D) -> Result<Option<Self>> {
         let mut identity = None;
         if !disk.list(DIR).await?.is_empty() {
             let mut replay = Replay::open(disk.clone(), DIR, JournalOptions::without_preallocation()).await?;

@@ -71,7 +71,7 @@ fn export_server(args: &ExportArgs) -> Result<bool> {
         let text = "this node holds only part of the cluster's data; run `tidemarkd backup`, and use -backup";
         plan.push(Line::Conflict, text);
     } else if !layout.corruptions.is_empty() {
-        plan.push(Line::Conflict, "the metadata is corrupt; export a backup with -backup");
+        plan.push(Line::Conflict, "the server's directories are damaged; repair them, or use -backup");
     }
     print_plan(plan, &meta, args)?;
     if args.dry_run {

@@ -13,6 +13,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{ShardGroupId, ShardId, ShardRef};
 use tidemark_meta::ClusterMeta;
+use tidemark_meta::identity::Identity;
 use tidemark_meta::store::offline;
 
 use super::output::CorruptionLog;
@@ -98,7 +99,13 @@ impl DataLayout {
                 dir.display()
             ));
         }
-        Self::open_server(&config.data.dir, dir, scope)
+        let (layout, wal_dir) = (Self::open_server(&config.data.dir, dir, scope)?, &config.data.wal_dir);
+        let [linked, configured] = [&layout.location.join("wal"), wal_dir].map(|it| it.canonicalize().ok());
+        if !wal_dir.as_os_str().is_empty() && linked != configured {
+            let dir = wal_dir.display();
+            layout.corruptions.report(format!("the server has not used the WAL in {dir}; start it once"));
+        }
+        Ok(layout)
     }
 
     fn open_snapshots(location: &Path, choice: &SnapshotChoice, scope: Scope) -> Result<Self> {
@@ -135,9 +142,18 @@ impl DataLayout {
         let corruptions = CorruptionLog::new(dir);
         corruptions.report_records(meta_dir, &stored.report.corruptions);
         stored.error.iter().for_each(|error| corruptions.report(format!("{}: {error}", meta_dir.display())));
+        let (disk, meta) = (BlockingDisk::new(dir), &stored.meta);
+        let identity = corruptions.check(block_on(Identity::read(&disk))).flatten();
+        let wals = block_on(disk.list("wal")).unwrap_or_default();
+        if identity.is_some_and(|it| ![0, meta.cluster_id].contains(&it.cluster)) {
+            corruptions.report(format!("{} belongs to another cluster than the metadata", dir.display()));
+        } else if meta.live_shards().next().is_some() && wals.iter().all(|it| it.name.parse::<u64>().is_err())
+        {
+            corruptions.report(format!("{} has no WAL; mount its disks", dir.display()));
+        }
         Ok(Self {
             location: dir.to_owned(),
-            disk: BlockingDisk::new(dir),
+            disk,
             metadata: stored.meta,
             corruptions,
             scope,

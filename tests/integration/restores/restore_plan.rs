@@ -160,4 +160,9 @@ fn export_only_reads_a_stopped_server_and_survives_a_corrupt_group() {
     assert!(read_tree(node.data_root()) == before, "the export has changed the server's files");
     Fault::FlipEarly.apply(&find_files(node.data_root(), "tsm")[0]);
     export("partial").fails_with("MISSING: d.autogen, group 1").prints("d.autogen: 1 values");
+    let data = node.data_root().join("data");
+    for dir in [data.join("wal").canonicalize().expect("no WAL"), data] {
+        fs::remove_dir_all(&dir).and_then(|()| fs::create_dir(&dir)).expect("failed to empty the directory");
+        export("nothing").fails_with("has no WAL").prints("nothing was changed");
+    }
 }
