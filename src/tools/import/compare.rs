@@ -11,7 +11,6 @@ use super::state::State;
 use super::verify::{self, Mode};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::QUERY_DELAY_NS;
 use crate::common::plan::{Line, Plan};
 use crate::common::target::Target;
 use crate::common::temp_dir::TempDir;
@@ -24,14 +23,8 @@ pub(super) fn files(args: &ImportArgs, source: Source, target: &Target, mut plan
     with_target(args, target, plan, |client, temp| verify::files(&source, &groups, client, temp, Mode::Exact))
 }
 
-/// Compares a running InfluxDB. Equality and `-replace` both show that clients have not switched yet, which
-/// is recorded if an import has used the work directory `dir`.
-pub(super) fn running(
-    args: &ImportArgs,
-    target: &Target,
-    (mut state, dir): (State, &Path),
-    mut plan: Plan,
-) -> Result<bool> {
+/// Compares a running InfluxDB.
+pub(super) fn running(args: &ImportArgs, target: &Target, state: &State, mut plan: Plan) -> Result<bool> {
     let (url, replace) = (args.source.to_string_lossy(), args.replace);
     // The URL may have a password.
     plan.push(
@@ -41,18 +34,9 @@ pub(super) fn running(
     if replace {
         plan.push(Line::Replace, "the values that Tidemark lacks, or that differ from InfluxDB's");
         let has_query = target.meta.databases.iter().any(|it| !it.continuous_queries.is_empty());
-        plan.extend(Line::Conflict, refuse_replace(None, has_query, &state, &target.meta));
+        plan.extend(Line::Conflict, refuse_replace(None, has_query, state, &target.meta));
     }
-    let (time, mut databases) = (target.now_ns() - QUERY_DELAY_NS, Vec::new());
-    let is_equal =
-        with_target(args, target, plan, |client, _| verify::running(&url, client, replace, &mut databases))?;
-    if (is_equal || replace) && !args.dry_run && state.has_tasks() && target.client().is_some() {
-        let work = WorkDir::open(dir)?;
-        let databases = databases.iter().filter_map(|name| target.meta.database(name));
-        state.progress.complete_until.extend(databases.map(|it| (it.id.0, time)));
-        state.attach(&work, target.meta.cluster_id)?;
-    }
-    Ok(is_equal)
+    with_target(args, target, plan, |client, _| verify::running(&url, client, replace))
 }
 
 /// Prints the plan, and calls `compare` with a client and a temporary directory.

@@ -11,6 +11,7 @@ use super::state::{Progress, State};
 use crate::common::metadata::Schema;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::plan::{Line, Plan};
+use crate::common::units::format_time;
 use crate::repository::scope::policies;
 
 /// Returns the entry of [`Progress::imported`] for a group, if the target has its retention policy.
@@ -40,12 +41,24 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
     ))
 }
 
-/// Makes the queries compute every window since clients can have begun to switch.
-pub(super) fn rewind_queries(schema: &mut Schema, progress: &Progress, meta: &ClusterMeta) {
-    for database in &mut schema.databases {
-        let time = meta.database(&database.name).and_then(|it| progress.complete_until(it));
-        for run in database.continuous_queries.iter_mut().flat_map(|query| &mut query.run) {
-            run.last_run = run.last_run.min(time.unwrap_or(i64::MAX));
+/// Makes the queries recompute every window since the first import, because InfluxDB's results are partial
+/// once clients begin to switch. Leaves out those whose input the source may no longer have.
+pub(super) fn rewind_queries(schema: &mut Schema, progress: &Progress, meta: &ClusterMeta, plan: &mut Plan) {
+    let original = schema.clone();
+    for (database, unchanged) in schema.databases.iter_mut().zip(&original.databases) {
+        let id = meta.database(&database.name).map(|it| it.id.0);
+        let Some(&(_, started)) = progress.started.iter().find(|it| Some(it.0) == id) else { continue };
+        for query in &mut database.continuous_queries {
+            let reach = original.reach(unchanged, query);
+            let Some((reach, run)) = reach.zip(query.run.as_mut()) else { continue };
+            run.last_run = started.clamp(run.last_run.saturating_sub(reach), run.last_run);
+            if run.last_run > started {
+                let (name, time) = (&query.name, format_time(run.last_run));
+                plan.push(
+                    Line::Keep,
+                    format!("the results of {name} before {time}, whose input has expired"),
+                );
+            }
         }
     }
 }

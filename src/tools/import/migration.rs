@@ -54,7 +54,7 @@ impl Migration {
         plan.extend(Line::Conflict, renamed.map(alternative));
         retention::record_paused(&source, &mut state.progress, meta, now);
         if let Step::Finish { .. } = step {
-            finish::rewind_queries(&mut source.schema, &state.progress, meta);
+            finish::rewind_queries(&mut source.schema, &state.progress, meta, plan);
         }
         let (mut is_last, mut missing, mut with_dropped) = (false, Vec::new(), source.schema.clone());
         match step {
@@ -169,14 +169,10 @@ impl Migration {
         if let Step::Finish { .. } = self.step {
             progress.finished.extend(finish::policy_ids(Some(schema), &meta));
         }
-        // Clients may have begun to switch before any later import, unless it replaces values.
-        let replaces = matches!(self.step, Step::Import { pass: Pass::Replace, .. });
         for (database, query) in schema.queries() {
-            let info =
-                meta.database(&database.name).filter(|it| replaces || progress.complete_until(it).is_none());
-            progress
-                .complete_until
-                .extend(info.zip(query.run.as_ref()).map(|(it, run)| (it.id.0, run.last_run)));
+            let id = meta.database(&database.name).map(|it| it.id.0);
+            let new = id.filter(|id| progress.started.iter().all(|it| it.0 != *id));
+            progress.started.extend(new.zip(query.run.as_ref().map(|run| run.last_run)));
         }
         self.state.save_progress().map(|()| outcome)
     }

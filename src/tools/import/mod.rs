@@ -86,7 +86,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let source = match source {
         Some(source) if step != Step::Verify => source,
         Some(source) => return compare::files(args, source, &target, plan),
-        None => return compare::running(args, &target, (read_state()?, &dir), plan),
+        None => return compare::running(args, &target, &read_state()?, plan),
     };
     let migration = Migration::plan(args, step, source, &target, read_state()?, &mut plan)?;
     plan.carry_out(args.dry_run, |is_complete| {

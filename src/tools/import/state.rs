@@ -16,7 +16,6 @@ use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary;
 use tidemark_engine::{binary_enum, binary_struct};
-use tidemark_meta::DatabaseInfo;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::released;
@@ -90,18 +89,12 @@ pub(super) struct Progress {
     pub imported: Vec<(u64, u64, u64)>,
     /// The policies for which `-finish` has run.
     pub finished: Vec<u64>,
-    /// By database, a time until which InfluxDB got all writes. Its later results may be partial.
-    pub complete_until: Vec<(u64, i64)>,
+    /// By database, the time of its first source. Clients may have begun to switch at any time after it.
+    pub started: Vec<(u64, i64)>,
     /// Whether `planned` is unknown, and stands for all policies.
     pub may_have_paused: bool,
     /// Whether `imported` and `users` are unknown, although an import may have ended.
     pub may_have_imported: bool,
-}
-
-impl Progress {
-    pub(super) fn complete_until(&self, database: &DatabaseInfo) -> Option<i64> {
-        self.complete_until.iter().rfind(|it| it.0 == database.id.0).map(|it| it.1)
-    }
 }
 
 pub(super) enum Entry {
@@ -129,7 +122,7 @@ binary_struct!(Progress {
     paused,
     imported,
     finished,
-    complete_until,
+    started,
     may_have_paused,
     may_have_imported
 });

@@ -102,6 +102,19 @@ fn finish_recomputes_the_windows_since_the_first_import() {
 }
 
 #[test]
+fn finish_keeps_the_results_whose_input_has_expired_in_the_source() {
+    let (node, backup, hour) = old_backup(&[("q", SUM)]);
+    import(&backup, &node, "").succeeds();
+    write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 1)]);
+    let mut later = metadata();
+    later.databases[0].policies[0].duration = 5 * 3_600 * 1_000_000_000;
+    later.databases[0].continuous_queries.push(continuous_query("q", SUM));
+    create_source(&backup.path, Format::Legacy, &later);
+    import(&backup, &node, "-finish").succeeds().prints("whose input has expired");
+    assert_total(&node, "d..n", 100);
+}
+
+#[test]
 fn released_tools_can_read_the_metadata_during_a_catch_up() {
     let (node, backup, _) = old_backup(&[("q", &SUM.replace("1h", "2h"))]);
     backup.restore(&node, "").succeeds();

@@ -29,6 +29,7 @@ use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
 use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
+use tidemark_query::plan::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
 pub(crate) use self::object::Objects;
@@ -118,6 +119,18 @@ impl Schema {
         self.databases.iter().flat_map(|it| it.policies.iter().map(move |policy| (it.name.as_str(), policy)))
     }
 
+    /// Returns how much earlier than its last run a query can start, and still find all of its input.
+    pub(crate) fn reach(&self, database: &Database, query: &ContinuousQuery) -> Option<i64> {
+        let mut create = database.parse(query).ok()?;
+        let margin = look_back(&create)?.saturating_mul(2);
+        let inputs =
+            Vec::from_iter(measurements(&mut create.select).into_iter().skip(1).map(|it| location(it)));
+        let read =
+            self.policies().filter(|it| inputs.contains(&(it.0, &it.1.name)) || inputs.contains(&(it.0, "")));
+        let duration = read.map(|it| it.1.duration).filter(|it| *it != 0).min().unwrap_or(i64::MAX);
+        Some(duration.saturating_sub(margin).max(0))
+    }
+
     /// An empty `name` stands for the database's default.
     pub(crate) fn has_policy(&self, database: &str, name: &str) -> bool {
         let has_it = |it: &Database| it.has_policy(if name.is_empty() { &it.default_policy } else { name });
@@ -155,6 +168,11 @@ impl Database {
         }
         Ok(create)
     }
+}
+
+/// Returns how far back from its time a run of a query computes windows.
+pub(crate) fn look_back(create: &CreateContinuousQuery) -> Option<i64> {
+    Some(compile(&create.select, 0).ok()?.interval?.every.max(create.resample_every).max(create.resample_for))
 }
 
 /// Returns the target and the sources of a statement, including those of its subqueries.

@@ -5,12 +5,12 @@ use tidemark_influxql::ast::{CreateContinuousQuery, MeasurementName, Statement};
 use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
 use tidemark_query::plan::check_continuous_query;
-use tidemark_query::plan::compile::compile;
 use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{Object, Objects};
 use super::{
-    ContinuousQuery, Database, Outcome, QUERY_DELAY_NS, Schema, location, measurements, missed_windows,
+    ContinuousQuery, Database, Outcome, QUERY_DELAY_NS, Schema, location, look_back, measurements,
+    missed_windows,
 };
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -195,11 +195,9 @@ impl NewQuery {
 
     /// Returns whether the missed windows may read points in `range`, or have their results there.
     fn needs(&self, range: &RequiredRange) -> bool {
-        let interval = compile(&self.create.select, 0).ok().and_then(|compiled| compiled.interval);
-        let Some((interval, run)) = interval.zip(self.run.as_ref()) else { return false };
+        let Some((look_back, run)) = look_back(&self.create).zip(self.run.as_ref()) else { return false };
         // A function such as `derivative` also reads the window before the first one.
-        let look_back = interval.every.max(self.create.resample_every).max(self.create.resample_for);
-        range.time.end > run.last_run.saturating_sub(look_back).saturating_sub(interval.every)
+        range.time.end > run.last_run.saturating_sub(look_back.saturating_mul(2))
             && self.policies.iter().any(|it| it.0 == range.database && it.1 == range.policy)
     }
 }

@@ -8,7 +8,6 @@ use tidemark_engine::model::{Column, TimeRange, series_key};
 use tidemark_influxql::ast::{self, MeasurementName, Statement};
 use tidemark_influxql::parse_statement;
 use tidemark_line_protocol::KeyReader;
-use tidemark_query::plan::compile::compile;
 
 use super::Mode;
 use super::compare::{Collector, Comparison, Part, Point, Side, Values, span};
@@ -17,7 +16,7 @@ use super::server::Server;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
-use crate::common::metadata::{ContinuousQuery, Database};
+use crate::common::metadata::{ContinuousQuery, Database, look_back};
 use crate::import::merged_input::{Diagnostics, Inputs, Series, Values as Stored};
 use crate::import::series_reader::{Reader, spans};
 use crate::import::source::{Source, SourceGroup};
@@ -196,8 +195,6 @@ impl Recomputed {
         let Ok(Statement::CreateContinuousQuery(create)) = parse_statement(&query.query) else { return None };
         let into = &create.select.target.as_ref()?.measurement;
         let policy = into.retention_policy.as_ref().unwrap_or(&database.default_policy);
-        let interval = compile(&create.select, 0).ok()?.interval?.every;
-        let look_back = interval.max(create.resample_every).max(create.resample_for);
         let sources = create.select.sources.iter().filter_map(|source| match source {
             ast::Source::Measurement(it) if into.name == MeasurementName::BackReference => {
                 Some(it.name.clone())
@@ -205,7 +202,7 @@ impl Recomputed {
             _ => None,
         });
         let measurements = sources.chain([into.name.clone()]).collect();
-        let start = query.run.as_ref()?.last_run.saturating_sub(look_back - 1);
+        let start = query.run.as_ref()?.last_run.saturating_sub(look_back(&create)? - 1);
         ([into.database.as_ref().unwrap_or(&database.name), policy] == names)
             .then_some(Self { measurements, start })
     }

@@ -48,23 +48,18 @@ pub(crate) fn is_url(source: &Path) -> bool {
 }
 
 /// Compares the InfluxDB at `url` with the target, and returns whether they are equal. With `replace`, first
-/// copies the values that are missing or different. Sets `databases` to those that were compared.
-pub(crate) fn running(
-    url: &str,
-    client: &AdminClient,
-    replace: bool,
-    databases: &mut Vec<String>,
-) -> Result<bool> {
+/// copies the values that are missing or different.
+pub(crate) fn running(url: &str, client: &AdminClient, replace: bool) -> Result<bool> {
     let (connection, mut copied) = (connect(url, client.connection.target().unsafe_ssl)?, 0);
     for _ in 0..PASSES_MAX {
         let (source, target) = (Server::new(&connection, true), Server::new(&client.connection, false));
         let (initial, mut report) = ([source.continuity(), target.continuity()], Report::new(Mode::Exact));
         // Only an administrator may run this, and sees all databases.
         source.rows("SHOW SHARD GROUPS")?;
-        *databases = source.rows("SHOW DATABASES")?.concat();
+        let mut databases = source.rows("SHOW DATABASES")?.concat();
         databases.retain(|name| name != MONITOR_DATABASE);
         databases.first().ok_or("the source has no databases; check its URL")?;
-        for database in databases.iter() {
+        for database in &databases {
             for row in source.rows(&format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
                 let [policy, duration, ..] = &row[..] else { return Err("invalid list of policies".into()) };
                 let names = [database.as_str(), policy];
