@@ -28,6 +28,7 @@ pub mod raft;
 mod recovery;
 mod rename;
 pub mod repair_report;
+mod restored_query;
 pub mod shard_group;
 mod shards;
 pub mod store;
@@ -39,7 +40,7 @@ pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
 };
 pub use backup_point::BackupPoint;
-pub use catch_up::{CatchUp, ExistingResults, RestoredQuery};
+pub use catch_up::{CatchUp, ExistingResults};
 pub use changes::{GroupChange, GroupIndex, ShardChange};
 pub use command::{
     Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, OwnerChange, Registration,
@@ -57,6 +58,7 @@ pub use groups::ShardGroups;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;
 pub use rename::{ContainerName, RenamePlan};
+pub use restored_query::RestoredQuery;
 pub use store::StartMode;
 pub use topology::Topology;
 pub use view::View;

@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::importer::worker_count;
 use super::source::SourceGroup;
 use crate::common::plan::{Line, Plan};
 use crate::common::units::{format_duration, format_size};
@@ -20,6 +19,11 @@ const SIZE_PERCENT: u64 = 125;
 
 /// Allowance for the directories and small files of a shard group.
 const GROUP_OVERHEAD_BYTES: u64 = 256 << 10;
+
+/// Returns the number of tasks that run at once.
+pub(super) fn worker_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
 
 /// `free_bytes` is the target's free disk space, if that is known.
 pub(super) fn plan(groups: &[&SourceGroup], free_bytes: Option<u64>, plan: &mut Plan) {

@@ -13,6 +13,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use super::convert::{ImportTask, TaskOutcome, convert, stray_ranges};
+use super::estimate::worker_count;
 use super::hidden_values::InitialTypes;
 use super::progress::Totals;
 use super::skipped::SkippedFile;
@@ -51,11 +52,6 @@ struct Results {
     /// The IDs of the source groups that have a failed task.
     failed: BTreeSet<u64>,
     missing: BTreeSet<String>,
-}
-
-/// Returns the number of tasks that run at once.
-pub(super) fn worker_count() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 impl Importer<'_> {

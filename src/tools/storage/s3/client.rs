@@ -15,11 +15,11 @@ use ureq::http::{self, Method};
 use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
 use ureq::{Agent, AsSendBody, BodyReader, SendBody};
 
-use super::config::Config;
+use super::config::{Config, locked};
 use super::error::{S3Error, S3Result, file_error};
+use super::signals;
 use super::signature::{hex, sha256, sign};
 use super::xml::{self, Element};
-use super::{locked, signals};
 
 /// A page of a listing has 1,000 keys of up to 1,024 bytes, and XML may spend 6 bytes on each byte.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;

@@ -1,7 +1,7 @@
 //! The configuration of a storage, from its `s3://` URL and the AWS CLI's settings.
 
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -35,6 +35,10 @@ pub(super) struct Config {
     pub part_bytes: u64,
     /// The time between two refreshes of a lock.
     pub lock_refresh: Duration,
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Config {

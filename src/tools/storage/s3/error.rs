@@ -2,8 +2,7 @@
 
 use std::io;
 
-use super::config::{Config, is_name};
-use super::locked;
+use super::config::{Config, is_name, locked};
 
 /// Limits the text that a server can put into a message.
 const MESSAGE_CHARS_MAX: usize = 400;

@@ -14,7 +14,6 @@
 use std::fs;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use ring::rand::{SystemRandom, generate};
@@ -22,18 +21,16 @@ use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
 use super::client::{Client, Payload, Request, Response};
+use super::config::locked;
 use super::error::{S3Error, S3Result};
+use super::signals::REQUEST_TIME_MAX;
 use super::signature::hex;
-use super::{listing, locked, signals, upload};
+use super::{listing, signals, upload};
 use crate::Result;
 use crate::storage::{Access, LOCKS_DIR, Lock};
 
 const LEASE: TimeDelta = TimeDelta::minutes(5);
-const STALE_AFTER: TimeDelta = TimeDelta::minutes(2 * LEASE.num_minutes());
-
-/// The gap: how long the server may take to execute a request.
-pub(super) const REQUEST_TIME_MAX: Duration =
-    Duration::from_secs((STALE_AFTER.num_seconds() - LEASE.num_seconds()) as u64);
+const STALE_AFTER: TimeDelta = TimeDelta::seconds(LEASE.num_seconds() + REQUEST_TIME_MAX.as_secs() as i64);
 
 impl Access {
     fn name(self) -> &'static str {

@@ -28,7 +28,7 @@ mod xml;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tidemark_cli::errln;
 use ureq::http::Method;
@@ -39,10 +39,6 @@ use self::download::Download;
 use self::lock::S3Lock;
 use super::{Access, Lock, Object, Storage};
 use crate::{Result, failed_to};
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(super) struct S3Storage {
     client: Arc<Client>,

@@ -12,9 +12,11 @@ use signal_hook::iterator::Signals;
 use ureq::http::Method;
 
 use super::client::{Client, Request};
+use super::config::locked;
 use super::error::{S3Error, S3Result};
-use super::lock::REQUEST_TIME_MAX;
-use super::locked;
+
+/// How long the server may take to execute a request.
+pub(super) const REQUEST_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Less than the 30 s that Kubernetes waits before SIGKILL.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(20);

@@ -5,8 +5,7 @@ use ring::{digest, hmac};
 use tidemark_shell::connection::percent_encode;
 use ureq::http::request::Builder;
 
-use super::config::Config;
-use super::locked;
+use super::config::{Config, locked};
 
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

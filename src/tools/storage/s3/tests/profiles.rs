@@ -10,8 +10,9 @@ use super::mock::{Fault, MockServer};
 use super::{assert_fails, configure, url};
 use crate::Result;
 use crate::storage::Storage;
+use crate::storage::s3::S3Storage;
 use crate::storage::s3::config::Config;
-use crate::storage::s3::{S3Storage, locked};
+use crate::storage::s3::config::locked;
 
 const KEYS: &str = "aws_access_key_id = config\naws_secret_access_key = hunter2\n";
 
