@@ -17,8 +17,8 @@ use super::portable;
 use crate::repository::location::resolve;
 use crate::{Result, storage};
 
-/// Fails if a backup would start anew at a `location` that looks remote or, without `init`, in a place that
-/// has changed since it became `known`. Returns the places to record after the backup.
+/// Fails if a backup would start a repository at a `location` that looks remote or, without `init`, in a
+/// place that has changed since it became `known`. Returns the places to record after the backup.
 pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> Result<Vec<RepositoryPlace>> {
     if storage::open(location)?.local_path("").is_none() {
         return Ok(Vec::new());
@@ -43,7 +43,7 @@ pub(super) fn check(location: &Path, known: &[RepositoryPlace], init: bool) -> R
             let change = if dir.exists() { "is now on another file system" } else { "no longer exists" };
             return Err(format!(
                 "{name} has no backups, and {}, which held earlier ones, {change}; mount its disk, or add \
-                 -init to start anew here",
+                 -init to start a new one here",
                 dir.display()
             ));
         }
@@ -73,7 +73,7 @@ mod tests {
     use super::looks_remote;
 
     #[test]
-    fn remote_locations_are_told_from_local_names() {
+    fn remote_locations_differ_from_local_names() {
         for name in ["user@host:/b", "user@host:b", "host:/b", "host:", "[::1]:/b", "git+ssh://host/b"] {
             assert!(looks_remote(name), "{name}");
         }

@@ -48,8 +48,8 @@ fn poll(connection: &Connection, node: u64) -> Result<Value> {
             format!("node {node} was removed before it was drained; review SHOW LOSS")
         }
         _ => format!(
-            "failed to get the progress: {failure}; this does not stop the decommission, so repeat the command \
-             through any member"
+            "failed to get the progress: {failure}; this does not stop the decommission, so repeat the \
+             command through any member"
         ),
     })
 }

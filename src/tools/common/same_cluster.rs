@@ -27,8 +27,8 @@ fn check(expected: &OnceLock<(u64, String)>, node: &Connection, id: u64) -> Resu
     match expected.get_or_init(|| (id, url.clone())) {
         (first_id, _) if *first_id == id => Ok(()),
         (first_id, first_url) => Err(format!(
-            "{first_url} and {url} belong to different clusters ({first_id} and {id}); list only the nodes of \
-             one cluster in -host"
+            "{first_url} and {url} belong to different clusters ({first_id} and {id}); list only the nodes \
+             of one cluster in -host"
         )),
     }
 }

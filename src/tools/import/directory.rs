@@ -46,8 +46,8 @@ pub(super) fn list(path: &Path) -> Result<Inventory> {
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 
-/// Returns the process ID of an influxd that has a file of `source` open. InfluxDB takes no lock, so this finds
-/// only the processes of this machine that the user may inspect.
+/// Returns the process ID of an influxd that has a file of `source` open. InfluxDB takes no lock, so this
+/// finds only the processes of this machine that the user may inspect.
 pub(super) fn running_influxd(source: &Source) -> Option<String> {
     // A server in a container has other paths.
     let identity = |path: &PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));

@@ -1,5 +1,5 @@
-//! Keeps the steps of a migration in order. Continuous queries compute their missed windows once, so `-finish`
-//! must follow the import. Clients write to the target by then, so `-replace` must precede it.
+//! Keeps the steps of a migration in order. Continuous queries compute their missed windows once, so
+//! `-finish` must follow the import. Clients write to the target by then, so `-replace` must precede it.
 
 use std::collections::BTreeSet;
 
@@ -33,9 +33,9 @@ pub(super) fn refuse_before_import(source: &Source, state: &State, meta: &Cluste
     let groups = source.groups.iter().filter(|it| !it.is_empty() && it.database != MONITOR_DATABASE);
     let lacking = Vec::from_iter(groups.filter(|group| !is_imported(group)));
     Some(format!(
-        "the work directory shows no complete import of {} shard groups, such as {}; check -host and -work, and \
-         run the command without -finish first, or add -verify to compare the points, or -ignore-missing to do \
-         without them",
+        "the work directory shows no complete import of {} shard groups, such as {}; check -host and -work, \
+         and run the command without -finish first, or add -verify to compare the points, or -ignore-missing \
+         to do without them",
         lacking.len(),
         lacking.first()?.name()
     ))
@@ -129,8 +129,8 @@ pub(super) fn refuse_replace(
     meta: &ClusterMeta,
 ) -> Option<String> {
     if has_query && !state.has_tasks() {
-        let text = "a continuous query already runs, so -finish seems to have run; leave out -replace, use the \
-                    import's -work, or drop the queries first";
+        let text = "a continuous query already runs, so -finish seems to have run; leave out -replace, use \
+                    the import's -work, or drop the queries first";
         return Some(text.to_owned());
     }
     policy_ids(schema, meta).iter().any(|id| state.progress.finished.contains(id)).then(|| {

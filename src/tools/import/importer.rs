@@ -55,8 +55,8 @@ struct Results {
 }
 
 impl Importer<'_> {
-    /// Imports all values, and prints what is missing unless the plan has. A group whose retention policy could
-    /// not be created counts as missing.
+    /// Imports all values, and prints what is missing unless the plan has. A group whose retention policy
+    /// could not be created counts as missing.
     pub(super) fn import_values(mut self) -> Result<Totals> {
         let (initial_fingerprint, before) = (self.source.fingerprint(), self.target.metadata()?);
         let pinned = PinnedNames::new(&self.source.schema, &before);
@@ -123,8 +123,8 @@ impl Importer<'_> {
             return self.state.save_tasks(settled.collect());
         }
         results.missing.insert(
-            "Tidemark kept other values than the source has now; add -replace to take the source's, unless clients \
-             already write to Tidemark, or -ignore-missing to keep Tidemark's"
+            "Tidemark kept other values than the source has now; add -replace to take the source's, unless \
+             clients already write to Tidemark, or -ignore-missing to keep Tidemark's"
                 .to_owned(),
         );
         Ok(())

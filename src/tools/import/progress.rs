@@ -84,9 +84,9 @@ impl Totals {
             completed.iter().flat_map(|it| &it.record.measurements).map(|it| it.skipped).sum();
         if skipped_values > 0 {
             outln!(
-                "MISSING: {skipped_values} skipped values, which are listed in *-left-out*.txt next to the work \
-                 directory; for a field of the wrong type, you can run DROP FIELD, which deletes it in every \
-                 retention policy, and import again with -reimport"
+                "MISSING: {skipped_values} skipped values, which are listed in *-left-out*.txt next to the \
+                 work directory; for a field of the wrong type, you can run DROP FIELD, which deletes it in \
+                 every retention policy, and import again with -reimport"
             );
         }
         let ids = |is_kept| {
@@ -108,7 +108,8 @@ impl Totals {
         }
         let missing = missing_groups.len() + source.unlisted.len();
         outln!(
-            "shards: {imported} imported, {empty} without files, {skipped} skipped, {missing} missing or corrupt"
+            "shards: {imported} imported, {empty} without files, {skipped} skipped, {missing} missing or \
+             corrupt"
         );
         let kept_tasks = completed.iter().filter(|it| it.is_kept).count();
         Self { skipped_values, kept_tasks, has_missing_data: missing > 0, missing_groups }

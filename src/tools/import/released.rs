@@ -28,8 +28,8 @@ type Completion = Option<(Vec<(Vec<u8>, i64, Vec<Vec<u8>>)>, Vec<FieldDefinition
 pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
     if let Some(name) = files.iter().find(|name| name.starts_with("tidemark-catch-up-")) {
         return Err(format!(
-            "an earlier release was interrupted while it computed missed windows; drop the continuous queries \
-             that it created, delete {}, and run the command again",
+            "an earlier release was interrupted while it computed missed windows; drop the continuous \
+             queries that it created, delete {}, and run the command again",
             dir.join(name).display()
         ));
     }
@@ -46,7 +46,7 @@ pub(super) fn read(dir: &Path, files: &[String]) -> Result<Vec<Entry>> {
                 names: load_or_default(&path.with_file_name("target-names"))?,
                 planned: load_or_default::<(u64, _)>(&path.with_file_name("planned"))?.1,
                 paused: paused.into_iter().map(|(_, policy)| policy).collect(),
-                // 7031218 listed no policies. It wrote this log only for a stopped server, and paused none then.
+                // 7031218 listed no policies. This log shows a stopped server, where it paused none.
                 may_have_paused: !has("paused") && !has("server.log"),
                 may_have_imported: match has("paused") {
                     true => !has("import-incomplete"),

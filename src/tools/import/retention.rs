@@ -82,8 +82,9 @@ pub(super) fn plan_resume(
                 "resumes with a duration of {duration}, and deletes {count} of the source's shard groups"
             ),
             false => format!(
-                "keeps an infinite duration, because the work directory does not list it as created by an import; \
-                 to delete old data as the source does, run: ALTER RETENTION POLICY {} ON {} DURATION {duration}",
+                "keeps an infinite duration, because the work directory does not list it as created by an \
+                 import; to delete old data as the source does, run: ALTER RETENTION POLICY {} ON {} \
+                 DURATION {duration}",
                 quote_ident(name),
                 quote_ident(database)
             ),

@@ -74,8 +74,8 @@ pub(super) struct SkippedFile {
 }
 
 impl SkippedFile {
-    /// On first use, it creates `NAME.txt` at `path`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on that
-    /// does not exist. A user may have edited the file of an earlier run.
+    /// On first use, it creates `NAME.txt` at `path`, or the first of `NAME.1.txt`, `NAME.2.txt` and so on
+    /// that does not exist. A user may have edited the file of an earlier run.
     pub(super) fn new(path: PathBuf, owner: Option<Owner>) -> Self {
         Self { path, owner, file: None }
     }

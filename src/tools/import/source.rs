@@ -196,8 +196,8 @@ pub(super) fn read_metadata_file(path: &Path) -> Result<Vec<u8>> {
 pub(super) fn reject_version_2(dir: &Path) -> Result<()> {
     match entries(dir)?.iter().any(|(name, _)| name.ends_with(".bolt") || name.ends_with(".bolt.gz")) {
         true => Err(format!(
-            "{} is from InfluxDB 2.x, whose files are not supported; export each bucket with `influxd inspect \
-             export-lp`, and load it with `tidemark -import -database NAME -path FILE`",
+            "{} is from InfluxDB 2.x, whose files are not supported; export each bucket with `influxd \
+             inspect export-lp`, and load it with `tidemark -import -database NAME -path FILE`",
             dir.display()
         )),
         false => Ok(()),

@@ -35,8 +35,8 @@ impl Step {
         let refusal = match (is_url(&args.source), finish, meta_only) {
             (true, false, false) if verify && !reimport => return Ok(Self::VerifyRunning),
             (true, ..) => {
-                "a URL works only with -verify, and optionally -replace; the other steps need the directory of \
-                 a stopped InfluxDB, or the output of `influxd backup -portable`"
+                "a URL works only with -verify, and optionally -replace; the other steps need the directory \
+                 of a stopped InfluxDB, or the output of `influxd backup -portable`"
             }
             (_, true, _) if args.host.is_empty() => {
                 "-finish requires -host; an import into a stopped server finishes automatically"

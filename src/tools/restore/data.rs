@@ -76,8 +76,8 @@ struct ShardFiles {
 }
 
 impl GroupRestore<'_> {
-    /// Restores the rows of `task` that are within the time range of `group`. An error is one that would affect
-    /// the other groups too, such as a full disk.
+    /// Restores the rows of `task` that are within the time range of `group`. An error is one that would
+    /// affect the other groups too, such as a full disk.
     pub(super) fn run(&self, task: &Task<'_>, group: &ShardGroupInfo) -> Result<GroupOutcome> {
         let (mut outcome, mut excluded) = (GroupOutcome::default(), task.excluded.clone());
         let converted = loop {

@@ -57,8 +57,8 @@ impl Identities {
             };
             if names.database.is_none() && current.name != *name {
                 return Err(format!(
-                    "database {name} seems to have been renamed to {0} after the backup; choose the target with \
-                     -database {name} and either -newdb {name} or -newdb {0}",
+                    "database {name} seems to have been renamed to {0} after the backup; choose the target \
+                     with -database {name} and either -newdb {name} or -newdb {0}",
                     current.name
                 ));
             }
@@ -79,9 +79,9 @@ impl Identities {
                     }
                     None if successor.is_some_and(|it| self.was_promoted(policy, id, it.id.0)) => {
                         return Err(format!(
-                            "another retention policy seems to have been renamed to {name}.{policy} after the \
-                             backup; restore one -retention at a time, and this one with -database {name} \
-                             -retention {policy} -newrp NAME"
+                            "another retention policy seems to have been renamed to {name}.{policy} after \
+                             the backup; restore one -retention at a time, and this one with -database \
+                             {name} -retention {policy} -newrp NAME"
                         ));
                     }
                     _ => {}

@@ -44,7 +44,7 @@ pub(crate) fn objects(snapshots: &[Snapshot]) -> ClusterMeta {
     combined
 }
 
-/// Returns the [`objects`] with the shard groups of all snapshots. Fails if only a part of a group is selected.
+/// Returns the [`objects`] with the shard groups of all snapshots. Fails if a group is partly selected.
 pub(crate) fn with_groups(selected: &Selected) -> Result<ClusterMeta> {
     let mut combined = objects(&selected.snapshots);
     for Part { snapshot, group, time } in selected.parts() {

@@ -124,7 +124,8 @@ impl Selected {
     fn describe_fill(&self, source: Option<(&Snapshot, &StoredShard)>) -> String {
         match source {
             Some((older, _)) => format!(
-                "snapshot {} fills the gap as of {}, so later writes may be missing and deleted points may return",
+                "snapshot {} fills the gap as of {}, so later writes may be missing and deleted points may \
+                 return",
                 older.id,
                 format_time(older.rounded_time())
             ),

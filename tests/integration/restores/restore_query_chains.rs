@@ -35,7 +35,7 @@ fn chain_is_computed_whatever_the_order_of_creation() {
     let run = backup.restore(&node, "").succeeds().prints("continuous query old of d ignores late points");
     assert!(!run.text.contains("middle"), "{}", run.text);
     assert_total(&node, "e..y", 10);
-    // As in its scheduled runs, the sum starts anew in each window.
+    // As in its scheduled runs, the sum restarts in each window.
     assert_total(&node, "d..z", 108);
 }
 

@@ -173,7 +173,7 @@ impl NewQuery {
         Object::Query { database: self.create.database.clone(), name: self.create.name.clone() }
     }
 
-    /// The backup's last result may be partial, so it is kept only among results that the target has computed.
+    /// The backup's last result may be partial, so it is kept only among the target's own results.
     fn restored(&self, target: &AdminClient) -> RestoredQuery {
         let CreateContinuousQuery { database, name, .. } = &self.create;
         let keeps = self.results == ExistingResults::Keep

@@ -1,7 +1,7 @@
 //! Uploads an object, in parts if it is large. The object appears only when all of it has arrived.
 //!
 //! An upload succeeds only if it is verified: either the server returns the ETag that follows from the MD5 of
-//! the contents, or the object is read back. Another ETag is no error, because it is not an MD5 under SSE-KMS.
+//! the contents, or the object is read back. Another ETag is no error: under SSE-KMS it is not an MD5.
 
 use std::fs::File;
 use std::io::Read;

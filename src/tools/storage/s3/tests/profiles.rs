@@ -54,9 +54,11 @@ impl Home {
 fn address_comes_from_the_variables_and_then_the_profile() {
     let config = "\u{feff}[default]\r\nRegion: eu-west-1\r\ns3 =\r\n  region = nested\r\n\
                   [path]\nregion = not-a-profile\n\
-                  [profile path] ; comment\n# region = x\ns3 =\n  addressing_style = path\nregion = eu-north-1\n\
+                  [profile path] ; comment\n# region = x\ns3 =\n  addressing_style = path\n\
+                  region = eu-north-1\n\
                   [profile \"my minio\"]\n  output =\n  endpoint_url = http://s3.test:9000\n\
-                  [profile virtual]\nendpoint_url = http://other\nservices = s\ns3 =\n\taddressing_style = virtual\n\
+                  [profile virtual]\nendpoint_url = http://other\nservices = s\n\
+                  s3 =\n\taddressing_style = virtual\n\
                   [services s]\nsts =\n  endpoint_url = http://sts\ns3 =\n  endpoint_url = https://s3.test\n";
     let home = Home::new(config, "");
     home.write("other", "[profile default]\nregion = sa-east-1");
