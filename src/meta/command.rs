@@ -6,13 +6,14 @@
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
-use super::catch_up::{CatchUp, RestoredQuery};
+use super::catch_up::CatchUp;
 use super::data::{
     ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
     RepositoryPlace, Rewind, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
 use super::loss::LossCause;
 use super::rename::{ContainerName, RenamePlan};
+use super::restored_query::RestoredQuery;
 use super::write_limits::WriteLimitsChange;
 
 /// The options of a new retention policy. Omitted options get their defaults.

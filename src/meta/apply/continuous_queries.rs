@@ -1,9 +1,10 @@
 //! Creates continuous queries and records their progress.
 
 use super::access::database_mut;
-use crate::catch_up::{CatchUp, RestoredQuery};
+use crate::catch_up::CatchUp;
 use crate::data::{ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo};
 use crate::error::MetaError;
+use crate::restored_query::RestoredQuery;
 
 pub(super) fn create(
     database: &mut DatabaseInfo,

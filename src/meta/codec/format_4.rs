@@ -7,11 +7,12 @@ use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, RetentionPolicyId, ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
-use crate::catch_up::{CatchUp, ExistingResults, RestoredQuery};
+use crate::catch_up::{CatchUp, ExistingResults};
 use crate::command::{DropTarget, RunProgress};
 use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, RepositoryPlace, Rewind};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
+use crate::restored_query::RestoredQuery;
 use crate::topology::Topology;
 use crate::write_limits::WriteLimits;
 
