@@ -22,6 +22,11 @@ OBJECTS: dict[Kind, str] = {
 RANGE = r"\d+ shard groups? of (\w+)\.(\w+) from (\S+Z) to (\S+Z)"
 
 
+def without_clock(lines: list[str]) -> list[str]:
+    """Removes the current time, which differs between two runs."""
+    return [re.sub(r" (as of|the time is not) \S+", "", line) for line in lines]
+
+
 class Plan:
     def __init__(self, result: Exit) -> None:
         self.lines = {label: result.lines(label) for label in LABELS}
@@ -35,11 +40,10 @@ class Plan:
     def check_same(self, preview: "Plan") -> None:
         """Compares it with the plan of a dry run."""
         for label in LABELS:
-            expected, found = (
-                [re.sub(r" as of \S+", "", it) for it in p.lines[label]] for p in (preview, self)
-            )
+            expected, found = (without_clock(it.lines[label]) for it in (preview, self))
             self._require(expected == found, f"the dry run's `{label}:` lines were {expected}")
-        self._require(set(preview.missing) <= set(self.missing), f"the dry run lacked {preview.missing}")
+        is_subset = set(without_clock(preview.missing)) <= set(without_clock(self.missing))
+        self._require(is_subset, f"the dry run lacked {preview.missing}")
 
     def check_ends(self, selection: Selection, target: str) -> None:
         """Checks the source, and that the target's description matches the pattern `target`."""
