@@ -70,8 +70,10 @@ impl Selected {
                     continue;
                 }
                 if id == shard.shard {
-                    // The older snapshot has the files that they share in their order among the lost ones.
-                    top.retain_files(|_, file| !stored.files.contains(file));
+                    // The older snapshot has their common first files in their order among the lost ones. A
+                    // later one must stay on top, even if a restore has added the same bytes again.
+                    let mut older_files = stored.files.iter();
+                    top.retain_files(|_, file| !older_files.any(|it| it == file));
                     read.is_whole = true;
                 }
                 read.files

@@ -53,3 +53,19 @@ fn fill_gaps_puts_an_older_snapshot_under_the_intact_files() {
     assert_points(&node, "f", &["m v=1 1", "m v=3 2", "m v=1 3"]);
     repository.run("inspect export -fill-gaps -db d").fails_with(&filled).prints("m v=3 ").prints("m v=1 ");
 }
+
+#[test]
+fn fill_gaps_keeps_a_restored_file_over_the_values_that_it_replaced() {
+    let (node, repository, other) = (node_with(&[]), Repository::new(), Repository::new());
+    add_file(&node, &repository, &["m v=1 1"]);
+    other.snapshot(&node, "");
+    add_file(&node, &other, &["m v=2 1"]);
+    repository.restore(&node, "-replace").succeeds();
+    other.snapshot(&node, "");
+    let lost = add_file(&node, &other, &["m v=3 3"]);
+    repository.snapshot(&node, "");
+    Fault::Remove.apply(&repository.path.join(lost.strip_prefix(&other.path).expect("another directory")));
+
+    repository.restore(&node, "-fill-gaps -newdb e").fails_with("fills the gap");
+    assert_points(&node, "e", &["m v=1 1"]);
+}
