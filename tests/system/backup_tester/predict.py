@@ -160,6 +160,10 @@ def newest(snapshots: list[Snapshot], request: Scope) -> Selection | None:
     # The time ranges outside its scope come from the previous snapshot.
     if not candidates or not has_requested_data(older := candidates[-1], request):
         return None
+    # A snapshot in between shows that the requested data was dropped.
+    between = snapshots[snapshots.index(older) + 1 : snapshots.index(latest)]
+    if any(it.scope.covers(request) for it in between):
+        return None
     has_same_layout = older.state.metadata == latest.state.metadata and set(older.groups) <= set(
         latest.groups
     )
