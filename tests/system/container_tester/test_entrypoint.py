@@ -251,7 +251,8 @@ class Volumes(unittest.TestCase):
         node = Container(self, TMPDIR="/dev/null")
         source.path(f"{INFLUXDB}/backup").rename(node.path(INFLUXDB))
         node.run("influxd", "restore", INFLUXDB)
-        node.run("influxd", "restore", "-host", f"127.0.0.1:{node.port}", INFLUXDB, status=1)
+        source.serve()
+        node.run("influxd", "restore", "-host", f"127.0.0.1:{source.port}", INFLUXDB, status=1)
         self.assertRegex(node.log(), "TMPDIR.*-work")
 
     def test_new_data_directory_does_not_use_the_old_volumes_metadata(self) -> None:
