@@ -272,7 +272,8 @@ impl Display for SelectStatement {
             Fill::Number(number) => write!(f, " fill({number})")?,
             Fill::Previous => f.write_str(" fill(previous)")?,
             Fill::Linear => f.write_str(" fill(linear)")?,
-            Fill::Carry => f.write_str(" fill(carry)")?,
+            Fill::Carry { max_age: None } => f.write_str(" fill(carry)")?,
+            Fill::Carry { max_age: Some(age) } => write!(f, " fill(carry, {})", format_duration(age))?,
         }
         write_clause(f, " HAVING ", self.having.as_slice())?;
         write_clause(f, " ORDER BY ", &self.sort_fields)?;
@@ -332,7 +333,7 @@ impl Display for Measurement {
 impl Display for SortField {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         if let Some(name) = &self.name {
-            write!(f, "{} ", quote_ident(name))?;
+            write!(f, "{} ", VarRef { name: name.clone(), data_type: self.data_type })?;
         }
         f.write_str(if self.ascending { "ASC" } else { "DESC" })
     }

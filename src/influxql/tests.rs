@@ -146,6 +146,8 @@ fn syntax_extensions_round_trip() {
         "SHOW MEASUREMENTS ON *.*",
         "SHOW MEASUREMENTS ON db.*",
         "SHOW MEASUREMENTS ON db.rp WITH MEASUREMENT =~ /x/",
+        "SELECT last(a) FROM b GROUP BY time(1m) fill(carry, 90m)",
+        "SELECT a FROM b ORDER BY \"a host\"::tag DESC, a::field ASC",
         "SHOW SERVERS",
         "SHOW REPLICATION",
         "DROP SERVER 3",
@@ -500,5 +502,21 @@ fn schema_changes_round_trip_and_reserve_no_words() {
     ] {
         let error = parse_statement(text).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn misused_extensions_get_a_hint() {
+    for (clauses, expected) in [
+        ("fill(carry, 0s)", "positive duration"),
+        ("fill(carry, -1h)", "positive duration"),
+        ("fill(carry, 5)", "positive duration"),
+        ("fill(carry, 1h, 1h)", "positive duration"),
+        ("fill(previous, 1h)", "fill requires an argument"),
+        ("ORDER BY v::float", "expected field, tag"),
+        ("ORDER BY time::tag", "found ::"),
+    ] {
+        let error = error(&format!("SELECT last(v) FROM m {clauses}"));
+        assert!(error.contains(expected), "{clauses}: {error}");
     }
 }

@@ -33,8 +33,7 @@ impl History {
     /// Returns the history of a query whose windows are `interval` nanoseconds long. Returns `None` if no
     /// statement over a bounded range is certain to reproduce its results.
     pub fn of(select: &SelectStatement, interval: i64) -> Option<Self> {
-        let mut fields =
-            Self { windows: if select.fill == Fill::Carry { GAP_WINDOWS } else { 0 }, warm_up: 0 };
+        let mut fields = Self { windows: if select.fill.is_carry() { GAP_WINDOWS } else { 0 }, warm_up: 0 };
         for expr in select.fields.iter().map(|field| &field.expr).chain(&select.having) {
             fields = fields.max(Self::of_expr(expr)?);
         }

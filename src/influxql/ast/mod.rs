@@ -229,13 +229,24 @@ pub enum Fill {
     Previous,
     Linear,
     /// The last raw value before the window, even from before the time range.
-    Carry,
+    Carry {
+        /// How long a value is carried, in nanoseconds. Positive.
+        max_age: Option<i64>,
+    },
+}
+
+impl Fill {
+    pub fn is_carry(self) -> bool {
+        matches!(self, Self::Carry { .. })
+    }
 }
 
 /// One item of ORDER BY. A missing name means time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SortField {
     pub name: Option<String>,
+    /// `::tag` or `::field`. The time has no cast.
+    pub data_type: Option<DataType>,
     pub ascending: bool,
 }
 
@@ -521,7 +532,7 @@ impl SelectStatement {
         self.has_calendar_windows()
             || self.having.is_some()
             || self.sorts_by_values()
-            || self.fill == Fill::Carry
+            || self.fill.is_carry()
             || self.subqueries().any(Self::has_extended_clauses)
     }
 
@@ -536,7 +547,8 @@ impl SelectStatement {
         self.having.is_some() || self.sorts_by_values() || self.subqueries().any(Self::chooses_by_value)
     }
 
-    fn subqueries(&self) -> impl Iterator<Item = &Self> {
+    /// Returns the subqueries in the FROM clause.
+    pub fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.sources.iter().filter_map(|source| match source {
             Source::Subquery(inner) => Some(&**inner),
             Source::Measurement(_) => None,

@@ -91,7 +91,11 @@ impl Parser<'_> {
                 Some(months) => Expr::Months(months.map_err(ParseError::new)?),
                 None => Expr::Duration(parse_duration(&lexeme.text).map_err(ParseError::new)?),
             },
-            Token::Multiply => Expr::Wildcard(self.parse_wildcard_kind()?),
+            Token::Multiply => Expr::Wildcard(match self.parse_field_or_tag_cast()? {
+                None => WildcardKind::All,
+                Some(DataType::Tag) => WildcardKind::Tag,
+                Some(_) => WildcardKind::Field,
+            }),
             Token::Regex => Expr::Regex(self.compile_regex(lexeme.text, lexeme.position)?),
             Token::BoundParameter => return Err(self.parameter_error(&lexeme.text[1..])),
             Token::Add | Token::Subtract => return self.parse_signed(lexeme.token == Token::Subtract),
@@ -194,15 +198,16 @@ impl Parser<'_> {
         Ok(VarRef { name, data_type })
     }
 
-    fn parse_wildcard_kind(&mut self) -> Result<WildcardKind> {
+    /// Parses `::field` or `::tag`, if a cast comes next.
+    pub(super) fn parse_field_or_tag_cast(&mut self) -> Result<Option<DataType>> {
         if self.next_raw().token != Token::DoubleColon {
             self.unread();
-            return Ok(WildcardKind::All);
+            return Ok(None);
         }
         let lexeme = self.next_raw();
         match lexeme.token {
-            Token::Field => Ok(WildcardKind::Field),
-            Token::Tag => Ok(WildcardKind::Tag),
+            Token::Field => Ok(Some(DataType::AnyField)),
+            Token::Tag => Ok(Some(DataType::Tag)),
             _ => Err(ParseError::expected(&lexeme, &["field", "tag"])),
         }
     }

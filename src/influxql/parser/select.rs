@@ -158,6 +158,17 @@ impl Parser<'_> {
         let Expr::Call(call) = self.parse_expr()? else {
             return Err(ParseError::new("fill must be a function call"));
         };
+        if let [Expr::VarRef(var), rest @ ..] = call.args.as_slice()
+            && var.name == "carry"
+        {
+            return match *rest {
+                [] => Ok(Fill::Carry { max_age: None }),
+                [Expr::Duration(age @ 1..)] => Ok(Fill::Carry { max_age: Some(age) }),
+                _ => {
+                    Err(ParseError::new("the maximum age must be a positive duration, as in fill(carry, 1h)"))
+                }
+            };
+        }
         let [argument] = call.args.as_slice() else {
             return Err(ParseError::new("fill requires an argument, e.g.: 0, null, none, previous, linear"));
         };
@@ -166,7 +177,6 @@ impl Parser<'_> {
             Expr::VarRef(var) if var.name == "none" => Ok(Fill::None),
             Expr::VarRef(var) if var.name == "previous" => Ok(Fill::Previous),
             Expr::VarRef(var) if var.name == "linear" => Ok(Fill::Linear),
-            Expr::VarRef(var) if var.name == "carry" => Ok(Fill::Carry),
             Expr::Integer(integer) => Ok(Fill::Integer(*integer)),
             Expr::Number(number) => Ok(Fill::Number(*number)),
             _ => Err(ParseError::new("expected number argument in fill()")),
@@ -212,7 +222,9 @@ impl Parser<'_> {
         self.expect(Token::By)?;
         let first = self.next();
         let mut fields = vec![match first.token {
-            Token::Asc | Token::Desc => SortField { name: None, ascending: first.token == Token::Asc },
+            Token::Asc | Token::Desc => {
+                SortField { name: None, data_type: None, ascending: first.token == Token::Asc }
+            }
             Token::Ident => {
                 self.unread();
                 self.parse_sort_field()?
@@ -229,15 +241,16 @@ impl Parser<'_> {
     }
 
     fn parse_sort_field(&mut self) -> Result<SortField> {
-        let name = Some(self.parse_ident()?);
+        let name = self.parse_ident()?;
         if self.peek_token().token == Token::OpenParen {
             return Err(ParseError::new("ORDER BY takes column names, not calls; name the column with AS"));
         }
+        let data_type = if name == "time" { None } else { self.parse_field_or_tag_cast()? };
         let ascending = !self.consume_if(Token::Desc);
         if ascending {
             self.consume_if(Token::Asc);
         }
-        Ok(SortField { name, ascending })
+        Ok(SortField { name: Some(name), data_type, ascending })
     }
 }
 

@@ -346,7 +346,7 @@ impl Regrouper {
                         });
                     }
                     let value = match fill {
-                        Fill::Null | Fill::None | Fill::Carry => None,
+                        Fill::Null | Fill::None | Fill::Carry { .. } => None,
                         Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(fill, field_type),
                         Fill::Previous => previous.as_ref().and_then(|(_, value)| value.clone()),
                         Fill::Linear => match (&previous, current) {

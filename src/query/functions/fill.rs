@@ -135,7 +135,7 @@ impl WindowFiller {
                 false => (&mut windows.end, &mut windows.start),
             };
             match fill {
-                Fill::Null | Fill::Carry => fill = Fill::None,
+                Fill::Null | Fill::Carry { .. } => fill = Fill::None,
                 Fill::Previous => *from = first,
                 Fill::Linear => (*from, *to) = (first, last),
                 Fill::None | Fill::Integer(_) | Fill::Number(_) => {}
@@ -190,7 +190,7 @@ impl WindowFiller {
     fn missing_value(&self) -> Option<Value> {
         let Points { times, values, .. } = &self.points;
         match self.fill {
-            Fill::Null | Fill::None | Fill::Carry => None,
+            Fill::Null | Fill::None | Fill::Carry { .. } => None,
             Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(self.fill, values.field_type()),
             Fill::Previous => values.get(self.row.checked_sub(1)?),
             Fill::Linear => {

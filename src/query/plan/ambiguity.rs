@@ -4,7 +4,7 @@
 //! a type that the user chose looks the same as one that was inferred.
 
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_influxql::ast::{DataType, Expr, Fill, VarRef};
+use tidemark_influxql::ast::{DataType, Expr, VarRef};
 use tidemark_influxql::quote_ident;
 use tidemark_influxql::regex::Pattern;
 
@@ -223,7 +223,7 @@ fn references<'a>(select: &'a CompiledSelect) -> Result<Vec<Reference<'a>>> {
         select.condition.iter().flat_map(|condition| operands(condition, Role::Condition, true)),
     );
     for call in calls {
-        let reads_earlier_points = select.fill == Fill::Carry || is_counter_function(&call.name);
+        let reads_earlier_points = select.fill.is_carry() || is_counter_function(&call.name);
         let target = match call.args.first() {
             Some(Expr::VarRef(var)) => Target::Name(var),
             Some(Expr::Regex(regex)) => Target::Regex(regex.compile().map_err(QueryError::statement)?),

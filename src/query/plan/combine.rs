@@ -37,14 +37,14 @@ const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 impl CompiledSelect {
     pub(super) fn is_combined<'a>(&self, mut columns: impl Iterator<Item = &'a Expr>) -> bool {
         !self.date_parts.is_empty()
-            || self.fill == Fill::Carry
+            || self.fill.is_carry()
             || columns.any(|column| column.contains_call(&is_counter_function))
     }
 
     fn unsupported(&self, is_join: bool, what: impl std::fmt::Display) -> QueryError {
         let feature = match self.fill {
             _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
-            Fill::Carry => "fill(carry)",
+            Fill::Carry { .. } => "fill(carry)",
             _ if is_join => "math across measurements",
             _ => "increase(), rate() or time_weighted_mean()",
         };
@@ -153,7 +153,7 @@ impl Planner<'_> {
             if measurement.is_none() && !select.joined.is_empty() {
                 bail!("{expr} has a name without a measurement of FROM; in a join, write measurement.field");
             }
-            let is_shared = select.compiled.fill != Fill::Carry && !is_counter_function(&call.name);
+            let is_shared = !select.compiled.fill.is_carry() && !is_counter_function(&call.name);
             match groups
                 .iter_mut()
                 .find(|group| is_shared && group.is_shared && group.measurement == measurement)
@@ -204,7 +204,7 @@ pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) 
             _ if call.args[0].contains_call(&is_counter_function) => false,
             "mean" | "median" | "mode" | "min" | "max" | "first" | "last" => true,
             "time_weighted_mean" => date_parts.is_empty(),
-            _ if select.fill == Fill::Carry => false,
+            _ if select.fill.is_carry() => false,
             "count" | "sum" | "spread" | "stddev" | "percentile" if !is_nested => true,
             "increase" | "rate" | "integral" | "sum_hll" | "merge_hll" => date_parts.is_empty(),
             _ => is_nested && date_parts.is_empty(),
@@ -310,7 +310,7 @@ impl Builder<'_> {
                 }
             }
             PartKind::Counter(function)
-        } else if whole.compiled.fill == Fill::Carry {
+        } else if whole.compiled.fill.is_carry() {
             exprs.push(last.clone());
             select.compiled.fill = Fill::None;
             PartKind::Carry

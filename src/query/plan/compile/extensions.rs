@@ -88,10 +88,12 @@ impl Compiler {
             _ if has_date_parts => {
                 return fail("GROUP BY date_part() supports only fill(null) and fill(none)");
             }
-            Fill::Carry if self.interval.is_none() || self.calls.is_empty() => {
+            Fill::Carry { .. } if self.interval.is_none() || self.calls.is_empty() => {
                 return fail("fill(carry) requires a function and GROUP BY time()");
             }
-            Fill::Carry if has_subquery => return fail("a subquery is not supported with fill(carry)"),
+            Fill::Carry { .. } if has_subquery => {
+                return fail("a subquery is not supported with fill(carry)");
+            }
             _ => {}
         }
         for call in self.calls.iter().filter(|_| self.has_calendar_windows()) {

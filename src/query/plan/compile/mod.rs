@@ -252,7 +252,7 @@ impl Compiler {
         }
         let is_raw = self.calls.is_empty();
         let reads_earlier_points = sources.iter().all(|it| matches!(it, CompiledSource::Measurement(_)))
-            && (self.fill == Fill::Carry || self.calls.iter().any(|call| is_counter_function(&call.name)));
+            && (self.fill.is_carry() || self.calls.iter().any(|call| is_counter_function(&call.name)));
         if self.has_target && extensions::returns_rows_by_date_parts(&fields, &sources) {
             return fail(
                 "the rows of GROUP BY date_part() share timestamps, so INTO must be in the same query",
