@@ -44,11 +44,31 @@ pub struct Call {
     pub args: Vec<Expr>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct Binary {
     pub op: BinaryOp,
     pub left: Expr,
     pub right: Expr,
+    pub(crate) is_list_item: bool,
+}
+
+impl Binary {
+    /// Returns whether `IN` or `NOT IN` expanded to this comparison, whose right side is then the item.
+    /// Formatting and equality ignore this.
+    pub fn is_list_item(&self) -> bool {
+        self.is_list_item
+    }
+
+    /// Returns the same operation on other operands.
+    pub fn with_operands(&self, left: Expr, right: Expr) -> Expr {
+        Expr::Binary(Box::new(Self { left, right, ..*self }))
+    }
+}
+
+impl PartialEq for Binary {
+    fn eq(&self, other: &Self) -> bool {
+        self.op == other.op && self.left == other.left && self.right == other.right
+    }
 }
 
 /// Precedence from low to high: OR; AND; comparisons; `+ - | ^`; `* / % &`.
@@ -190,7 +210,7 @@ impl Expr {
     }
 
     pub fn binary(op: BinaryOp, left: Self, right: Self) -> Self {
-        Self::Binary(Box::new(Binary { op, left, right }))
+        Self::Binary(Box::new(Binary { op, left, right, is_list_item: false }))
     }
 
     /// Joins any number of conditions with `AND` or `OR`. Returns `None` if there are none.

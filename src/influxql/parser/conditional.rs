@@ -1,6 +1,6 @@
 //! Parses `IN`, `NOT IN` and `CASE`. Their words are recognized only where a name would be a syntax error.
 
-use super::expression::{Operand, balance, check_depth, join};
+use super::expression::{Operand, balance, check_depth};
 use super::*;
 
 /// Each copy of the left side of `IN` counts as one node per this many bytes of its text.
@@ -47,7 +47,8 @@ impl Parser<'_> {
             if matches!(&item.0, Expr::Binary(binary) if binary.op.is_condition()) {
                 return Err(ParseError::new("the items of IN must be values, not conditions"));
             }
-            comparisons.push(join(op, left.clone(), item)?);
+            let comparison = Binary { op, left: left.0.clone(), right: item.0, is_list_item: true };
+            comparisons.push(check_depth(Expr::Binary(Box::new(comparison)), left.1.max(item.1) + 1)?);
         }
         self.expect(Token::CloseParen)?;
         let (chain, height) =

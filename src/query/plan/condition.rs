@@ -203,7 +203,7 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
                 time_context.and_then(|time_context| time_context.zone),
             )? {
                 Some(folded) => folded,
-                None => Expr::binary(binary.op, left, right),
+                None => binary.with_operands(left, right),
             }
         }
         other => other.clone(),
@@ -311,6 +311,19 @@ mod tests {
     use tidemark_influxql::parse_expr;
 
     use super::*;
+
+    #[test]
+    fn list_items_stay_marked_after_split() {
+        let condition = parse_expr("time > 0 AND a NOT IN (1 + 1, 'x') AND b = 3").expect("failed to parse");
+        let (rest, _) = split(Some(&condition), TimeContext { now: 1, zone: None }).expect("failed to split");
+        let mut items = Vec::new();
+        rest.expect("the condition is missing").walk(&mut |expr| {
+            if matches!(expr, Expr::Binary(binary) if binary.is_list_item()) {
+                items.push(expr.to_string());
+            }
+        });
+        assert_eq!(items, ["a != 2", "a != 'x'"]);
+    }
 
     #[test]
     fn simple_conditions_are_unchanged_by_split() {
