@@ -240,6 +240,8 @@ fn oversized_and_deeply_nested_queries_are_rejected() {
             format!("SELECT a FROM b WHERE {}1{} > 0", open.repeat(count), close.repeat(count))
         };
         assert_eq!(error(&nested("(", ")", 1_000_000)), too_deep);
+        assert_eq!(error(&nested("CASE ", " WHEN 1 THEN 1 END", 1_000)), too_deep);
+        assert_eq!(error(&nested("CASE ", " WHEN 1 THEN 1 WHEN 2 THEN 2 END", 40)), too_large);
         assert_eq!(error(&nested("f(", ")", 1_000_000)), too_deep);
         assert_eq!(error(&nested("-(", ")", 1_000_000)), too_deep);
         assert_eq!(error(&format!("SELECT a FROM {}", "(SELECT a FROM ".repeat(100_000))), too_deep);
@@ -470,6 +472,8 @@ proptest! {
 #[test]
 fn extensions_survive_a_display_and_parse_round_trip() {
     for text in [
+        "SELECT case - 1, case(a), case AS c FROM m WHERE a = case GROUP BY case fill(0)",
+        "SELECT a FROM m GROUP BY case HAVING a > case tz('UTC')",
         "SELECT case, when, not FROM having WHERE case NOT IN (1, -a) HAVING having > 1",
         "SELECT CASE WHEN a IN ('x') THEN NULL WHEN b =~ /y/ THEN (1) ELSE c / 2 END * 2 FROM m",
         "SELECT max(a.v) FROM a, b GROUP BY time(1y, -3mo) fill(carry) ORDER BY max DESC, host",
@@ -515,8 +519,25 @@ fn misused_extensions_get_a_hint() {
         ("fill(previous, 1h)", "fill requires an argument"),
         ("ORDER BY v::float", "expected field, tag"),
         ("ORDER BY time::tag", "found ::"),
+        ("WHERE CASE v WHEN v > 1 THEN 1 END = 1", "write CASE WHEN"),
+        ("WHERE CASE v ELSE 1 END = 1", "expected WHEN"),
     ] {
         let error = error(&format!("SELECT last(v) FROM m {clauses}"));
         assert!(error.contains(expected), "{clauses}: {error}");
+    }
+}
+
+#[test]
+fn case_with_a_subject_expands_to_comparisons() {
+    for (short, long) in [
+        ("x WHEN 'a' THEN 1 WHEN -b THEN NULL ELSE 3", "x = 'a' THEN 1 WHEN x = -b THEN NULL ELSE 3"),
+        ("max(x) % 2 WHEN 1 + 1 THEN 1", "max(x) % 2 = 1 + 1 THEN 1"),
+        ("a OR b WHEN true THEN 1", "(a OR b) = true THEN 1"),
+        ("fill WHEN case THEN case ELSE case", "fill = case THEN case ELSE case"),
+        ("(case) WHEN 1 THEN 1", "(case) = 1 THEN 1"),
+    ] {
+        let expected = parse_expr(&format!("CASE WHEN {long} END")).expect(long);
+        assert_eq!(parse_expr(&format!("CASE {short} END")), Ok(expected));
+        fuzz(&format!("SELECT CASE {short} END FROM m"));
     }
 }

@@ -56,7 +56,7 @@ impl Parser<'_> {
                 self.expect(Token::CloseParen)?;
                 return check_depth(Expr::Paren(Box::new(inner)), height + 1);
             }
-            Token::Ident if lexeme.is_word("case") && self.peek_token().is_word("when") => {
+            Token::Ident if lexeme.is_word("case") && self.begins_case() => {
                 return self.descend(Self::parse_case);
             }
             Token::Ident => {

@@ -228,9 +228,14 @@ impl<'a> Parser<'a> {
 
     /// Returns the next token. Unlike `next` and `unread`, this leaves the whitespace before it.
     fn peek_token(&self) -> Lexeme {
+        self.lookahead()()
+    }
+
+    /// Returns a function that yields the following tokens without consuming them.
+    fn lookahead(&self) -> impl FnMut() -> Lexeme {
         let mut unread = self.recent[self.recent.len() - self.unread_count..].iter().cloned();
         let mut scanner = self.scanner.clone();
-        loop {
+        move || loop {
             let lexeme = unread.next().unwrap_or_else(|| scanner.scan());
             if !matches!(lexeme.token, Token::Space | Token::Comment) {
                 return lexeme;
