@@ -44,7 +44,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<i64, String> {
 }
 
 /// Parses a calendar length such as `3mo` or `1y` into months. Returns `None` if it has another unit.
+/// Grafana's `1M` is an error, because it differs from a minute only in case.
 pub(crate) fn parse_months(text: &str) -> Option<Result<i64, String>> {
+    if let Some(count) = text.strip_suffix('M').and_then(|count| count.parse::<i64>().ok()) {
+        return Some(Err(format!("{INVALID}: write {count}mo for months or {count}m for minutes")));
+    }
     let (count, unit) = text.strip_suffix("mo").zip(Some(1)).or(text.strip_suffix('y').zip(Some(12)))?;
     let months = count.parse::<i64>().ok()?.saturating_mul(unit);
     Some(match (-MONTHS_MAX..=MONTHS_MAX).contains(&months) {

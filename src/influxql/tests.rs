@@ -519,6 +519,11 @@ fn misused_extensions_get_a_hint() {
         ("fill(previous, 1h)", "fill requires an argument"),
         ("ORDER BY v::float", "expected field, tag"),
         ("ORDER BY time::tag", "found ::"),
+        ("GROUP BY time(3M)", "write 3mo for months"),
+        ("HAVING last > 1 GROUP BY host", "misplaced HAVING"),
+        ("GROUP BY time(1m) HAVING last > 1 fill(0)", "misplaced HAVING"),
+        ("LIMIT 1 HAVING last > 1", "misplaced HAVING"),
+        ("tz('UTC') HAVING last > 1", "misplaced HAVING"),
         ("WHERE CASE v WHEN v > 1 THEN 1 END = 1", "write CASE WHEN"),
         ("WHERE CASE v ELSE 1 END = 1", "expected WHEN"),
     ] {

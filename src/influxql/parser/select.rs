@@ -9,6 +9,9 @@ use super::*;
 /// Bounds the size of a row's sort key.
 const SORT_FIELDS_MAX: usize = 32;
 
+const MISPLACED_HAVING: &str =
+    "misplaced HAVING (the order is WHERE, GROUP BY, fill(), HAVING, ORDER BY, LIMIT, tz())";
+
 impl Parser<'_> {
     /// Parses the rest of a statement after the SELECT keyword.
     pub(super) fn parse_select(&mut self, requires_into: bool) -> Result<SelectStatement> {
@@ -22,9 +25,9 @@ impl Parser<'_> {
         let dimensions = self.parse_dimensions()?;
         self.is_in_group_by = false;
         let fill = self.parse_fill()?;
-        let having = if self.consume_word("having") { Some(self.parse_expr()?) } else { None };
+        let having = self.parse_having()?;
         let sort_fields = self.parse_sort_fields()?;
-        Ok(SelectStatement {
+        let select = SelectStatement {
             fields,
             target,
             sources,
@@ -38,7 +41,24 @@ impl Parser<'_> {
             slimit: self.parse_optional_count(Token::Slimit)?,
             soffset: self.parse_optional_count(Token::Soffset)?,
             time_zone: self.parse_time_zone()?,
-        })
+        };
+        if self.next_is_word("having") {
+            return Err(ParseError::at(self.next().position, MISPLACED_HAVING));
+        }
+        Ok(select)
+    }
+
+    fn parse_having(&mut self) -> Result<Option<Expr>> {
+        if !self.next_is_word("having") {
+            return Ok(None);
+        }
+        let position = self.next().position;
+        let condition = self.parse_expr()?;
+        let next = self.peek_token();
+        if matches!(next.token, Token::Where | Token::Group) || next.is_word("fill") {
+            return Err(ParseError::at(position, MISPLACED_HAVING));
+        }
+        Ok(Some(condition))
     }
 
     pub(super) fn parse_explain(&mut self) -> Result<Statement> {
@@ -143,8 +163,8 @@ impl Parser<'_> {
         })
     }
 
-    /// Returns whether the next token is the identifier `word`, without consuming it. Used for `fill` and
-    /// `tz`, which are not keywords.
+    /// Returns whether the next token is the identifier `word`, without consuming it. Used for clauses whose
+    /// names are not keywords.
     fn next_is_word(&mut self, word: &str) -> bool {
         let lexeme = self.next();
         self.unread();
