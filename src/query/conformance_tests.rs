@@ -101,7 +101,8 @@ pub(crate) fn run_statements(
         if statement.target.is_some() {
             return None;
         }
-        let context = StatementContext { now: NOW, query: QueryContext::new(Limits::default()) };
+        let context =
+            StatementContext { now: NOW, query: QueryContext::new(Limits::default()), wants_advice: false };
         let mut collected = CollectingSink::default();
         let outcome = futures_lite::future::block_on(select(source, statement, &context, &mut collected));
         encoder.begin_statement(id as u64);

@@ -221,7 +221,8 @@ mod tests {
         write(&mut source, "db", "", 1, LINES);
         source.base_cost = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
         let Statement::Explain(explained) = parse_and_resolve(statement) else { panic!("{statement}") };
-        let context = StatementContext { now: 1_000, query: QueryContext::new(Limits::default()) };
+        let context =
+            StatementContext { now: 1_000, query: QueryContext::new(Limits::default()), wants_advice: false };
         let (time, mut sink) = (Counter::new(0), CollectingSink::default());
         let clock = || time.replace(2 * time.get() + 1_000);
         block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN failed");

@@ -31,6 +31,8 @@ pub struct StatementContext {
     /// The value of `now()` for the whole statement, in nanoseconds since the Unix epoch.
     pub now: i64,
     pub query: QueryContext,
+    /// Whether the client asked for messages about likely mistakes in the statement.
+    pub wants_advice: bool,
 }
 
 /// Validates, resolves and plans a statement. Returns the plan and the name of the time column.

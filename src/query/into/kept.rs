@@ -84,7 +84,8 @@ impl<'a> KeptFilter<'a> {
     ) -> Result<()> {
         if self.series.replace(Rc::clone(&batch.series)).as_ref() != Some(&batch.series) {
             // The lookup does not count toward the statement's limit on points.
-            let context = StatementContext { now: context.now, query: context.query.for_lookup() };
+            let context =
+                StatementContext { now: context.now, query: context.query.for_lookup(), wants_advice: false };
             let (plan, _) = prepare(source, &self.lookup(measurement, &batch.series), &context).await?;
             let mut stream = PlanStream::new(&plan, source, context.query, context.now as u64);
             self.stored.clear();

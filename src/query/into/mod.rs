@@ -162,7 +162,8 @@ mod tests {
         let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
             panic!("not a SELECT: {query}");
         };
-        let context = StatementContext { query: QueryContext::new(Limits::default()), now: 100 };
+        let context =
+            StatementContext { query: QueryContext::new(Limits::default()), now: 100, wants_advice: false };
         let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
         block_on(select_into(source, &select, &context, kept, &mut writer, &mut sink))
             .expect("SELECT INTO failed");

@@ -81,7 +81,7 @@ fn windows_beyond_the_limit_are_not_generated() {
 pub(super) fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let query_context = QueryContext::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
-    let context = StatementContext { now: 0, query: query_context };
+    let context = StatementContext { now: 0, query: query_context, wants_advice: false };
     let mut collected = CollectingSink::default();
     block_on(select(source, &statement, &context, &mut collected))?;
     let cells = |series: &Series| (0..series.rows()).map(|row| series.values[1].get(row)).collect::<Vec<_>>();

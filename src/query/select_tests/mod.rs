@@ -70,7 +70,7 @@ fn shared_times() -> MemorySource {
 fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let query_context = QueryContext::new(Limits::default());
-    let context = StatementContext { now: 0, query: query_context.clone() };
+    let context = StatementContext { now: 0, query: query_context.clone(), wants_advice: false };
     let mut collected = CollectingSink::default();
     block_on(select(source, &statement, &context, &mut collected)).expect("query failed");
     let chunk = |series: Series| {

@@ -131,8 +131,10 @@ fn mean_of_integers_reads_rows_if_some_node_wraps_its_sums() {
 
 pub(super) fn run(source: &MemorySource, query: &str, limits: Limits, now: i64) -> Result<Vec<Series>> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let (context, mut sink) =
-        (StatementContext { now, query: QueryContext::new(limits) }, CollectingSink::default());
+    let (context, mut sink) = (
+        StatementContext { now, query: QueryContext::new(limits), wants_advice: false },
+        CollectingSink::default(),
+    );
     block_on(select(source, &statement, &context, &mut sink)).map(|()| sink.series)
 }
 

@@ -33,7 +33,8 @@ fn long_result_is_split_into_ordered_chunks() {
 /// Returns whether a statement is planned without yielding.
 fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
+    let context =
+        StatementContext { now: 0, query: QueryContext::new(Limits::default()), wants_advice: false };
     block_on(poll_once(prepare(source, &statement, &context))).is_some()
 }
 
@@ -68,7 +69,7 @@ fn canceled_query_closes_its_sources_incrementally() {
     let Statement::Select(statement) = parse_and_resolve(&text) else { panic!("expected a SELECT") };
     for is_waiting in [false, true] {
         let query_context = QueryContext::new(Limits::default());
-        let context = StatementContext { now: 0, query: query_context.clone() };
+        let context = StatementContext { now: 0, query: query_context.clone(), wants_advice: false };
         source.chunks_left.set(None);
         let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
         let mut stream = SelectStream::new(&plan, &source, query_context.clone(), 0);
@@ -106,8 +107,11 @@ fn functions_yield_while_they_finish_a_large_window() {
              WHERE time >= 0 AND time <= {ROWS}s LIMIT {ROWS} OFFSET {ROWS}"
         );
         let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
-        let context =
-            StatementContext { now: ROWS as i64 * SECOND, query: QueryContext::new(Limits::default()) };
+        let context = StatementContext {
+            now: ROWS as i64 * SECOND,
+            query: QueryContext::new(Limits::default()),
+            wants_advice: false,
+        };
         // The offset removes all output, which would also yield.
         let mut sink = CollectingSink::default();
         let (polls, result) = poll_to_completion(pin!(select(&source, &statement, &context, &mut sink)));
@@ -138,7 +142,8 @@ fn regrouped_subquery_is_projected_in_chunks() {
     let query = "SELECT x FROM (SELECT sum(v) + 1 AS x FROM m WHERE time >= 0 AND time < 10000s \
                  GROUP BY time(1s), h fill(0))";
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
+    let context =
+        StatementContext { now: 0, query: QueryContext::new(Limits::default()), wants_advice: false };
     let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
     let [PlannedSource::Subquery(subquery)] = &plan.sources[..] else { panic!("expected a subquery") };
     let mut stream = SelectStream::new(&subquery.plan, &source, context.query.clone(), 0);
@@ -153,7 +158,8 @@ fn carrying_values_forward_yields() {
         let query =
             format!("SELECT max(v) FROM m WHERE time >= 0 AND time < 50000s GROUP BY time(1s) {fill}");
         let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
-        let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
+        let context =
+            StatementContext { now: 0, query: QueryContext::new(Limits::default()), wants_advice: false };
         poll_to_completion(pin!(select(&source, &statement, &context, &mut CollectingSink::default()))).0
     };
     set_preemption_check(|| true);

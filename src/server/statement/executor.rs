@@ -336,7 +336,8 @@ impl Executor {
             );
             sink.message("warning", &warning).await?;
         }
-        let context = StatementContext { now: runtime.wall_ns(), query: query_context.clone() };
+        let context =
+            StatementContext { now: runtime.wall_ns(), query: query_context.clone(), wants_advice: false };
         let execution = pin!(self.run_in_turn(resolved, request, kept, &context, started_ns, sink));
         let deadline = async {
             if let Some(timeout) = inner.timeout {
