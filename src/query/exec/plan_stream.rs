@@ -26,7 +26,7 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
         match &plan.operator {
             Operator::Select => Self::Select(SelectStream::new(plan, storage, context.clone(), seed)),
             Operator::Combine(parts) => {
-                Self::Combine(Box::new(CombineStream::new(plan, parts, sources.collect(), context.clone())))
+                Self::Combine(Box::new(CombineStream::new(plan, parts, storage, context.clone(), seed)))
             }
             Operator::Arrange(steps) => {
                 let source = sources.next().expect("an arranged plan has one source");

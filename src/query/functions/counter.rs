@@ -1,7 +1,8 @@
 //! `increase`, `rate` and `time_weighted_mean`, which are computed from pairs of consecutive points.
 //!
 //! A pair never spans two stored series. The results of a group's series are added per window. The input
-//! consists of points, or of [`Segment`]s that each lie within one window.
+//! consists of points, or of [`Segment`]s that each lie within one window. A segment never spans a change of
+//! the schedule, a gap of more than the maximum age, or the time at which all holds end.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use tidemark_engine::scan::summary::Segment;
 use tidemark_influxql::duration::SECOND;
 
 use super::Points;
+use super::schedule::SelectedTime;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::window::{Windows, result_time};
@@ -23,13 +25,24 @@ const WINDOW_BYTES: u64 = 64;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CounterFunction {
     Increase,
-    Rate {
-        unit: i64,
-    },
-    /// The last value of a series holds up to, but not including, `until`.
-    TimeWeightedMean {
-        until: i64,
-    },
+    Rate { unit: i64 },
+    TimeWeightedMean(Hold),
+}
+
+/// Limits how long a value holds if no other point follows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Hold {
+    /// No value holds at or after this time.
+    pub until: i64,
+    /// In nanoseconds.
+    pub max_age: Option<i64>,
+}
+
+impl Hold {
+    /// Returns the time at which the value of a point at `time` no longer holds.
+    pub(crate) fn end(self, time: i64) -> i64 {
+        self.max_age.map_or(self.until, |age| time.saturating_add(age).min(self.until))
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -39,43 +52,48 @@ struct Total {
 }
 
 /// Evaluates a function for one group.
-pub(crate) struct Counter<'a> {
+pub(crate) struct Counter<'a, 'p> {
     function: CounterFunction,
+    selected_time: Option<&'a mut SelectedTime<'p>>,
     windows: Windows,
     ascending: bool,
     context: &'a QueryContext,
-    /// The previous segment of the current series, in the query's direction.
-    previous: Option<Segment>,
+    /// The previous segment of the current series, in the query's direction, and whether it is selected.
+    previous: Option<(Segment, bool)>,
     /// The bounds of the current window, and the total of the current series in it.
     window: Option<((i64, i64), Total)>,
     totals: BTreeMap<i64, Total>,
 }
 
-impl<'a> Counter<'a> {
+impl<'a, 'p> Counter<'a, 'p> {
     pub(crate) fn new(
         function: CounterFunction,
+        selected_time: Option<&'a mut SelectedTime<'p>>,
         windows: Windows,
         ascending: bool,
         context: &'a QueryContext,
     ) -> Self {
-        Self { function, windows, ascending, context, previous: None, window: None, totals: BTreeMap::new() }
+        let (previous, window, totals) = Default::default();
+        Self { function, selected_time, windows, ascending, context, previous, window, totals }
     }
 
     /// Adds the next numbers or [encoded segments](encode_segment) of the current series.
     pub(crate) async fn push(&mut self, times: &[i64], column: &Column) -> Result<()> {
+        let selected = self.selected_time.as_ref().map(|it| it.schedule.condition.select(times, &[]));
         for row in (0..times.len()).filter(|row| column.is_present(*row)) {
             let segment = match &column.data {
                 ColumnData::String(encoded) => Segment::take(&mut encoded.get(row)).ok(),
                 _ => Segment::of(times, column, row..row + 1),
             };
             let Some(segment) = segment else { continue };
-            match (self.previous.replace(segment), self.ascending) {
-                (Some(previous), true) => self.add_pair(previous, Some(segment)).await?,
+            let is_selected = selected.as_ref().is_none_or(|selected| selected.get(row));
+            match (self.previous.replace((segment, is_selected)), self.ascending) {
+                (Some((previous, _)), true) => self.add_pair(previous, Some((segment, is_selected))).await?,
                 (None, true) => {}
                 (previous, false) => self.add_pair(segment, previous).await?,
             }
-            if segment.first.0 < segment.last.0 {
-                let is_mean = matches!(self.function, CounterFunction::TimeWeightedMean { .. });
+            if is_selected && segment.first.0 < segment.last.0 {
+                let is_mean = matches!(self.function, CounterFunction::TimeWeightedMean(_));
                 let (_, total) = self.open_window(segment.first.0)?;
                 total.amount += if is_mean { segment.area } else { segment.increase };
                 total.nanoseconds += segment.last.0.abs_diff(segment.first.0) as f64;
@@ -85,27 +103,33 @@ impl<'a> Counter<'a> {
     }
 
     pub(crate) async fn finish_series(&mut self) -> Result<()> {
-        if let Some(last) = self.previous.take().filter(|_| self.ascending) {
+        if let Some((last, _)) = self.previous.take().filter(|_| self.ascending) {
             self.add_pair(last, None).await?;
         }
         self.close_window()
     }
 
     /// Adds the gap between a segment and the one that follows it in time, if any.
-    async fn add_pair(&mut self, segment: Segment, next: Option<Segment>) -> Result<()> {
-        if let CounterFunction::TimeWeightedMean { until } = self.function {
-            let (mut from, until) =
-                (segment.last.0.max(self.windows.start), next.map_or(until, |next| next.first.0));
+    async fn add_pair(&mut self, segment: Segment, next: Option<(Segment, bool)>) -> Result<()> {
+        if let CounterFunction::TimeWeightedMean(hold) = self.function {
+            let mut from = segment.last.0.max(self.windows.start);
+            let until = hold.end(segment.last.0).min(next.map_or(i64::MAX, |(next, _)| next.first.0));
             while from < until {
-                let (end, total) = self.open_window(from)?;
+                let (end, _) = self.open_window(from)?;
                 // At a clock change, a window may not contain the time that it was computed for.
                 let to = if end > from { end } else { from.saturating_add(SECOND) }.min(until);
-                total.amount += segment.last_value() * to.abs_diff(from) as f64;
-                total.nanoseconds += to.abs_diff(from) as f64;
+                let nanoseconds = match &mut self.selected_time {
+                    Some(selected) => selected.within(from..to, self.context).await?,
+                    None => to.abs_diff(from),
+                };
+                if let Some((_, total)) = self.window.as_mut().filter(|_| nanoseconds > 0) {
+                    total.amount += segment.last_value() * nanoseconds as f64;
+                    total.nanoseconds += nanoseconds as f64;
+                }
                 from = to;
                 self.context.consume_cpu_budget(PAIR_NS).await?;
             }
-        } else if let Some(next) = next {
+        } else if let Some((next, true)) = next {
             let (_, total) = self.open_window(next.first.0)?;
             total.amount += segment.step_to(&next);
             total.nanoseconds += next.first.0.abs_diff(segment.last.0) as f64;
@@ -128,9 +152,10 @@ impl<'a> Counter<'a> {
     fn close_window(&mut self) -> Result<()> {
         let Some(((start, _), Total { amount, nanoseconds })) = self.window.take() else { return Ok(()) };
         let amount = match self.function {
-            CounterFunction::Rate { .. } if nanoseconds == 0.0 => return Ok(()),
+            CounterFunction::Increase => amount,
+            _ if nanoseconds == 0.0 => return Ok(()),
             CounterFunction::Rate { unit } => amount / (nanoseconds / unit as f64),
-            _ => amount,
+            CounterFunction::TimeWeightedMean(_) => amount,
         };
         let total = self.totals.entry(start).or_default();
         total.amount += amount;
@@ -144,7 +169,7 @@ impl<'a> Counter<'a> {
         let pop = if self.ascending { BTreeMap::pop_first } else { BTreeMap::pop_last };
         while let Some((start, total)) = pop(&mut self.totals) {
             let value = match self.function {
-                CounterFunction::TimeWeightedMean { .. } => total.amount / total.nanoseconds,
+                CounterFunction::TimeWeightedMean(_) => total.amount / total.nanoseconds,
                 _ => total.amount,
             };
             points.push(result_time(start), Some(Value::Float(value)));

@@ -22,6 +22,7 @@ pub(crate) mod hll;
 pub(crate) mod holt_winters;
 pub(crate) mod order;
 pub(crate) mod reduce;
+pub(crate) mod schedule;
 pub(crate) mod statistics;
 pub(crate) mod steps;
 pub(crate) mod technical;

@@ -10,7 +10,7 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::model::FieldType;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill};
-use tidemark_influxql::duration::SECOND;
+use tidemark_influxql::duration::{DAY, SECOND};
 
 use super::calls::reduce_function;
 use super::case::raw_argument;
@@ -21,13 +21,14 @@ use super::eval::ColumnExpr;
 use super::operators::{Combination, Operator, Part, PartKind};
 use super::planner::Planner;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
-use super::tree::{Output, Plan};
+use super::schedule::take_schedule;
+use super::tree::{CallNode, Output, Plan, PlannedSource};
 use super::types::{FLOAT_SUM, SEGMENT, Type, is_counter_function, is_scalar_function};
 use super::walk::{collect_calls, collect_refs, replace_outermost};
 use crate::error::{QueryError, Result, bail};
-use crate::functions::counter::CounterFunction;
+use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
-use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows, gcd};
+use crate::window::{Interval, MIN_TIME, Windows, gcd};
 
 /// The most SELECTs that one query is split into. All of them run at once.
 pub(super) const SOURCES_MAX: usize = 128;
@@ -227,6 +228,11 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
     if !select.reads_points() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
         return None;
     }
+    common_interval(select, resolution)
+}
+
+/// Returns windows that divide both the query's windows and those of `resolution` nanoseconds of local time.
+fn common_interval(select: &ResolvedSelect, resolution: i64) -> Option<Interval> {
     let windows = select.clone().narrowed().compiled.windows();
     let range = (windows.start, windows.end);
     let parts =
@@ -236,9 +242,14 @@ fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
     (every >= PARTIAL_WINDOW_MIN).then(|| Interval::fixed(every, parts.offset % every))
 }
 
-/// Returns the windows in which the cores summarize the points of a counter function, if they do.
-fn segment_windows(select: &ResolvedSelect) -> Option<Windows> {
+/// Returns the windows in which the cores summarize the points of a counter function, if they do. A segment
+/// counts as a whole, so its window divides the `lengths`: a schedule's resolution and a maximum age.
+fn segment_windows(select: &ResolvedSelect, lengths: [Option<i64>; 2]) -> Option<Windows> {
     let windows = Some(select.compiled.windows()).filter(|_| select.reads_points())?;
+    if lengths != [None; 2] {
+        let interval = common_interval(select, lengths.into_iter().flatten().fold(DAY, gcd))?;
+        return Some(Windows { interval: Some(interval), zone: None, ..windows });
+    }
     if windows.interval.is_none_or(Interval::is_calendar) {
         return Some(windows);
     }
@@ -286,6 +297,7 @@ impl Builder<'_> {
         }
         let (call, mut dimensions) = (&group.calls[0], self.plan.dimensions.clone());
         let last = Expr::call("last", vec![call.args[0].clone()]);
+        let max_age = max_age(call, whole.compiled.fill);
         let kind = if !whole.compiled.date_parts.is_empty() {
             let reducers = self.reducers(&select, &group.calls, &mut exprs)?;
             select = select.into_raw();
@@ -297,8 +309,18 @@ impl Builder<'_> {
         } else if is_counter_function(&call.name) {
             dimensions = with_stored_tags(&select, dimensions)?;
             select.check_single_origin(&[&call.args[0]])?;
-            let function = counter_function(&select, call)?;
-            match segment_windows(&select) {
+            let function = counter_function(&select, call, max_age)?;
+            let schedule = take_schedule(&mut select, &call.args[0])?;
+            let resolution = schedule.as_ref().map(|schedule| schedule.resolution);
+            if matches!(function, CounterFunction::TimeWeightedMean(_)) {
+                if resolution.is_some_and(|resolution| resolution < SECOND) {
+                    bail!("date_part: time_weighted_mean does not support parts shorter than a second");
+                }
+                if select.reads_points() {
+                    select = select.ending_by(whole.compiled.now);
+                }
+            }
+            match segment_windows(&select, [resolution, max_age]) {
                 None => {
                     exprs = vec![raw_argument(&call.args[0], &select.sources)?];
                     select = select.into_raw();
@@ -309,21 +331,33 @@ impl Builder<'_> {
                     exprs = vec![Expr::call(SEGMENT, vec![call.args[0].clone()])];
                 }
             }
-            PartKind::Counter(function)
+            PartKind::Counter(function, schedule.map(Box::new))
         } else if whole.compiled.fill.is_carry() {
             exprs.push(last.clone());
             select.compiled.fill = Fill::None;
-            PartKind::Carry
+            let mut last_times = None;
+            if max_age.is_some() {
+                let source = self.add_source(select.clone(), vec![last.clone()], dimensions.clone()).await?;
+                keep_point_times(&mut self.plan.sources[source]);
+                last_times = Some(source);
+            }
+            PartKind::Carry {
+                hold: Hold { until: whole.compiled.now.saturating_add(1), max_age },
+                last_times,
+            }
         } else {
             PartKind::Results
         };
         let mut earlier = None;
         if !group.is_shared
             && !select.reads_subquery()
+            && !matches!(kind, PartKind::Carry { hold, .. } if hold.until <= select.compiled.start)
             && (MIN_TIME + 1..=select.compiled.end).contains(&select.compiled.start)
         {
             let mut before = select.clone().into_raw();
-            (before.compiled.start, before.compiled.end) = (MIN_TIME, select.compiled.start - 1);
+            let start = select.compiled.start;
+            let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
+            (before.compiled.start, before.compiled.end) = (oldest, start - 1);
             let per_series = with_stored_tags(&before, dimensions.clone())?;
             earlier = Some(self.add_source(before, vec![last], per_series).await?);
         }
@@ -378,25 +412,42 @@ fn with_stored_tags(select: &ResolvedSelect, mut dimensions: Vec<String>) -> Res
     Ok(dimensions)
 }
 
-fn counter_function(select: &ResolvedSelect, call: &Call) -> Result<CounterFunction> {
+/// Makes the selector of a source return the times of its points instead of those of its windows.
+fn keep_point_times(source: &mut PlannedSource) {
+    if let PlannedSource::Subquery(subquery) = source
+        && let [call] = subquery.plan.calls.as_mut_slice()
+        && let CallNode::Reduce { uses_window_time, fill, .. } = &mut call.node
+    {
+        (*uses_window_time, *fill) = (false, None);
+    }
+}
+
+/// Returns the shorter of the maximum ages that a call and its fill specify.
+fn max_age(call: &Call, fill: Fill) -> Option<i64> {
+    let of_fill = if let Fill::Carry { max_age } = fill { max_age } else { None };
+    match (call.name.as_str(), call.args.get(1)) {
+        ("time_weighted_mean", Some(&Expr::Duration(age))) => Some(age.min(of_fill.unwrap_or(age))),
+        _ => of_fill,
+    }
+}
+
+fn counter_function(select: &ResolvedSelect, call: &Call, max_age: Option<i64>) -> Result<CounterFunction> {
     let kind = select.type_of(&call.args[0])?;
     Ok(match (call.name.as_str(), call.args.get(1)) {
         _ if kind != Type::Unknown && !kind.is_number() => return Err(wrong_type(call, kind)),
         ("increase", _) => CounterFunction::Increase,
         ("rate", Some(Expr::Duration(unit))) => CounterFunction::Rate { unit: *unit },
         ("rate", _) => CounterFunction::Rate { unit: SECOND },
-        _ => CounterFunction::TimeWeightedMean {
-            until: match select.input_end() {
-                Some(MAX_TIME..) => select.compiled.now,
-                Some(end) => end + 1,
-                None => {
-                    bail!(
-                        "time_weighted_mean() needs sources that end at the same time; set the end in the \
-                         outer WHERE"
-                    );
-                }
-            },
-        },
+        _ => {
+            let Some(end) = select.input_end() else {
+                bail!(
+                    "time_weighted_mean() needs sources that end at the same time; set the end in the outer \
+                     WHERE"
+                );
+            };
+            let until = end.saturating_add(1).min(select.compiled.now);
+            CounterFunction::TimeWeightedMean(Hold { until, max_age })
+        }
     })
 }
 

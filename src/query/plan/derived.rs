@@ -64,6 +64,15 @@ impl ResolvedSelect {
         self
     }
 
+    /// Makes a query that [reads points](Self::reads_points) skip those after `end`.
+    pub(super) fn ending_by(mut self, end: i64) -> Self {
+        if let [ResolvedSource::Subquery(inner)] = self.sources.as_slice() {
+            self.sources = vec![ResolvedSource::subquery(Self::clone(inner).ending_by(end))];
+        }
+        self.compiled.end = self.compiled.end.min(end);
+        self
+    }
+
     /// Returns the inclusive end of the time range that is read, which subqueries may shorten. Returns
     /// `None` if it differs between the sources.
     pub(super) fn input_end(&self) -> Option<i64> {

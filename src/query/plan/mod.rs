@@ -32,6 +32,7 @@ mod planner;
 pub(crate) mod prune;
 pub(crate) mod pushdown;
 pub(crate) mod rewrite;
+mod schedule;
 mod static_checks;
 pub(crate) mod subquery_limit;
 pub(crate) mod time_literal;

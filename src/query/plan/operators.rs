@@ -4,12 +4,13 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::model::FieldType;
 
 use super::eval::ColumnExpr;
-use crate::functions::counter::CounterFunction;
+use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
+use crate::functions::schedule::Schedule;
 
 /// How a plan turns the rows of its sources into its own. Only a `Select` has inputs and calls. The sources
 /// of the others are subqueries, whose rows they read unchanged.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Operator {
     Select,
     Combine(Combination),
@@ -17,7 +18,7 @@ pub(crate) enum Operator {
 }
 
 /// The joined rows have one column per call, then one per date part.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Combination {
     pub parts: Vec<Part>,
     /// The result type of each call.
@@ -27,7 +28,7 @@ pub(crate) struct Combination {
     pub name: Option<Vec<u8>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Part {
     pub kind: PartKind,
     /// The calls that the part computes, in the order of its source's columns.
@@ -37,20 +38,21 @@ pub(crate) struct Part {
     pub earlier: Option<usize>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum PartKind {
     /// The source returns the results.
     Results,
     /// The source returns the input of each function, which has the given type.
     ByDateParts(Vec<(Reduce, FieldType)>),
     /// The source returns the points, or the encoded segments, of each stored series.
-    Counter(CounterFunction),
-    /// The source returns the result and the last raw value of each window.
-    Carry,
+    Counter(CounterFunction, Option<Box<Schedule>>),
+    /// The source returns the result and the last raw value of each window. With a maximum age, the
+    /// source at index `last_times` returns those raw values with their own timestamps.
+    Carry { hold: Hold, last_times: Option<usize> },
 }
 
 /// Expressions and keys refer to the columns of the source.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Arrangement {
     pub having: Option<ColumnExpr>,
     /// Empty if the rows, or the series, already arrive in order.

@@ -10,7 +10,7 @@ use super::types::Type;
 use crate::functions::reduce::Reduce;
 
 /// The distinct partial aggregates that the cores compute.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PartialAggregates {
     pub calls: Vec<PartialCall>,
     positions: HashMap<(usize, PartialKind), usize>,

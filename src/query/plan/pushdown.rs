@@ -15,7 +15,7 @@ use super::types::Type;
 use crate::functions::reduce::Reduce;
 
 /// The work that a plan leaves to the cores.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Pushdown {
     pub reduction: Reduction,
     /// The windows of the cores. Several may make up one window in a time zone.
@@ -26,7 +26,7 @@ pub(crate) struct Pushdown {
     pub may_fall_back: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Reduction {
     Partials(PartialAggregates),
     Candidates(Selection),

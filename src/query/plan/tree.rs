@@ -19,7 +19,7 @@ use crate::functions::transform::Transform;
 use crate::window::Windows;
 
 /// The plan of one SELECT.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub operator: Operator,
     /// Columns read from the sources, in order.
@@ -65,7 +65,7 @@ pub(crate) struct Plan {
     pub has_empty_result: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum PlannedSource {
     Measurement(Box<MeasurementScan>),
     Subquery(Box<SubquerySource>),
@@ -85,7 +85,7 @@ pub(crate) struct MeasurementScan {
 }
 
 /// A subquery and the mapping from its output columns to the outer query's inputs.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct SubquerySource {
     pub plan: Plan,
     /// The outer query's condition, evaluated on the subquery's output columns.
@@ -98,7 +98,7 @@ pub(crate) struct SubquerySource {
 }
 
 /// The source of an output column's values.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Output {
     /// The unmodified result of a call.
     Call(usize),
@@ -198,14 +198,14 @@ impl Plan {
 }
 
 /// One call of the select list.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct CallPlan {
     pub node: CallNode,
     /// The result type.
     pub output: FieldType,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum CallNode {
     Reduce {
         function: Reduce,
@@ -249,7 +249,7 @@ impl CallNode {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum CallInput {
     /// An index into [`Plan::inputs`].
     Column(usize),

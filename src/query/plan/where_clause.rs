@@ -77,7 +77,7 @@ fn conjunction(conditions: Vec<ScanExpr>) -> Option<ScanExpr> {
     })
 }
 
-fn collect_conjuncts<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
+pub(super) fn collect_conjuncts<'a>(condition: &'a Expr, out: &mut Vec<&'a Expr>) {
     match condition.unparenthesized() {
         Expr::Binary(binary) if binary.op == BinaryOp::And => {
             collect_conjuncts(&binary.left, out);

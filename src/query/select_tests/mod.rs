@@ -6,6 +6,7 @@ mod case_names;
 mod earlier_types;
 mod extensions;
 mod hll;
+mod horizon;
 mod limits;
 mod names;
 mod percentile;

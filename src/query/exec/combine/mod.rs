@@ -2,6 +2,7 @@
 //!
 //! A group is one series of the result. Every source returns its series in the order of their groups.
 
+mod lookback;
 mod parts;
 
 use std::collections::BTreeMap;
@@ -10,17 +11,21 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, ColumnData};
 use tidemark_influxql::ast::Fill;
 
-use self::parts::PartReader;
+use self::lookback::Lookback;
+use self::parts::{PartInput, PartReader};
 use super::calls::{EarlyTermination, join};
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
 use crate::functions::Points;
+use crate::functions::counter::CounterFunction;
 use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
+use crate::functions::schedule::SelectedTime;
 use crate::plan::Plan;
-use crate::plan::operators::Combination;
+use crate::plan::operators::{Combination, Part, PartKind};
 use crate::rows::{RowBatch, SeriesId};
+use crate::source::DataSource;
 
 /// The values of the date parts in GROUP BY.
 type DateKey = Vec<i64>;
@@ -32,7 +37,7 @@ const CALL_NS: u64 = 200;
 pub(crate) struct CombineStream<'a> {
     plan: &'a Plan,
     combination: &'a Combination,
-    sources: Vec<Cursor<'a>>,
+    inputs: Vec<PartInput<'a>>,
     context: QueryContext,
     output: OutputQueue,
 }
@@ -41,10 +46,31 @@ impl<'a> CombineStream<'a> {
     pub(super) fn new(
         plan: &'a Plan,
         combination: &'a Combination,
-        sources: Vec<Cursor<'a>>,
+        storage: &'a impl DataSource,
         context: QueryContext,
+        seed: u64,
     ) -> Self {
-        Self { plan, combination, sources, context, output: OutputQueue::default() }
+        let sources: Vec<&Plan> = plan.subqueries().collect();
+        let open = |source: usize| Cursor::new(sources[source].open(storage, &context, seed));
+        let open_part = |part: &'a Part| {
+            let (mut source, mut earlier) = (open(part.source), part.earlier);
+            if let PartKind::Counter(CounterFunction::Increase | CounterFunction::Rate { .. }, _) = part.kind
+                && let Some(at) = earlier.take()
+            {
+                let part_count = combination.parts.len();
+                let lookback = Lookback::new(source, sources[at], storage, context.clone(), part_count);
+                source = Cursor::new(Box::new(lookback));
+            }
+            let (schedule, last_times) = match &part.kind {
+                PartKind::Counter(_, schedule) => (schedule.as_deref(), None),
+                PartKind::Carry { last_times, .. } => (None, last_times.map(open)),
+                PartKind::Results | PartKind::ByDateParts(_) => (None, None),
+            };
+            let selected_time = schedule.map(|schedule| SelectedTime::new(schedule, plan.windows, &context));
+            PartInput { source, earlier: earlier.map(open), last_times, selected_time }
+        };
+        let inputs = combination.parts.iter().map(open_part).collect();
+        Self { plan, combination, inputs, context, output: OutputQueue::default() }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
@@ -59,7 +85,7 @@ impl<'a> CombineStream<'a> {
 
     async fn next_group(&mut self) -> Result<Option<SeriesId>> {
         let mut groups = Vec::new();
-        for source in &mut self.sources {
+        for source in self.inputs.iter_mut().flat_map(PartInput::cursors) {
             groups.extend(source.peek().await?.map(|series| SeriesId {
                 name: self.combination.name.as_ref().unwrap_or(&series.name).clone(),
                 tags: series.tags[..self.plan.dimensions.len()].to_vec(),
@@ -73,9 +99,9 @@ impl<'a> CombineStream<'a> {
         let types = &combination.types;
         let mut results: BTreeMap<DateKey, Vec<Points>> = BTreeMap::new();
         let mut memory = Reservation::new(&context);
-        for part in &combination.parts {
+        for (part, input) in combination.parts.iter().zip(&mut self.inputs) {
             let reader = PartReader { plan, combination, part, group: &group, context: &context };
-            for (key, points) in reader.read(&mut self.sources).await? {
+            for (key, points) in reader.read(input).await? {
                 let calls = results
                     .entry(key)
                     .or_insert_with(|| types.iter().map(|kind| Points::empty(*kind, &[])).collect());

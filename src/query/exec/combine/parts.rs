@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::model::{Column, FieldType};
 use tidemark_influxql::ast::Fill;
 
 use super::{CALL_NS, DateKey, first_in_order};
@@ -12,9 +12,10 @@ use crate::exec::input_batch::cast;
 use crate::exec::row_stream::Cursor;
 use crate::exec::select_stream::window_limit_error;
 use crate::functions::Points;
-use crate::functions::counter::{Counter, CounterFunction};
+use crate::functions::counter::{Counter, CounterFunction, Hold};
 use crate::functions::fill::{StringCopies, WindowFiller};
 use crate::functions::reduce::{Reduce, Reducer};
+use crate::functions::schedule::SelectedTime;
 use crate::functions::steps::collect;
 use crate::plan::Plan;
 use crate::plan::operators::{Combination, Part, PartKind};
@@ -23,6 +24,21 @@ use crate::window::result_time;
 
 /// Estimated cost of one row, in nanoseconds.
 const ROW_NS: u64 = 30;
+
+/// The running sources of a [`Part`].
+pub(super) struct PartInput<'a> {
+    pub source: Cursor<'a>,
+    /// `None` if `source` includes the earlier points, or none are needed.
+    pub earlier: Option<Cursor<'a>>,
+    pub last_times: Option<Cursor<'a>>,
+    pub selected_time: Option<SelectedTime<'a>>,
+}
+
+impl<'a> PartInput<'a> {
+    pub(super) fn cursors(&mut self) -> impl Iterator<Item = &mut Cursor<'a>> {
+        self.earlier.iter_mut().chain([&mut self.source]).chain(&mut self.last_times)
+    }
+}
 
 pub(super) struct PartReader<'a> {
     pub plan: &'a Plan,
@@ -34,15 +50,15 @@ pub(super) struct PartReader<'a> {
 
 impl PartReader<'_> {
     /// Consumes the group's rows from the part's sources, and returns the results of each call.
-    pub(super) async fn read(&self, sources: &mut [Cursor<'_>]) -> Result<Vec<(DateKey, Vec<Points>)>> {
-        let source = &mut sources[self.part.source];
+    pub(super) async fn read(&self, input: &mut PartInput<'_>) -> Result<Vec<(DateKey, Vec<Points>)>> {
+        let source = &mut input.source;
         let types: Vec<FieldType> =
             self.part.calls.iter().map(|call| self.combination.types[*call]).collect();
         let results = match &self.part.kind {
             PartKind::ByDateParts(functions) => return self.reduce_by_date(source, functions).await,
             PartKind::Results => self.read_results(source, &types).await?,
-            PartKind::Counter(function) => vec![self.count(sources, *function).await?],
-            PartKind::Carry => vec![self.carry(sources, types[0]).await?],
+            PartKind::Counter(function, _) => vec![self.count(input, *function).await?],
+            PartKind::Carry { hold, .. } => vec![self.carry(input, *hold, types[0]).await?],
         };
         Ok(vec![(DateKey::new(), results)])
     }
@@ -114,20 +130,21 @@ impl PartReader<'_> {
         Ok(results)
     }
 
-    async fn count(&self, sources: &mut [Cursor<'_>], function: CounterFunction) -> Result<Points> {
-        let mut counter = Counter::new(function, self.plan.windows, self.plan.ascending, self.context);
-        let mut order: Vec<usize> = self.part.earlier.into_iter().chain([self.part.source]).collect();
+    async fn count(&self, input: &mut PartInput<'_>, function: CounterFunction) -> Result<Points> {
+        let (windows, selected_time) = (self.plan.windows, input.selected_time.as_mut());
+        let mut counter = Counter::new(function, selected_time, windows, self.plan.ascending, self.context);
+        let mut order: Vec<_> = input.earlier.iter_mut().chain([&mut input.source]).collect();
         if !self.plan.ascending {
             order.reverse();
         }
         loop {
             let mut heads = Vec::new();
-            for source in &order {
-                heads.extend(sources[*source].peek().await?.filter(|series| self.is_in_group(series)));
+            for source in &mut order {
+                heads.extend(source.peek().await?.filter(|series| self.is_in_group(series)));
             }
             let Some(stored) = first_in_order(heads, self.plan) else { break };
-            for source in &order {
-                while let Some(batch) = sources[*source].next_if(|series| *series == *stored).await? {
+            for source in &mut order {
+                while let Some(batch) = source.next_if(|series| *series == *stored).await? {
                     counter.push(&batch.times, &batch.columns[0]).await?;
                 }
             }
@@ -136,13 +153,23 @@ impl PartReader<'_> {
         self.fill(counter.finish().await?, self.plan.fill).await
     }
 
-    async fn carry(&self, sources: &mut [Cursor<'_>], kind: FieldType) -> Result<Points> {
-        let mut previous: Option<Value> = None;
-        if let Some(earlier) = self.part.earlier {
-            let points = self.read_results(&mut sources[earlier], &[kind]).await?.remove(0);
-            previous = self.last_value(&points).await?;
+    async fn carry(&self, input: &mut PartInput<'_>, hold: Hold, kind: FieldType) -> Result<Points> {
+        let (mut previous, mut until) = (None, hold.until);
+        if let Some(earlier) = &mut input.earlier {
+            let points = self.read_results(earlier, &[kind]).await?.remove(0);
+            if let Some(row) = self.newest_row(&points).await? {
+                until = hold.end(points.times[row]);
+                previous = points.values.get(row).filter(|_| self.plan.windows.start < until);
+            }
         }
-        let mut results = self.read_results(&mut sources[self.part.source], &[kind, kind]).await?;
+        let (mut last_times, mut memory) = (Vec::new(), Reservation::new(self.context));
+        if let Some(source) = &mut input.last_times {
+            let points = self.read_results(source, &[kind]).await?.remove(0);
+            last_times = self.reverse_if_descending(points).await?.times;
+            memory.grow(size_of_val(&last_times[..]) as u64)?;
+        }
+        let mut last_times = last_times.into_iter().peekable();
+        let mut results = self.read_results(&mut input.source, &[kind, kind]).await?;
         let mut points = results.remove(0);
         points.aux.push(results.remove(0).values);
         if points.times.is_empty() && previous.is_some() {
@@ -151,11 +178,15 @@ impl PartReader<'_> {
         let points = self.reverse_if_descending(self.fill(points, Fill::Null).await?).await?;
         let (mut values, mut copies) =
             (rows::with_capacity(&points.values, points.times.len()), StringCopies::default());
-        for row in 0..points.times.len() {
+        for (row, start) in points.times.iter().enumerate() {
+            while let Some(time) = last_times.next_if(|time| time < start) {
+                until = hold.end(time);
+            }
             if let Some(last) = points.aux[0].get(row) {
                 rows::append(&mut values, &points.values, row..row + 1);
                 previous = Some(last);
             } else {
+                previous.take_if(|_| *start >= until);
                 copies.add(previous.as_ref(), self.context).await?;
                 values.push(previous.as_ref());
             }
@@ -164,8 +195,8 @@ impl PartReader<'_> {
         self.reverse_if_descending(Points { times: points.times, values, aux: Vec::new() }).await
     }
 
-    /// Returns the newest value. Among equal timestamps, takes the largest, as `last` does in a window.
-    async fn last_value(&self, Points { times, values, .. }: &Points) -> Result<Option<Value>> {
+    /// Finds the newest value. Among equal timestamps, takes the largest, as `last` does in a window.
+    async fn newest_row(&self, Points { times, values, .. }: &Points) -> Result<Option<usize>> {
         let mut best: Option<usize> = None;
         for row in (0..times.len()).filter(|row| values.is_present(*row)) {
             let order =
@@ -175,7 +206,7 @@ impl PartReader<'_> {
             }
             self.context.consume_cpu_budget(ROW_NS).await?;
         }
-        Ok(best.and_then(|row| values.get(row)))
+        Ok(best)
     }
 
     async fn reverse_if_descending(&self, points: Points) -> Result<Points> {

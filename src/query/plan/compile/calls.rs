@@ -121,12 +121,12 @@ impl Compiler {
                 check_technical_args(name, args, 0, &["none", "exponential", "simple"])?;
                 self.check_transform_argument(name, args, wildcard_allowed)
             }
-            "increase" | "time_weighted_mean" => {
+            "increase" => {
                 check_arg_count(name, args, 1)?;
                 self.only_selectors = false;
                 self.check_field_argument(name, &args[0], wildcard_allowed)
             }
-            "integral" | "rate" => {
+            "integral" | "rate" | "time_weighted_mean" => {
                 check_arg_count_range(name, args, 1, 2)?;
                 if let Some(unit) = args.get(1) {
                     check_positive_duration(unit, "second argument must be a duration")?;

@@ -1,0 +1,152 @@
+//! Adds the last point before the time range to each series that has a point in the range.
+//!
+//! Other series have no step in the range, and may be far more numerous. The stream therefore reads ahead,
+//! and looks up only the series that it has seen: first in the newest shard group, which nearly always has
+//! the point, and then the remaining ones in all older groups.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::rc::Rc;
+
+use tidemark_engine::model::TagFilter;
+
+use crate::context::{QueryContext, Reservation};
+use crate::error::Result;
+use crate::exec::row_stream::{Cursor, RowStream};
+use crate::plan::rewrite::time_range;
+use crate::plan::{Plan, PlannedSource};
+use crate::rows::{RowBatch, SeriesId, column_bytes};
+use crate::source::DataSource;
+
+/// The rows read ahead by all functions may use `1 / BUDGET_DIVISOR` of the query's memory.
+const BUDGET_DIVISOR: u64 = 8;
+/// Enough rows to outweigh the fixed cost of a lookup.
+const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
+/// Bounds the size of a filter, which is built and compiled without yielding.
+const TAG_VALUES_MAX: usize = 4_096;
+/// The memory of a batch without its rows, and of an earlier point.
+const BATCH_BYTES: usize = 512;
+/// A tag value is held by the series, its earlier point, the plan's filter and the request.
+const TAG_COPIES: usize = 4;
+
+pub(super) struct Lookback<'a, D> {
+    source: Cursor<'a>,
+    /// Returns the last earlier point of every series. Has the same dimensions as `source`.
+    earlier: &'a Plan,
+    storage: &'a D,
+    context: QueryContext,
+    bytes_max: u64,
+    /// The series of the last batch from `source`.
+    previous: Option<Rc<SeriesId>>,
+    ready: VecDeque<RowBatch>,
+    memory: Reservation,
+}
+
+impl<'a, D: DataSource> Lookback<'a, D> {
+    /// `part_count` is the number of streams that may read ahead at once.
+    pub(super) fn new(
+        source: Cursor<'a>,
+        earlier: &'a Plan,
+        storage: &'a D,
+        context: QueryContext,
+        part_count: usize,
+    ) -> Self {
+        let bytes_max = match context.limits().budget_bytes {
+            0 => READ_AHEAD_BYTES_MAX,
+            budget => budget.div_ceil(BUDGET_DIVISOR * part_count as u64).min(READ_AHEAD_BYTES_MAX),
+        };
+        let memory = Reservation::new(&context);
+        Self { source, earlier, storage, context, bytes_max, previous: None, ready: VecDeque::new(), memory }
+    }
+
+    async fn read_ahead(&mut self) -> Result<()> {
+        self.memory = Reservation::new(&self.context);
+        // The earlier point of each series goes into an empty slot beside its oldest batch.
+        let (mut slots, mut missing, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
+        while bytes < self.bytes_max
+            && missing.len() * self.earlier.dimensions.len() < TAG_VALUES_MAX
+            && let Some(batch) = self.source.next_if(|_| true).await?
+        {
+            let (series, size) = (batch.series.clone(), self.bytes_for(&batch));
+            self.memory.grow(size)?;
+            bytes += size;
+            let (older, slot) = match self.earlier.ascending {
+                true => (self.previous.replace(series.clone()), slots.len()),
+                false => (self.source.peek().await?, slots.len() + 1),
+            };
+            slots.push(Some(batch));
+            if older.as_ref() != Some(&series) {
+                slots.insert(slot, None);
+                missing.insert(series, slot);
+            }
+        }
+        for range in self.ranges() {
+            if missing.is_empty() {
+                break;
+            }
+            let mut plan = self.earlier.clone();
+            restrict(&mut plan, range, &Vec::from_iter(missing.keys().map(Rc::as_ref)));
+            self.context.yield_if_due().await?;
+            let mut points = plan.open(self.storage, &self.context, 0);
+            while let Some(point) = points.next_boxed().await? {
+                if let Some(slot) = missing.remove(&point.series) {
+                    slots[slot] = Some(point);
+                }
+            }
+        }
+        self.ready.extend(slots.into_iter().flatten());
+        Ok(())
+    }
+
+    fn bytes_for(&self, batch: &RowBatch) -> u64 {
+        let tags = self.earlier.dimensions.iter().zip(&batch.series.tags);
+        let tags: usize = tags.map(|(name, value)| size_of::<TagFilter>() + name.len() + value.len()).sum();
+        (BATCH_BYTES + TAG_COPIES * tags + size_of_val(&batch.times[..])) as u64
+            + batch.columns.iter().map(column_bytes).sum::<u64>()
+    }
+
+    /// Returns the inclusive time ranges to search, newest first.
+    fn ranges(&self) -> Vec<(i64, i64)> {
+        let ((start, end), (_, scans)) = (self.earlier.read_range, self.earlier.pushed_scans());
+        let Some(scan) = scans.first() else { return Vec::new() };
+        match self.storage.group_ranges(&scan.measurement.policy, time_range(start, end)).as_slice() {
+            [.., _, newest] if newest.start > start => vec![(newest.start, end), (start, newest.start - 1)],
+            _ => vec![(start, end)],
+        }
+    }
+}
+
+impl<D: DataSource> RowStream for Lookback<'_, D> {
+    fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
+        Box::pin(async {
+            if self.ready.is_empty() {
+                Box::pin(self.read_ahead()).await?;
+            }
+            Ok(self.ready.pop_front())
+        })
+    }
+}
+
+/// Restricts a plan to a time range, and each tag to the values that it has in the sorted `series`. That can
+/// admit other combinations of those values, but the cores test it with one set lookup per tag.
+fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId]) {
+    plan.read_range = range;
+    plan.sources.retain_mut(|source| match source {
+        PlannedSource::Subquery(subquery) => {
+            restrict(&mut subquery.plan, range, series);
+            true
+        }
+        PlannedSource::Measurement(scan) => {
+            let measurement = &scan.measurement.schema.measurement;
+            let series = &series[series.partition_point(|it| it.name < *measurement)..];
+            let series = &series[..series.partition_point(|it| it.name == *measurement)];
+            let tags = plan.dimensions.iter().map(String::as_bytes).enumerate();
+            let filters = tags.filter(|(_, name)| *name != TagFilter::MEASUREMENT).map(|(at, name)| {
+                let values = BTreeSet::from_iter(series.iter().map(|it| &it.tags[at])).into_iter().cloned();
+                TagFilter::Or(values.map(|value| TagFilter::Equal { name: name.to_vec(), value }).collect())
+            });
+            scan.series = Some(TagFilter::all(scan.series.take().into_iter().chain(filters)));
+            !series.is_empty()
+        }
+    });
+}

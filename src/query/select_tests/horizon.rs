@@ -1,0 +1,181 @@
+//! Tests which steps, durations and earlier points count for counter functions and `fill(carry)`.
+
+use tidemark_engine::model::TimeRange;
+use tidemark_influxql::duration::DAY;
+
+use super::limits::values_within_a_mebibyte;
+use super::*;
+
+const HOUR: &str = "date_part('hour', time)";
+/// The value of `now()` in [`query_json`], in seconds.
+const NOW: i64 = 1_700_000_000;
+
+/// Checks the values of all rows, in both directions, with and without pushdown.
+#[track_caller]
+fn check(source: &mut MemorySource, select: &str, expected: &str) {
+    let (select, zone) = select.split_at(select.find("tz(").unwrap_or(select.len()));
+    for (reads_rows, order) in [(false, "ASC"), (false, "DESC"), (true, "ASC"), (true, "DESC")] {
+        source.lacks_extended_scans = reads_rows;
+        let query = format!("SELECT {select} ORDER BY time {order} {zone}");
+        let text = query_json(source, &query);
+        assert!(!text.contains("error"), "{query}: {text}");
+        let response: serde_json::Value = serde_json::from_str(&text).expect("invalid JSON");
+        let items = |array: &serde_json::Value| array.as_array().cloned().unwrap_or_default();
+        let mut rows: Vec<String> = items(&response["results"][0]["series"])
+            .iter()
+            .flat_map(|series| items(&series["values"]))
+            .map(|row| Vec::from_iter(items(&row)[1..].iter().map(ToString::to_string)).join(","))
+            .collect();
+        if order == "DESC" {
+            rows.reverse();
+        }
+        assert_eq!(rows.join(" "), expected, "{query}, reading rows: {reads_rows}");
+    }
+}
+
+/// Returns a counter that rises by 1 every 15 minutes for three days.
+fn meter() -> MemorySource {
+    source(&String::from_iter((0..288).map(|at| format!("m,h=a v={at} {}\n", at * 900))), "")
+}
+
+#[test]
+fn date_conditions_select_steps() {
+    let source = &mut meter();
+    for (clauses, expected) in [
+        (format!("({HOUR} >= 7 AND h = 'a') AND {HOUR} < 22"), "120,4,120"),
+        (format!("({HOUR} < 7 OR {HOUR} >= 22)"), "72,4,72"),
+        (format!("{HOUR} = 0 GROUP BY time(12h)"), "4,4,4 null,null,0 4,4,4 null,null,0"),
+        (format!("{HOUR} = 5 GROUP BY time(1d) tz('Asia/Kolkata')"), "2,4,2 4,4,4 2,4,2"),
+        (format!("{HOUR} IN (1, 2) GROUP BY time(1mo)"), "16,4,16"),
+        ("date_part('minute', time) = 15".to_owned(), "48,4,48"),
+        (format!("{HOUR} = 24"), ""),
+    ] {
+        let select = "increase(v), rate(v, 1h), count(v) FROM m WHERE time >= 1d AND time < 3d";
+        check(source, &format!("{select} AND {clauses}"), expected);
+    }
+    check(source, &format!("increase(w) FROM (SELECT 2 * v AS w, {HOUR} FROM m) WHERE {HOUR} = 3"), "24");
+    check(
+        source,
+        &format!("increase(CASE WHEN v > 0 THEN v END) FROM m WHERE time >= 1d AND {HOUR} = 0"),
+        "8",
+    );
+    check(source, &format!("increase(m.v) FROM m, n WHERE m.h = 'a' AND {HOUR} = 3"), "12");
+}
+
+#[test]
+fn date_conditions_select_durations() {
+    let source = &mut source("m v=0 0\nm v=8 30600\nm v=0 31500\nm v=4 36000", "");
+    for (clauses, expected) in [
+        (format!("{HOUR} = 8"), "2"),
+        (format!("{HOUR} IN (7, 8, 9, 23)"), "1.5"),
+        (format!("{HOUR} IN (7, 23) GROUP BY time(8h)"), "0 null 4"),
+        (format!("{HOUR} = 15 tz('Asia/Kolkata')"), "2"),
+        (format!("{HOUR} = 8 AND date_part('minute', time) >= 40"), "2"),
+        ("date_part('epoch', time) IN (30599, 30600)".to_owned(), "4"),
+        ("date_part('dow', time) = 0".to_owned(), ""),
+    ] {
+        let select = "time_weighted_mean(v) FROM m WHERE time >= 1h AND time < 1d";
+        check(source, &format!("{select} AND {clauses}"), expected);
+    }
+}
+
+#[test]
+fn selected_durations_follow_clock_changes() {
+    // The value changes with the clock: from 03:00 to 02:00 in Berlin, and 02:00 to 02:30 on Lord Howe.
+    for (zone, change) in [("Europe/Berlin", 1_698_541_200), ("Australia/Lord_Howe", 1_696_087_800)] {
+        let range = format!("time > {change}s - 9h AND time < {change}s + 9h");
+        let select = format!("time_weighted_mean(v) FROM m WHERE {range} AND {HOUR} IN (1, 2) tz('{zone}')");
+        check(&mut source(&format!("m v=0 0\nm v=3 {change}"), ""), &select, "1");
+    }
+}
+
+#[test]
+fn date_conditions_that_would_remove_points_are_refused() {
+    let source = meter();
+    for select in [
+        format!("increase(v) FROM m WHERE {HOUR} < 7 OR h = 'b'"),
+        format!("rate(v) FROM m WHERE {HOUR} < v"),
+        format!("increase(CASE WHEN {HOUR} < 7 THEN v END) FROM m"),
+        format!("time_weighted_mean(v) FROM (SELECT v FROM (SELECT v FROM m WHERE {HOUR} < 7))"),
+        format!("increase(w) FROM (SELECT CASE WHEN {HOUR} < 7 THEN v END AS w FROM m)"),
+        format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m) WHERE x < 7"),
+        format!("increase(v) FROM (SELECT v, {HOUR} AS x FROM m HAVING x < 7)"),
+        format!("increase(v) FROM (SELECT v FROM m HAVING {HOUR} < 7)"),
+        format!("increase(max) FROM (SELECT max(v) FROM m GROUP BY {HOUR})"),
+        format!("* FROM (SELECT increase(v) FROM m WHERE {HOUR} < 7 OR v > 9)"),
+        "time_weighted_mean(v) FROM m WHERE date_part('millisecond', time) < 5".to_owned(),
+    ] {
+        let response = query_json(&source, &format!("SELECT {select}"));
+        assert!(response.contains("\"error\":\"date_part: "), "{select}: {response}");
+    }
+}
+
+#[test]
+fn no_value_holds_beyond_now() {
+    let lines = format!("m v=0 {}\nm v=1 {}\nm v=7 {}", NOW - 36_000, NOW - 3_600, NOW + 7_200);
+    let source = &mut source(&lines, "");
+    for from in ["m", "(SELECT v FROM m)", "(SELECT v FROM m LIMIT 9)"] {
+        for range in ["", "WHERE time < now() + 1h", "WHERE time < now() + 20d"] {
+            check(source, &format!("time_weighted_mean(v) FROM {from} {range}"), "0.1");
+        }
+    }
+    let hours = "FROM m WHERE time > now() - 1h AND time < now() + 3h GROUP BY time(1h)";
+    check(source, &format!("time_weighted_mean(v) {hours}"), "1 1 null null null");
+    check(source, &format!("last(v) {hours} fill(carry)"), "1 1 null 7 null");
+    let tomorrow = "FROM m WHERE time > now() + 1d AND time < now() + 2d GROUP BY time(1h)";
+    check(source, &format!("last(v), time_weighted_mean(v) {tomorrow} fill(carry)"), "");
+}
+
+#[test]
+fn no_value_holds_beyond_its_maximum_age() {
+    let source = &mut source("m,h=old v=99 0\nm,h=a v=2,s=\"x\" 34200\nm,h=a v=8,s=\"y\" 45000", "");
+    let range = "FROM m WHERE time >= 10h AND time < 16h";
+    check(source, &format!("time_weighted_mean(v, 1h) {range}"), "6");
+    check(source, "time_weighted_mean(v, 1h), time_weighted_mean(v, 7s) FROM m WHERE h = 'a'", "5,5");
+    for (column, fill, expected) in [
+        ("time_weighted_mean(v, 1h)", "null", "2 null 8 8 null null"),
+        ("time_weighted_mean(v, 9h)", "carry, 1h", "2 null 8 8 null null"),
+        ("mean(v)", "carry, 30m", "null null 8 null null null"),
+        ("mean(v)", "carry, 31m", "2 null 8 8 null null"),
+        ("max(CASE WHEN v > 0 THEN v END)", "carry, 91m", "2 2 8 8 8 null"),
+        ("last(s)", "carry, 31m", "\"x\" null \"y\" \"y\" null null"),
+    ] {
+        source.scans.take();
+        check(source, &format!("{column} {range} GROUP BY time(1h), h fill({fill})"), expected);
+        assert!(source.scans.take().iter().all(|scan| scan.time.start > 8 * 3_600 * SECOND), "{fill}");
+    }
+    check(
+        source,
+        &format!("count(v) AS n, time_weighted_mean(v, 1d) {range} GROUP BY h fill(0) HAVING n = 0"),
+        "0,99",
+    );
+}
+
+#[test]
+fn steps_look_back_only_for_series_in_the_range() {
+    let retired = String::from_iter((0..100).map(|at| format!("m,h=old{at} v=1 10\nm,h=a,x={at} v=1 10\n")));
+    let live = "m,h=a v=1 10\nm,h=a v=2 90000\nm,h=a v=5 200000\nm v=1 10\nm v=8 200000\n\
+                m,h=new v=4 200000\nm,h=new v=5 200001\nn,h=old1,_name=x v=1 10\nn,h=old1,_name=x v=3 200000";
+    let source = &mut source(&(retired + live), "");
+    source.shard_groups = vec![TimeRange::new(0, DAY), TimeRange::new(DAY, 3 * DAY)];
+    for argument in ["v", "CASE WHEN v > 0 THEN v END"] {
+        let select = format!("increase({argument}) FROM m, n WHERE time >= 2d GROUP BY h");
+        check(source, &select, "7 3 1 2");
+        assert!(query_chunks(source, &format!("SELECT {select}")).1 < 20, "{select}");
+    }
+    source.scans.take();
+    assert_eq!(values(source, "SELECT increase(v) FROM m WHERE time >= 2d AND h = 'a'"), "[[172800,3");
+    assert!(source.scans.take().iter().all(|scan| scan.time.start >= DAY));
+}
+
+#[test]
+fn lookback_memory_does_not_grow_with_the_series() {
+    let lines = (0..1_000).flat_map(|host| (0..20).map(move |at| format!("m,h={host} v={at} {at}\n")));
+    let source = source(&String::from_iter(lines), "");
+    for order in ["ASC", "DESC"] {
+        let query = format!(
+            "SELECT increase(v) FROM m WHERE time >= 1s AND time < 1m GROUP BY time(1m) ORDER BY time {order}"
+        );
+        assert_eq!(values_within_a_mebibyte(&source, &query), Ok(vec![Cell::Float(19_000.0)]));
+    }
+}
