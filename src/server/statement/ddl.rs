@@ -3,7 +3,7 @@
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
-    Statement, SubscriptionMode, WriteLimitOptions,
+    Fill, SelectStatement, Statement, SubscriptionMode, WriteLimitOptions,
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
@@ -20,6 +20,9 @@ use crate::cluster::admin::single_replica;
 
 /// How often a rename is planned if continuous queries keep changing.
 const RENAME_ATTEMPTS_MAX: usize = 3;
+
+/// The feature level from which every node can run maximum ages and casts in ORDER BY.
+const NEWER_SYNTAX_LEVEL: u32 = 5;
 
 /// Proposes a command and discards its outcome.
 pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
@@ -213,6 +216,10 @@ pub(crate) async fn create_continuous_query(
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
+    // Any node may become the leader, which runs the query.
+    if meta.feature_level < NEWER_SYNTAX_LEVEL && has_newer_syntax(&create.select) {
+        return Err(MetaError::UpgradeIncomplete.into());
+    }
     let warning = tidemark_query::plan::check_continuous_query(&create.select, now)?;
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
@@ -223,6 +230,17 @@ pub(crate) async fn create_continuous_query(
         Some(warning) => sink.message("warning", &warning).await,
         None => Ok(()),
     }
+}
+
+/// Returns whether the canonical text of a statement needs [`NEWER_SYNTAX_LEVEL`].
+fn has_newer_syntax(select: &SelectStatement) -> bool {
+    let mut has_max_age = matches!(select.fill, Fill::Carry { max_age: Some(_) });
+    for expr in select.fields.iter().map(|field| &field.expr).chain(&select.having) {
+        expr.walk(&mut |it| has_max_age |= matches!(it.arguments_of("time_weighted_mean"), Some([_, _])));
+    }
+    has_max_age
+        || select.sort_fields.iter().any(|field| field.data_type.is_some())
+        || select.subqueries().any(has_newer_syntax)
 }
 
 /// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.

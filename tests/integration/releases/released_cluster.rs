@@ -16,6 +16,8 @@ const REPLICATED: &[(u64, u64)] = &[(10, 2), (20, 1), (50, 4), (70, 3)];
 const SINGLE: &[(u64, u64)] = &[(10, 1), (20, 5)];
 const HOSTS: u64 = 12;
 
+const SUCCESS: &str = r#"{"statement_id":0}"#;
+
 /// The archived hints are far older than the default `max-age`, so it is raised to 200 years.
 const CONFIGURATION: &str = "[engine]\ncores = 2\n[hinted-handoff]\nmax-age = \"1752000h\"";
 
@@ -35,10 +37,13 @@ fn unpack(version: &str, into: &Path) -> [PathBuf; 3] {
 
 /// Starts the nodes concurrently, on new addresses.
 fn start(node_dirs: &[PathBuf; 3]) -> [Node; 3] {
-    let ports = [(); 3].map(|()| free_port());
+    start_some(node_dirs, [(); 3].map(|()| free_port()), [0, 1, 2])
+}
+
+fn start_some<const N: usize>(node_dirs: &[PathBuf; 3], ports: [u16; 3], indexes: [usize; N]) -> [Node; N] {
     let join = &ports.map(|port| format!("127.0.0.1:{port}")).join(",");
     std::thread::scope(|scope| {
-        let threads = [0, 1, 2].map(|index| {
+        let threads = indexes.map(|index| {
             let node_dir = node_dirs[index].clone();
             let prepare = move |command: &mut Command| _ = use_directories(command, &node_dir);
             scope
@@ -129,4 +134,31 @@ fn released_cluster_applies_its_pending_renames_and_field_drop() {
         assert_eq!(stored_lines(node, "third"), renamed, "{node:?}");
         assert_eq!(stored_lines(node, "second"), expected_lines(&[(50, 5)]), "{node:?}");
     }
+}
+
+#[test]
+fn continuous_query_with_newer_syntax_waits_for_the_last_upgrade() {
+    let cases = [
+        ("last(v)", "m", "fill(carry, 1h)", true),
+        ("2 * time_weighted_mean(v, 1h)", "m", "", true),
+        ("last(v)", "m", "HAVING time_weighted_mean(v, 1h) > 0", true),
+        ("last(v)", "m", "ORDER BY host::tag", true),
+        ("sum(last)", "(SELECT last(v) FROM m GROUP BY time(1m) fill(carry, 1h))", "", true),
+        ("last(v)", "m", "fill(carry) ORDER BY host", false),
+        ("time_weighted_mean(v)", "m", "", false),
+        ("sum(CASE v WHEN 1 THEN 2 END)", "m", "", false),
+    ];
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (node_dirs, ports) = (unpack("b23b4cde", dir.path()), [(); 3].map(|()| free_port()));
+    let upgraded = start_some(&node_dirs, ports, [0, 1]);
+    let check = |newer_response| {
+        for (at, (field, source, clauses, is_newer)) in cases.into_iter().enumerate() {
+            let select = format!("SELECT {field} INTO n FROM {source} GROUP BY time(1h), host {clauses}");
+            let create = format!("CREATE CONTINUOUS QUERY q{at} ON replicated BEGIN {select} END");
+            upgraded[0].client().query_until("", &create, if is_newer { newer_response } else { SUCCESS });
+        }
+    };
+    check("upgrade them first");
+    let _last = start_some(&node_dirs, ports, [2]);
+    check(SUCCESS);
 }
