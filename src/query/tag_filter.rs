@@ -1,14 +1,14 @@
 //! Converts the WHERE clause of a SHOW or DELETE statement, without its time range, to a tag filter.
 
 use tidemark_engine::model::TagFilter;
-use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Regex};
+use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, Regex};
 
 use super::error::{QueryError, Result, bail};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
 ///
 /// A comparison with a field matches every series. So does a comparison with anything other than a string, a
-/// regex or another tag.
+/// regex or another tag. `IN`, which InfluxDB lacks, accepts only a tag and strings.
 pub fn tag_filter(condition: &Expr, is_field: &dyn Fn(&str) -> bool) -> Result<TagFilter> {
     match condition {
         Expr::Paren(inner) => tag_filter(inner, is_field),
@@ -36,7 +36,14 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
         BinaryOp::NotEqual | BinaryOp::NotMatches => true,
         _ => bail!("invalid tag comparison operator"),
     };
-    if is_field(&var.name) {
+    if binary.is_list_item() {
+        if !matches!(value, Expr::String(_) | Expr::Regex(_)) {
+            bail!("IN compares a tag with strings in this statement; write {value} in single quotes");
+        }
+        if is_field(&var.name) && var.data_type != Some(DataType::Tag) {
+            bail!("IN compares a tag with strings in this statement, but {var} is a field");
+        }
+    } else if is_field(&var.name) {
         return Ok(TagFilter::Constant(true));
     }
     let name = var.name.as_bytes().to_vec();

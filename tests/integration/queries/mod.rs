@@ -1,5 +1,6 @@
 //! Query results, limits and cancellation.
 
+mod advice;
 mod cancellation;
 mod hostile;
 mod limits;

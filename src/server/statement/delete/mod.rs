@@ -265,6 +265,8 @@ fn reject_non_string_comparisons(expr: &Expr) -> Result<()> {
     expr.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr
             && !matches!(binary.op, BinaryOp::And | BinaryOp::Or)
+            // `tag_filter` rejects these with a better message.
+            && !binary.is_list_item()
         {
             let sides = [binary.left.unparenthesized(), binary.right.unparenthesized()];
             comparable &= sides.iter().any(|side| matches!(side, Expr::String(_) | Expr::Regex(_)));

@@ -1,0 +1,38 @@
+//! Mistakes that would give a plausible wrong result get an error, or advice if the client asks for it.
+
+use crate::support::Node;
+
+fn node_with_points() -> Node {
+    let node = Node::start("");
+    node.client().query("", "CREATE DATABASE d");
+    let lines = "m,host=a,code=500 v=1,s=\"x\" 1\nm,host=b,code=200 v=2 2";
+    assert_eq!(node.client().write("db=d", lines).status, 204);
+    node
+}
+
+#[test]
+fn show_and_delete_refuse_a_list_that_cannot_match() {
+    let node = node_with_points();
+    let check = |statement: &str, expected: &str| {
+        let response = node.client().query("d", statement);
+        assert!(response.contains(expected), "{statement}: {response}");
+    };
+    for condition in ["code IN (500)", "code NOT IN ('200', 500)", "host IN (a)", "host NOT IN (a)"] {
+        for statement in [
+            "DELETE FROM m",
+            "DROP SERIES",
+            "SHOW SERIES",
+            "SHOW TAG KEYS",
+            "SHOW TAG VALUES WITH KEY = host",
+            "SHOW SERIES CARDINALITY",
+        ] {
+            check(&format!("{statement} WHERE {condition}"), "in single quotes");
+        }
+        check(&format!("SHOW MEASUREMENTS WHERE {condition}"), "must be a tag value string");
+    }
+    check("SHOW SERIES WHERE s IN ('y')", "s is a field");
+    check("DELETE WHERE s NOT IN ('y')", "fields not supported");
+    check("SHOW SERIES WHERE code NOT IN ('500')", r#"[["m,code=200,host=b"]]"#);
+    node.client().query("d", "DELETE WHERE code NOT IN ('500')");
+    check("SHOW SERIES", r#"[["m,code=500,host=a"]]"#);
+}
