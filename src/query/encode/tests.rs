@@ -57,8 +57,10 @@ fn sample_response(encoder: &mut Encoder) {
     encoder.series(&series("a", &[1, 2]));
     encoder.series(&series("a", &[3]));
     encoder.series(&series("b", &[4, 5, 6, 7]));
+    encoder.message("advice", "after the rows");
     encoder.end_statement(None);
     encoder.begin_statement(1);
+    encoder.message("advice", "without rows");
     encoder.end_statement(None);
     encoder.begin_statement(2);
     encoder.series(&mixed_series());

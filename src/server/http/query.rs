@@ -80,6 +80,7 @@ impl Http {
             received_ns: Some(self.cores.runtime().monotonic_ns()),
             needs_current_replicas: false,
             is_detached: parameters.is_true("async"),
+            wants_advice: parameters.is_true("advice"),
             regex_bytes,
         };
         let statements = self.resolve_statements(query, &context, is_large).await?;

@@ -74,6 +74,8 @@ pub struct RequestContext {
     pub needs_current_replicas: bool,
     /// Set if no client awaits the result. A statement then waits for memory as long as it takes.
     pub is_detached: bool,
+    /// Set by `advice=true`. Other clients may take any message for a sign of incomplete data.
+    pub wants_advice: bool,
     /// The size of a statement's compiled regexes. The request holds one copy, and the statement is charged
     /// for those of the other cores.
     pub regex_bytes: u64,
@@ -336,8 +338,11 @@ impl Executor {
             );
             sink.message("warning", &warning).await?;
         }
-        let context =
-            StatementContext { now: runtime.wall_ns(), query: query_context.clone(), wants_advice: false };
+        let context = StatementContext {
+            now: runtime.wall_ns(),
+            query: query_context.clone(),
+            wants_advice: request.wants_advice,
+        };
         let execution = pin!(self.run_in_turn(resolved, request, kept, &context, started_ns, sink));
         let deadline = async {
             if let Some(timeout) = inner.timeout {
