@@ -53,17 +53,22 @@ pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
         chunk_size: settings.chunk_size,
         node: settings.node,
         timeout: None,
+        wants_advice: session.is_interactive && session.output.is_terminal,
     };
     session.interrupt.clear();
     let started = Instant::now();
     let progress = start_progress(session);
-    let result = execute_and_print(session, &request, view, progress.as_ref());
+    let mut advice = Vec::new();
+    let result = execute_and_print(session, &request, view, progress.as_ref(), &mut advice);
     session.connection.wait_hooks.set_poll_callback(None);
     if let Some(progress) = &progress {
         progress.clear();
     }
     let elapsed = started.elapsed();
     invalidate_completions(session, text);
+    for hint in advice {
+        session.print_line(&format!("Hint: {}", escape_controls(&hint)))?;
+    }
     report_outcome(session, text, result?)?;
     if session.settings.timing {
         session.print_line(&format!("Time: {:.3} ms", elapsed.as_secs_f64() * 1e3))?;
@@ -96,6 +101,7 @@ fn execute_and_print(
     request: &QueryRequest,
     view: View,
     progress: Option<&QueryProgress>,
+    advice: &mut Vec<String>,
 ) -> Result<Outcome> {
     let chunks = match session.connection.query(request) {
         Ok(chunks) => chunks,
@@ -108,7 +114,7 @@ fn execute_and_print(
     };
     let may_page = view != View::Chart && format.is_human_readable() && session.is_interactive;
     let mut writer = session.output.begin(may_page);
-    let written = write_response(chunks, formatter.as_mut(), &mut writer, progress);
+    let written = write_response(chunks, formatter.as_mut(), &mut writer, progress, advice);
     let finished = writer.finish();
     match written.and_then(|outcome| finished.map(|()| outcome)) {
         Ok(outcome) => Ok(outcome),
@@ -118,17 +124,18 @@ fn execute_and_print(
     }
 }
 
-/// Streams response chunks through the formatter to `out`.
+/// Streams response chunks through the formatter to `out`. Advice is set aside, because `out` may be a file.
 fn write_response(
     chunks: ResponseStream,
     formatter: &mut dyn Formatter,
     out: &mut dyn Write,
     progress: Option<&QueryProgress>,
+    advice: &mut Vec<String>,
 ) -> std::io::Result<Outcome> {
     let is_json = chunks.is_json();
     let mut error = None;
     for chunk in chunks {
-        let chunk = match chunk {
+        let mut chunk = match chunk {
             Ok(chunk) => chunk,
             Err(failure) => {
                 if let Some(progress) = progress {
@@ -141,6 +148,7 @@ fn write_response(
                 return Ok(Outcome::RequestFailed(failure.to_string()));
             }
         };
+        advice.extend(chunk.take_advice());
         error = error.or_else(|| chunk.first_error().map(str::to_owned));
         if let Some(progress) = progress {
             progress.add_rows(chunk.rows().count() as u64);

@@ -50,6 +50,13 @@ impl QueryResponse {
         self.series().flat_map(|series| &series.values)
     }
 
+    /// Removes the messages that are advice, and returns their texts.
+    pub(crate) fn take_advice(&mut self) -> Vec<String> {
+        let results = self.results.iter_mut();
+        let advice = results.flat_map(|result| result.messages.extract_if(.., |it| it.level == "advice"));
+        advice.map(|message| message.text).collect()
+    }
+
     /// Returns the top-level error, or else the first statement error.
     pub fn first_error(&self) -> Option<&str> {
         self.error.as_deref().or_else(|| self.results.iter().find_map(|result| result.error.as_deref()))

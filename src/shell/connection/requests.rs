@@ -41,6 +41,8 @@ pub struct QueryRequest {
     /// The id of the node to query, or 0 for all nodes.
     pub node: i64,
     pub timeout: Option<Duration>,
+    /// Asks for messages about likely mistakes in the query.
+    pub wants_advice: bool,
 }
 
 /// The destination and parameters of a write request.
@@ -83,6 +85,7 @@ impl Connection {
         add(!request.epoch.is_empty(), "epoch", request.epoch.as_str());
         add(request.chunked, "chunked", "true");
         add(request.chunked && request.chunk_size > 0, "chunk_size", &chunk_size);
+        add(request.wants_advice, "advice", "true");
         add(request.node > 0, "node_id", &node_id);
         // Send the query in the body, because it may exceed the URL length limit.
         let body = format!("q={}", percent_encode(&request.text));

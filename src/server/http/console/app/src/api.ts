@@ -19,7 +19,9 @@ export type QueryResult = {
   bytes: number
   /** Whether loading stopped at `ROWS_MAX` rows. */
   isTruncated: boolean
-  messages: string[]
+  warnings: string[]
+  /** Likely mistakes in the query, if `wantsAdvice` was set. */
+  advice: string[]
 }
 export class ApiError extends Error {
   constructor(
@@ -125,6 +127,8 @@ export type QueryOptions = {
   isReadOnly?: boolean
   /** Returns times as RFC 3339 strings with full precision instead of epoch milliseconds. */
   hasExactTimes?: boolean
+  /** Asks for hints about likely mistakes in the query. */
+  wantsAdvice?: boolean
   /** Bypasses the `QUERIES_MAX` limit. */
   skipsQueue?: boolean
   /** Called with the number of rows received so far. */
@@ -147,6 +151,7 @@ export async function query(q: string, options: QueryOptions = {}): Promise<Quer
     options.signal?.throwIfAborted()
     const body = queryBody(q, options)
     body.set('chunked', 'true')
+    if (options.wantsAdvice) body.set('advice', 'true')
     if (!options.hasExactTimes) body.set('epoch', 'ms')
     const startTime = performance.now()
     const controller = new AbortController()
@@ -184,7 +189,8 @@ export class ResultBuilder implements QueryResult {
   ms = 0
   bytes = 0
   isTruncated = false
-  messages: string[] = []
+  warnings: string[] = []
+  advice: string[] = []
   private lastSeriesKey = ''
 
   constructor(private status = 200) {}
@@ -195,7 +201,8 @@ export class ResultBuilder implements QueryResult {
     if (part.error) throw new ApiError(part.error, this.status)
     for (const result of part.results ?? []) {
       if (result.error) throw new ApiError(result.error, this.status)
-      for (const message of result.messages ?? []) this.messages.push(message.text)
+      for (const { level, text } of result.messages ?? [])
+        (level === 'advice' ? this.advice : this.warnings).push(text)
       for (const series of result.series ?? [])
         this.add({ ...series, statement: result.statement_id, values: series.values ?? [] })
     }

@@ -152,6 +152,7 @@ export function Explore() {
         params,
         signal,
         isReadOnly: parsed.effect === 'read',
+        wantsAdvice: true,
         hasExactTimes: !/\btime\s*\(/i.test(q),
         onRows: trigger === 'refresh' ? undefined : setLoadedRows,
       })

@@ -91,11 +91,16 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
           </>
         )}
       </div>
-      {result.messages.map(message => (
-        <p class="notice">{message}</p>
+      {result.warnings.map(warning => (
+        <p class="notice">{warning}</p>
+      ))}
+      {result.advice.map(text => (
+        <p class="notice advice" role="note">
+          <b>Hint:</b> {text}
+        </p>
       ))}
       {!result.rows ? (
-        <EmptyResult run={run} />
+        !result.advice.length && <EmptyResult run={run} />
       ) : view === 'json' ? (
         <Json result={result} />
       ) : view === 'chart' && axis ? (
