@@ -20,11 +20,12 @@ pub(crate) enum InputBatch {
         series: Rc<SeriesId>,
         partials: MergedPartials,
     },
-    /// The subquery stopped this series early, because filling all its windows would exceed the query's
+    /// The subquery stopped this series at `time`, because filling all its windows would exceed the query's
     /// limits. The query fails if it needs more rows. `windows` is the number of windows that fill() would
     /// generate for the complete series.
     Truncated {
         series: Rc<SeriesId>,
+        time: i64,
         windows: u64,
     },
 }

@@ -1,9 +1,7 @@
 //! Executes a plan, turning the sources' rows or partial aggregates into result rows, one series at a time.
 //!
-//! A [`SelectStream`] is pull-based. It buffers one chunk per core and the state of the current series, with
-//! two exceptions that count against the query's memory budget. If a subquery groups by more tags than its
-//! outer query, it buffers all rows of one series of the outer query to sort them by time. Functions buffer
-//! the windows that they need.
+//! Streams are pull-based and follow one [`contract`]. A [`SelectStream`] buffers one chunk per core and the
+//! state of the current series, which counts against the query's memory budget.
 //!
 //! A partial aggregate is one core's result for a window, such as its sum and count for a mean. A source is a
 //! measurement or subquery in the FROM clause. A call is a function call in the select list.
@@ -12,13 +10,12 @@
 //!   `read_mode`.
 //! - `pushed` replaces those streams if the cores compute the functions.
 //! - `by_series` replaces them for a `percentile` or `mode` that depends on the order of all rows.
-//! - [`sources`] reads the sources of each stream. A source that is a subquery is a [`PlanStream`].
+//! - [`sources`] reads the sources of each stream. `subquery` reads those that are a [`PlanStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
 //! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
 //!   [`go_heap`].
 //! - [`calls`] evaluates function calls. `output_queue` holds the results until `project` computes the
 //!   output columns.
-//! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
 //! - `combine` joins several SELECTs, and `arrange` filters and sorts the rows of one.
 
 mod arrange;
@@ -26,6 +23,7 @@ mod by_series;
 pub(crate) mod call_streams;
 pub(crate) mod calls;
 mod combine;
+pub(crate) mod contract;
 pub(crate) mod go_heap;
 mod input_batch;
 pub(crate) mod merge;
@@ -34,13 +32,13 @@ mod plan_stream;
 mod project;
 mod pushed;
 mod read_mode;
-pub(crate) mod regroup;
 mod row_stream;
 mod scan;
 mod select_stream;
 pub(crate) mod selector_columns;
 pub(crate) mod series_limit;
 pub(crate) mod sources;
+mod subquery;
 pub(crate) mod tie_order;
 
 pub(crate) use plan_stream::PlanStream;

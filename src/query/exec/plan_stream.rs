@@ -5,6 +5,7 @@ use std::pin::Pin;
 use super::SelectStream;
 use super::arrange::ArrangeStream;
 use super::combine::CombineStream;
+use super::contract::Contract;
 use super::row_stream::{Cursor, RowStream};
 use crate::context::QueryContext;
 use crate::error::Result;
@@ -13,7 +14,13 @@ use crate::plan::operators::Operator;
 use crate::rows::RowBatch;
 use crate::source::DataSource;
 
-pub(crate) enum PlanStream<'a, D: DataSource> {
+pub(crate) struct PlanStream<'a, D: DataSource> {
+    plan: &'a Plan,
+    stream: Stream<'a, D>,
+    contract: Contract,
+}
+
+enum Stream<'a, D: DataSource> {
     Select(SelectStream<'a, D>),
     Combine(Box<CombineStream<'a>>),
     Arrange(Box<ArrangeStream<'a>>),
@@ -23,34 +30,33 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
     /// `seed` seeds the random choices of `sample()`.
     pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: QueryContext, seed: u64) -> Self {
         let mut sources = plan.subqueries().map(|plan| Cursor::new(plan.open(storage, &context, seed)));
-        match &plan.operator {
-            Operator::Select => Self::Select(SelectStream::new(plan, storage, context.clone(), seed)),
+        let stream = match &plan.operator {
+            Operator::Select => Stream::Select(SelectStream::new(plan, storage, context.clone(), seed)),
             Operator::Combine(parts) => {
-                Self::Combine(Box::new(CombineStream::new(plan, parts, storage, context.clone(), seed)))
+                Stream::Combine(Box::new(CombineStream::new(plan, parts, storage, context.clone(), seed)))
             }
             Operator::Arrange(steps) => {
                 let source = sources.next().expect("an arranged plan has one source");
-                Self::Arrange(Box::new(ArrangeStream::new(plan, steps, source, context.clone())))
+                Stream::Arrange(Box::new(ArrangeStream::new(plan, steps, source, context.clone())))
             }
-        }
+        };
+        Self { plan, stream, contract: Contract::default() }
     }
 
     /// Returns the next batch, as [`SelectStream::next`] does.
     pub(crate) async fn next(&mut self) -> Result<Option<RowBatch>> {
-        match self {
-            Self::Select(stream) => stream.next().await,
-            _ => self.next_boxed().await,
-        }
+        let batch = match &mut self.stream {
+            Stream::Select(stream) => stream.next().await?,
+            Stream::Combine(stream) => Box::pin(stream.next()).await?,
+            Stream::Arrange(stream) => Box::pin(stream.next()).await?,
+        };
+        Ok(batch.inspect(|batch| self.contract.check_output(self.plan, batch)))
     }
 }
 
 impl<D: DataSource> RowStream for PlanStream<'_, D> {
     fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
-        match self {
-            Self::Select(stream) => Box::pin(stream.next()),
-            Self::Combine(stream) => Box::pin(stream.next()),
-            Self::Arrange(stream) => Box::pin(stream.next()),
-        }
+        Box::pin(self.next())
     }
 }
 

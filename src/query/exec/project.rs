@@ -33,13 +33,8 @@ fn string_column<'a>(length: usize, text: impl Fn(usize) -> &'a [u8]) -> Column 
 }
 
 /// Builds the output columns. `columns` holds one column per function call, followed by the auxiliary
-/// columns. `tag(dimension, row)` returns a row's value of the GROUP BY tag with that index.
-pub(crate) fn project<'a>(
-    plan: &Plan,
-    tag: &dyn Fn(usize, usize) -> &'a [u8],
-    times: &[i64],
-    mut columns: Vec<Column>,
-) -> Vec<Column> {
+/// columns. `tags` holds the values of the GROUP BY tags.
+pub(crate) fn project(plan: &Plan, tags: &[Vec<u8>], times: &[i64], mut columns: Vec<Column>) -> Vec<Column> {
     let call_count = plan.calls.len();
     let position = |output: &Output| match output {
         Output::Call(at) => Some(*at),
@@ -52,7 +47,7 @@ pub(crate) fn project<'a>(
     let placeholder = || Column::empty(FieldType::Float);
     let compute = |output: &Output| match output {
         Output::Computed(expr) => expr.evaluate(times, &columns),
-        Output::Dimension(at) => string_column(times.len(), |row| tag(*at, row)),
+        Output::Dimension(at) => string_column(times.len(), |_| &tags[*at]),
         Output::Tag(at) => {
             let tags = &columns[call_count + *at];
             string_column(tags.len(), |row| rows::text(tags, row).unwrap_or_default())

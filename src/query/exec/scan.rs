@@ -81,9 +81,9 @@ pub(crate) async fn start_scan<D: DataSource>(
             request.descending,
         ));
     }
-    let selections = series_limit::select_tag_sets(storage, scan, plan, request.budget_bytes).await?;
+    let selection = series_limit::select_tag_sets(storage, scan, plan, context).await?;
     let requests =
-        selections.into_iter().map(|selection| (selection.narrowed(request, plan), Some(selection.tag_sets)));
+        selection.into_iter().map(|selection| (selection.narrowed(request, plan), Some(selection.tag_sets)));
     start_in_parts(scan, storage, requests.collect(), request.descending).await
 }
 

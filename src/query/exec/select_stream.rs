@@ -1,7 +1,6 @@
 //! [`SelectStream`], which evaluates the calls of each series, applies fill and limits, and emits chunks.
 //!
-//! A call is a function call in the select list. A subquery is regrouped if it groups by more tags than its
-//! outer query; several of its series (inner series) are then merged into one outer series.
+//! A call is a function call in the select list.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -11,15 +10,14 @@ use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_influxql::ast::Fill;
 
 use super::call_streams::CallStreams;
-use super::calls::{CallState, EarlyTermination, join};
+use super::calls::{CallState, join};
 use super::input_batch::InputBatch;
-use super::output_queue::{CELL_NS, OutputQueue};
-use super::regroup::{self, Regrouper};
+use super::output_queue::OutputQueue;
 use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
 use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
-use crate::plan::{CallInput, CallNode, CallPlan, Plan};
+use crate::plan::{Plan, RowOrder};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
 
@@ -28,7 +26,7 @@ const CALL_NS: u64 = 20;
 /// Estimated fixed cost per call and series, in nanoseconds.
 const CALL_SETUP_NS: u64 = 200;
 
-/// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
+/// Streams the rows of one SELECT, ordered by measurement, tags and time.
 pub(crate) struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
     context: QueryContext,
@@ -41,11 +39,7 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     spare_calls: Vec<CallState<'a>>,
     spare_results: Vec<Points>,
     output: OutputQueue,
-    regrouper: Regrouper,
-    /// For each call, whether and where InfluxDB would cut off its output, for example after windows with too
-    /// few points for a percentile. Carries over between series; see [`CallState::first_row_outside_range`]
-    /// and [`CallState::finish`].
-    terminations: Vec<EarlyTermination>,
+    input_order: RowOrder,
     ended: bool,
 }
 
@@ -57,11 +51,13 @@ struct SeriesState<'a> {
     calls: Vec<CallState<'a>>,
     /// The memory of `calls` that is currently counted against the query's budget.
     tracked_bytes: i64,
+    /// If the input was truncated, its first incomplete window and the number of windows of the subquery.
+    truncation: Option<(i64, u64)>,
     /// Rows that OFFSET must still skip.
     offset_left: u64,
     /// Rows still allowed by LIMIT, starting at `u64::MAX` if there is no limit.
     limit_left: u64,
-    /// The last value of each raw field, for `fill(previous)`.
+    /// The last value of each column, for `fill(previous)`.
     previous_values: Vec<Option<Value>>,
 }
 
@@ -78,14 +74,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             spare_calls: Vec::new(),
             spare_results: Vec::new(),
             output: OutputQueue::default(),
-            regrouper: Regrouper::default(),
-            terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
+            input_order: plan.input_order(),
             ended: false,
         }
     }
 
-    /// Returns the next batch. Its columns are the plan's outputs and its tags are the GROUP BY tags of the
-    /// query that reads it. No rows follow an error.
+    /// Returns the next batch. Its columns are the plan's outputs. No rows follow an error.
     ///
     /// This future is created for every batch, so the large futures that start scans are boxed.
     pub(crate) async fn next(&mut self) -> Result<Option<RowBatch>> {
@@ -95,6 +89,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             // Dropping thousands of open scans at once would stall the core.
             let _cleanup = context.begin_cleanup();
             Box::pin(self.streams.close()).await;
+            for call in self.current_series.take().into_iter().flat_map(|state| state.calls) {
+                Box::pin(call.discard(&context)).await;
+            }
         }
         next
     }
@@ -116,9 +113,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
                 None => {
                     self.finish_series().await?;
-                    if self.plan.is_regrouped() {
-                        self.flush_regrouped().await?;
-                    }
                     self.ended = true;
                 }
             }
@@ -140,8 +134,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         match batch {
             InputBatch::Partials { series, partials } => {
                 let windows = partials.windows.len() as u64;
-                for (call, termination) in state.calls.iter_mut().zip(&self.terminations) {
-                    if !termination.is_ended && !call.push_partials(plan, &partials, &self.context).await? {
+                for call in &mut state.calls {
+                    if !call.push_partials(plan, &partials, &self.context).await? {
                         self.current_series = None;
                         self.streams.read_rows_of(series, &partials);
                         return Ok(());
@@ -150,44 +144,32 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
                 self.context.count_points(windows)?;
             }
-            InputBatch::Truncated { windows, .. } => {
-                let max = self.context.limits().windows_max();
-                let error = QueryError::TooManyBuckets { requested: windows, max };
-                return Err(window_limit_error(error, &self.context));
+            InputBatch::Truncated { time, windows, .. } => {
+                if plan.calls.is_empty() || !plan.calls.iter().all(|call| call.node.ignores_later_windows()) {
+                    return Err(truncation_error(windows, &self.context));
+                }
+                state.truncation = Some((plan.windows.start_of(time), windows));
             }
             InputBatch::Rows(batch) => {
                 self.context.count_points(batch.times.len() as u64)?;
                 if plan.calls.is_empty() {
-                    return self.emit_raw(batch).await;
+                    // The inputs are exactly the auxiliary columns.
+                    return self.emit(batch.times, batch.columns).await;
                 }
                 self.context.consume_cpu_budget(CALL_SETUP_NS * call_indexes.len() as u64).await?;
                 for &at in call_indexes {
-                    let (call, termination) = (&mut state.calls[at], &mut self.terminations[at]);
-                    if termination.is_ended || call.has_enough_results(plan) {
-                        continue;
-                    }
-                    match call.first_row_outside_range(plan, &batch.times, &batch.columns) {
-                        None => call.push(plan, &batch.times, &batch.columns, &self.context).await?,
-                        Some(row) => {
-                            // A subquery's window may begin before the time range. InfluxDB ends the call's
-                            // output there.
-                            termination.is_ended = true;
-                            let before = batch.slice(0..row);
-                            call.push(plan, &before.times, &before.columns, &self.context).await?;
-                        }
+                    if !state.calls[at].has_enough_results(plan) {
+                        state.calls[at].push(plan, &batch.times, &batch.columns, &self.context).await?;
                     }
                 }
                 let used_bytes: u64 = state.calls.iter().map(CallState::bytes).sum();
                 let change = used_bytes as i64 - state.tracked_bytes;
                 state.tracked_bytes = used_bytes as i64;
                 self.context.track_memory(change)?;
-                // A regrouped subquery buffers its results anyway. Leave them in the call, so that
-                // `has_enough_results` counts them.
-                if !plan.is_regrouped()
-                    && let [call] = state.calls.as_mut_slice()
+                if let [call] = state.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
-                    return self.emit_within_limit(points.times, vec![points.values]).await;
+                    return self.emit(points.times, vec![points.values]).await;
                 }
             }
         }
@@ -210,37 +192,28 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 
     fn begin_series(&mut self, series: Rc<SeriesId>) {
-        let plan = self.plan;
+        let (plan, folds) = (self.plan, self.input_order == RowOrder::BySeries);
         let mut calls = std::mem::take(&mut self.spare_calls);
-        calls.extend(plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed)));
+        calls.extend(
+            plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed, folds)),
+        );
         self.current_series = Some(SeriesState {
             series,
             is_limit_reached: false,
             calls,
             tracked_bytes: 0,
+            truncation: None,
             offset_left: plan.offset,
             limit_left: if plan.limit == 0 { u64::MAX } else { plan.limit },
-            previous_values: vec![None; if plan.fill == Fill::Previous { plan.aux.len() } else { 0 }],
+            previous_values: vec![
+                None;
+                if plan.fill == Fill::Previous {
+                    plan.calls.len() + plan.selected_aux_count
+                } else {
+                    0
+                }
+            ],
         });
-    }
-
-    /// Fills and emits the rows of a query that has no calls.
-    async fn emit_raw(&mut self, batch: RowBatch) -> Result<()> {
-        let plan = self.plan;
-        // Without calls, the inputs are exactly the auxiliary columns.
-        let RowBatch { mut times, columns: mut aux_columns, .. } = batch;
-        // As in InfluxDB, the rows that OFFSET skips supply no previous values.
-        self.apply_limit(&mut times, &mut aux_columns).await?;
-        fill_absent(&mut aux_columns, plan.fill, &self.context).await?;
-        if let Some(state) = &mut self.current_series {
-            let mut copies = StringCopies::default();
-            for (column, previous) in
-                aux_columns.iter_mut().zip(&mut state.previous_values).take(plan.selected_aux_count)
-            {
-                carry_forward(column, previous, &mut copies, &self.context).await?;
-            }
-        }
-        self.emit_all(times, aux_columns).await
     }
 
     /// Computes and emits the remaining results of the current series, if there is one.
@@ -252,13 +225,19 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.current_series = None;
             return Ok(());
         }
-        let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
         let mut call_results = std::mem::take(&mut self.spare_results);
         let mut result_bytes = 0;
-        for (call, termination) in calls.iter_mut().zip(&mut self.terminations) {
-            let result = call.finish(apply_fill, rows_needed, termination, &self.context).await;
+        for call in &mut calls {
+            let result = call.finish(rows_needed, &self.context).await;
             let points = result.map_err(|error| window_limit_error(error, &self.context))?;
+            if let Some((end, windows)) = state.truncation {
+                let last =
+                    points.times.get(rows_needed as usize - 1).map(|at| self.plan.windows.start_of(*at));
+                if last.is_none_or(|last| if self.plan.ascending { last >= end } else { last <= end }) {
+                    return Err(truncation_error(windows, &self.context));
+                }
+            }
             // `windows_max` bounds only one call. The values replace the state that is already counted, and
             // the join keeps only one list of timestamps.
             result_bytes += rows::column_bytes(&points.values);
@@ -269,19 +248,14 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         calls.clear();
         self.spare_calls = calls;
         self.context.track_memory(-tracked_bytes)?;
-        // OFFSET and LIMIT apply to each call's results before the calls are joined into rows. There are two
-        // exceptions. A single transformation of a raw field has already emitted rows, so `emit_within_limit`
-        // continues counting them. Regrouped series are limited after they are combined.
-        let is_streamed = matches!(
-            self.plan.calls.as_slice(),
-            [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]
-        );
-        if !is_streamed && !self.plan.is_regrouped() {
+        // As in InfluxDB, OFFSET and LIMIT count the results of each call separately.
+        if call_results.len() > 1 {
             for points in &mut call_results {
-                points
-                    .retain_range(regroup::limit_range(self.plan, points.times.len()), &self.context)
-                    .await?;
+                let [start, end] =
+                    [self.plan.offset, rows_needed].map(|row| row.min(points.times.len() as u64));
+                points.retain_range(start as usize..end as usize, &self.context).await?;
             }
+            (state.offset_left, state.limit_left) = (0, u64::MAX);
         }
         let mut aux = Vec::new();
         if call_results.len() == 1 && !self.plan.aux.is_empty() {
@@ -290,79 +264,45 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 aux = self.plan.aux.iter().map(|_| rows::absent(None, call_results[0].times.len())).collect();
             }
         }
-        let (times, mut columns) =
-            join(&mut call_results, &mut self.terminations, self.plan, &self.context).await?;
+        let (times, mut columns) = join(&mut call_results, self.plan, &self.context).await?;
         self.spare_results = call_results;
         columns.extend(aux);
-        fill_absent(&mut columns, self.plan.fill, &self.context).await?;
-        if self.plan.fill == Fill::Previous {
-            let mut copies = StringCopies::default();
-            for column in &mut columns {
-                carry_forward(column, &mut None, &mut copies, &self.context).await?;
-            }
-        }
-        if is_streamed && !self.plan.is_regrouped() {
-            self.emit_within_limit(times, columns).await?;
-        } else {
-            self.emit_all(times, columns).await?;
-        }
+        self.emit(times, columns).await?;
         self.current_series = None;
         Ok(())
     }
 
-    /// Emits rows of the current series, applying OFFSET and LIMIT.
-    async fn emit_within_limit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
-        self.apply_limit(&mut times, &mut columns).await?;
-        self.emit_all(times, columns).await
-    }
-
-    /// Removes the rows of the current series that OFFSET and LIMIT exclude.
-    async fn apply_limit(&mut self, times: &mut Vec<i64>, columns: &mut [Column]) -> Result<()> {
+    /// Applies OFFSET and LIMIT to rows of the current series, fills their nulls and queues them.
+    async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
-        let skip = (times.len() as u64).min(state.offset_left) as usize;
-        state.offset_left -= skip as u64;
-        let count = ((times.len() - skip) as u64).min(state.limit_left) as usize;
-        state.limit_left -= count as u64;
-        if count < times.len() {
-            self.context.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
-            *times = times[skip..skip + count].to_vec();
-            columns.iter_mut().for_each(|column| *column = rows::slice(column, skip..skip + count));
-        }
-        Ok(())
-    }
-
-    /// Passes rows of the current series to the regrouper, or queues them. Ignores OFFSET and LIMIT.
-    async fn emit_all(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
-        let Some(series) = self.current_series.as_ref().map(|state| state.series.clone()) else {
-            return Ok(());
-        };
-        if times.is_empty() {
+        let skip = (times.len() as u64).min(state.offset_left);
+        let count = (times.len() as u64 - skip).min(state.limit_left);
+        state.offset_left -= skip;
+        state.limit_left -= count;
+        if count == 0 {
             return Ok(());
         }
-        if self.plan.is_regrouped() {
-            if !self.regrouper.is_same_outer_series(self.plan, &series) {
-                self.flush_regrouped().await?;
-            }
-            let bytes = self.regrouper.push(RowBatch { series, times, columns }, &self.context)?;
-            return self.context.track_memory(bytes as i64);
+        if count < times.len() as u64 {
+            let mut points = Points { times, values: columns.remove(0), aux: columns };
+            points.retain_range(skip as usize..(skip + count) as usize, &self.context).await?;
+            (times, columns) = (points.times, points.aux);
+            columns.insert(0, points.values);
         }
-        self.output.push(RowBatch { series, times, columns });
+        // As in InfluxDB, the rows that OFFSET skips supply no previous values.
+        fill_absent(&mut columns, self.plan.fill, &self.context).await?;
+        let mut copies = StringCopies::default();
+        for (column, previous) in columns.iter_mut().zip(&mut state.previous_values) {
+            carry_forward(column, previous, &mut copies, &self.context).await?;
+        }
+        self.output.push(RowBatch { series: state.series.clone(), times, columns });
         Ok(())
     }
+}
 
-    /// Merges the buffered inner series into one outer series and queues it for output.
-    async fn flush_regrouped(&mut self) -> Result<()> {
-        let regrouper = std::mem::take(&mut self.regrouper);
-        let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);
-        self.context.track_memory(sort_bytes)?;
-        let finished = Box::pin(regrouper.finish(self.plan, &self.context)).await;
-        self.context.track_memory(-buffered_bytes - sort_bytes)?;
-        if let Some(mut rows) = finished.map_err(|error| window_limit_error(error, &self.context))? {
-            rows.charge()?;
-            self.output.push_regrouped(rows);
-        }
-        Ok(())
-    }
+/// Returns the error of a query that needs more than the prefix of a subquery that fills `windows` windows.
+fn truncation_error(windows: u64, context: &QueryContext) -> QueryError {
+    let max = context.limits().windows_max();
+    window_limit_error(QueryError::TooManyBuckets { requested: windows, max }, context)
 }
 
 /// Converts a "too many windows" error to a memory error if `windows_max` comes from the memory budget rather

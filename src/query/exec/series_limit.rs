@@ -1,9 +1,8 @@
-//! Limits that InfluxDB applies per shard: SLIMIT, SOFFSET, and the input LIMIT of `top` and `bottom`.
+//! Limits on the number of series: SLIMIT, SOFFSET and `max-select-series`.
 //!
-//! A tag set is one combination of values of the GROUP BY tags. SLIMIT selects among the tag sets of a shard,
-//! whether or not they have rows in the time range. Tag sets are sorted by their tag keys first, so one with
-//! the keys `dc` and `host` precedes one with only `host`. Shard groups hold different series, so a tag set
-//! may be selected in one group and skipped in the next.
+//! A tag set is one combination of values of the GROUP BY tags. As in InfluxDB, SLIMIT selects among the tag
+//! sets of the shards that the query reads, whether or not they have rows in the time range. Tag sets are
+//! sorted by their tag keys first, so one with the keys `dc` and `host` precedes one with only `host`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -15,24 +14,23 @@ use tidemark_engine::scan::request::{
 use tidemark_engine::scan::top_series::tag_set_sort_key;
 use tidemark_engine::task::yield_budget::YieldBudget;
 
-use crate::context::Limits;
+use crate::context::{Limits, QueryContext};
 use crate::error::{QueryError, Result};
-use crate::functions::reduce::Reduce;
 use crate::plan::rewrite::time_range;
-use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
-use crate::rows::{RowBatch, SeriesId};
+use crate::plan::{MeasurementScan, Plan};
 use crate::source::DataSource;
 use crate::source::merge_schema::merge_schema_replies;
 
 /// Maximum number of tag sets that are pushed down as a filter. It is small because the cores compare every
 /// series with every tag set in the filter.
 const PUSHDOWN_TAG_SETS_MAX: usize = 64;
+/// Estimated cost of sorting a tag set, in nanoseconds.
+const TAG_SET_NS: u64 = 300;
 
 /// A set of tag sets, each given as the values of the GROUP BY dimensions.
 pub(crate) type TagSets = BTreeSet<Vec<Vec<u8>>>;
 
-/// The tag sets to read in a time range. For SLIMIT, the range spans consecutive shard groups with the same
-/// selection.
+/// The tag sets to read in a time range.
 pub(crate) struct TagSetSelection {
     pub time: TimeRange,
     /// Each entry holds the values of the outermost query's GROUP BY tags.
@@ -66,46 +64,34 @@ impl TagSetSelection {
     }
 }
 
-/// Applies SLIMIT and SOFFSET to each shard group. Omits groups in which no tag set is selected.
+/// Applies SLIMIT and SOFFSET to the tag sets of all shard groups. Returns `None` if none remain.
 pub(crate) async fn select_tag_sets<D: DataSource>(
     storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
-    budget_bytes: u64,
-) -> Result<Vec<TagSetSelection>> {
-    // As in InfluxDB, SOFFSET without SLIMIT selects nothing.
-    if plan.slimit == 0 {
-        return Ok(Vec::new());
-    }
+    context: &QueryContext,
+) -> Result<Option<TagSetSelection>> {
+    let groups =
+        storage.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1));
+    let Some(end) = groups.iter().map(|group| group.end).max() else { return Ok(None) };
+    let time = TimeRange::new(groups[0].start, end);
     let dimensions = &plan.dimensions[..plan.outermost_dimension_count];
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
     let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
     // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
     let kind = SchemaQueryKind::TopSeries { order, rows: scan.rows.clone() };
-    let count_max = plan.soffset.saturating_add(plan.slimit);
-    let mut selections: Vec<TagSetSelection> = Vec::new();
-    for time in
-        storage.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
-    {
-        let keys = fetch_series_keys(storage, scan, time, kind.clone(), count_max, budget_bytes).await?;
-        let mut sorted_tag_sets: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
-        for key in &keys {
-            let values = names.values(key);
-            sorted_tag_sets.entry(tag_set_sort_key(dimensions, &values)).or_insert(values);
-        }
-        let skip = usize::try_from(plan.soffset).unwrap_or(usize::MAX);
-        let count = usize::try_from(plan.slimit).unwrap_or(usize::MAX);
-        let mut tag_sets = TagSets::new();
-        tag_sets.extend(sorted_tag_sets.into_values().skip(skip).take(count));
-        if tag_sets.is_empty() {
-            continue;
-        }
-        match selections.last_mut() {
-            Some(last) if *last.tag_sets == tag_sets => last.time.end = time.end,
-            _ => selections.push(TagSetSelection { time, tag_sets: Rc::new(tag_sets) }),
-        }
+    let end = if plan.slimit == 0 { u64::MAX } else { plan.soffset.saturating_add(plan.slimit) };
+    let (mut sorted, mut tag_sets) = (BTreeMap::new(), TagSets::new());
+    for key in fetch_series_keys(storage, scan, time, kind, end, context.limits().budget_bytes).await? {
+        let values = names.values(&key);
+        sorted.insert(tag_set_sort_key(dimensions, &values), values);
+        context.consume_cpu_budget(TAG_SET_NS).await?;
     }
-    Ok(selections)
+    for (position, values) in (0..).zip(sorted.into_values()) {
+        tag_sets.extend((plan.soffset..end).contains(&position).then_some(values));
+        context.consume_cpu_budget(TAG_SET_NS).await?;
+    }
+    Ok((!tag_sets.is_empty()).then(|| TagSetSelection { time, tag_sets: Rc::new(tag_sets) }))
 }
 
 /// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
@@ -169,69 +155,4 @@ pub(crate) async fn check_series_limit<D: DataSource>(
         }
     }
     Ok(())
-}
-
-/// Limits the input of `top(f, n)` and `bottom(f, n)`. With a LIMIT, InfluxDB reads only the first LIMIT +
-/// OFFSET + 1 rows of each tag set in each shard group.
-pub(crate) struct TopInputLimit {
-    /// Position of the column whose values are counted.
-    column: usize,
-    /// The number of rows to keep per series and shard group.
-    rows_max: u64,
-    /// The time ranges of the shard groups.
-    ranges: Vec<TimeRange>,
-    /// The series of the last batch.
-    series: Option<Rc<SeriesId>>,
-    /// The time range of the current shard group.
-    range: Option<TimeRange>,
-    /// The number of non-null values seen in the current series and shard group.
-    values_seen: u64,
-}
-
-impl TopInputLimit {
-    /// Returns `None` if the limit does not apply to the plan.
-    pub(crate) fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, storage: &D) -> Option<Self> {
-        let [call] = plan.calls.as_slice() else { return None };
-        let CallNode::Reduce { function, input: CallInput::Column(column), group_by, .. } = &call.node else {
-            return None;
-        };
-        let is_limited = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && group_by.is_empty();
-        if !is_limited || (plan.limit == 0 && plan.offset == 0) {
-            return None;
-        }
-        Some(Self {
-            column: *column,
-            rows_max: plan.limit.saturating_add(plan.offset).saturating_add(1),
-            ranges: storage
-                .group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1)),
-            series: None,
-            range: None,
-            values_seen: 0,
-        })
-    }
-
-    /// Removes the rows beyond the limit.
-    pub(crate) fn apply(&mut self, batch: &mut RowBatch) {
-        if self.series.as_ref() != Some(&batch.series) {
-            self.series = Some(batch.series.clone());
-            (self.range, self.values_seen) = (None, 0);
-        }
-        let mut retained = Vec::with_capacity(batch.times.len());
-        for (row, &time) in batch.times.iter().enumerate() {
-            if self.range.is_none_or(|range| !range.contains(time)) {
-                let at = self.ranges.partition_point(|range| range.end <= time);
-                self.range = self.ranges.get(at).copied();
-                self.values_seen = 0;
-            }
-            if batch.columns[self.column].is_present(row) {
-                self.values_seen += 1;
-                if self.values_seen <= self.rows_max {
-                    retained.push(row);
-                }
-            }
-        }
-        if retained.len() < batch.times.len() {
-            batch.retain_rows(&retained);
-        }
-    }
 }

@@ -10,22 +10,20 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
-use std::rc::Rc;
 
 use tidemark_engine::model::{Column, TagFilter};
-use tidemark_engine::scan::filter::selected_rows;
 
+use super::contract::Contract;
 use super::go_heap;
-use super::input_batch::{INPUT_NS, InputBatch, cast, series_id};
+use super::input_batch::{INPUT_NS, InputBatch, series_id};
 use super::merge::{MergedChunk, MergedScan};
 use super::read_mode::ReadMode;
-use super::row_stream::RowStream;
 use super::scan::open_scan;
-use super::series_limit::TopInputLimit;
+use super::subquery::SubqueryReader;
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::plan::{MeasurementScan, Plan, PlannedSource, SubquerySource};
-use crate::rows::{self, RowBatch, SeriesId};
+use crate::plan::{MeasurementScan, Plan, PlannedSource};
+use crate::rows::{self, RowBatch};
 use crate::source::DataSource;
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
@@ -43,6 +41,8 @@ pub(crate) struct SourceMerger<'a, D: DataSource> {
     interleaved: bool,
     /// A heap of the indexes of streams that have rows. `None` until the first read.
     heap: Option<Vec<usize>>,
+    /// `None` if `first` or `last` reads against the direction of the query.
+    contract: Option<Contract>,
 }
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
@@ -62,14 +62,13 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             let state = match planned {
                 PlannedSource::Measurement(scan) => {
                     interleaved |= !names.insert(&scan.measurement.schema.measurement);
-                    let top_input_limit = TopInputLimit::for_plan(plan, scan, storage);
                     let Some(scan) = mode.narrowed(plan, scan) else { continue };
-                    SourceState::Scan { scan, mode, merged: None, reversed_chunks: None, top_input_limit }
+                    SourceState::Scan { scan, mode, merged: None, reversed_chunks: None }
                 }
                 PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
                     let stream = subquery.plan.open(storage, context, seed);
-                    SourceState::Subquery { subquery, stream, series_rows_left: None }
+                    SourceState::Subquery(Box::new(SubqueryReader::new(plan, subquery, stream)))
                 }
             };
             streams.push(SourceStream { state, head: None, next_row: 0, ended: false });
@@ -82,7 +81,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             }
             _ => Ordering::Equal,
         });
-        Self { plan, storage, context: context.clone(), streams: streams.into(), interleaved, heap: None }
+        let contract = (mode.is_descending(plan) != plan.ascending).then(Contract::default);
+        let (context, streams) = (context.clone(), streams.into());
+        Self { plan, storage, context, streams, interleaved, heap: None, contract }
     }
 
     /// Restricts the measurements to one tag set. Call it before the first read.
@@ -117,7 +118,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     pub(crate) async fn close(&mut self) {
         self.heap = Some(Vec::new());
         while let Some(stream) = self.streams.pop_front() {
-            drop(stream);
+            if let SourceState::Subquery(mut reader) = stream.state {
+                reader.close(&self.context).await;
+            }
             // `charge` yields when the time slice is used up. Ignore its cancellation error, because the
             // cleanup must finish.
             let _ = self.context.consume_cpu_budget(CLOSE_NS).await;
@@ -126,17 +129,21 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next batch.
     pub(crate) async fn next(&mut self) -> Result<Option<InputBatch>> {
-        if self.interleaved {
-            return self.next_merged().await;
-        }
-        while let Some(stream) = self.streams.front_mut() {
+        let mut next = if self.interleaved { self.next_merged().await? } else { None };
+        while !self.interleaved
+            && let Some(stream) = self.streams.front_mut()
+        {
             stream.load_head(self.plan, self.storage, &self.context).await?;
-            if let Some(batch) = stream.head.take() {
-                return Ok(Some(batch));
+            next = stream.head.take();
+            if next.is_some() {
+                break;
             }
             self.streams.pop_front();
         }
-        Ok(None)
+        if let (Some(contract), Some(InputBatch::Rows(batch))) = (&mut self.contract, &next) {
+            contract.check_input(self.plan, batch);
+        }
+        Ok(next)
     }
 
     /// Returns the next run of rows that come from a single source.
@@ -224,17 +231,8 @@ enum SourceState<'a, D: DataSource> {
         /// Buffered rows for `first` or `last`, if the scan ran in the opposite direction to the query's
         /// ORDER BY.
         reversed_chunks: Option<std::vec::IntoIter<MergedChunk>>,
-        /// Limits the rows that `top` and `bottom` read if the query has a LIMIT or OFFSET.
-        top_input_limit: Option<TopInputLimit>,
     },
-    Subquery {
-        subquery: &'a SubquerySource,
-        stream: Box<dyn RowStream + 'a>,
-        /// The current series and the number of rows that it may still return. Set only if the planner pushed
-        /// a LIMIT down, which restricts the subquery to the first `subquery.prefix.rows` rows of each
-        /// series.
-        series_rows_left: Option<(Rc<SeriesId>, u64)>,
-    },
+    Subquery(Box<SubqueryReader<'a>>),
 }
 
 impl<D: DataSource> SourceStream<'_, D> {
@@ -250,7 +248,7 @@ impl<D: DataSource> SourceStream<'_, D> {
     async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
-                SourceState::Scan { scan, mode, merged, reversed_chunks, top_input_limit } => {
+                SourceState::Scan { scan, mode, merged, reversed_chunks } => {
                     if merged.is_none() {
                         *merged = Some(Box::pin(open_scan(scan, plan, storage, context, *mode)).await?);
                     }
@@ -274,33 +272,12 @@ impl<D: DataSource> SourceStream<'_, D> {
                         break;
                     };
                     context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
-                    let mut batch = scan_chunk_to_input(scan, plan, fetched);
-                    if let Some(top_input_limit) = top_input_limit {
-                        top_input_limit.apply(&mut batch);
-                    }
-                    Some(InputBatch::Rows(batch))
+                    Some(InputBatch::Rows(scan_chunk_to_input(scan, plan, fetched)))
                 }
-                SourceState::Subquery { subquery, stream, series_rows_left } => {
-                    if let Some(prefix) = subquery.prefix
-                        && let Some((series, _)) = series_rows_left.take_if(|(_, rows_left)| *rows_left == 0)
-                    {
-                        self.head = Some(InputBatch::Truncated { series, windows: prefix.windows });
-                        break;
-                    }
-                    let Some(mut batch) = stream.next_boxed().await? else {
-                        self.ended = true;
-                        break;
-                    };
-                    if let Some(prefix) = subquery.prefix {
-                        let same = series_rows_left.take().filter(|(series, _)| *series == batch.series);
-                        let rows_left = same.map_or(prefix.rows, |(_, rows_left)| rows_left);
-                        // Drop the rows beyond `prefix.rows`. Each function stops there, so those rows may be
-                        // incomplete.
-                        let rows = rows_left.min(batch.times.len() as u64);
-                        batch.retain_range(0..rows as usize);
-                        *series_rows_left = Some((batch.series.clone(), rows_left - rows));
-                    }
-                    subquery_rows_to_input(subquery, plan, batch).map(InputBatch::Rows)
+                SourceState::Subquery(reader) => {
+                    let next = reader.next(context).await?;
+                    self.ended = next.is_none();
+                    next
                 }
             };
         }
@@ -326,28 +303,4 @@ fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk)
         })
         .collect();
     RowBatch { series: series_id(scan, group), times, columns }
-}
-
-/// Converts a subquery's rows to the outer query's input columns. Returns `None` if no row matches the outer
-/// WHERE clause.
-fn subquery_rows_to_input(subquery: &SubquerySource, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
-    if let Some(filter) = &subquery.filter {
-        let selected = filter.select(&batch.times, &batch.columns);
-        if selected.count() < batch.times.len() {
-            batch.retain_rows(&selected_rows(&selected));
-        }
-    }
-    if batch.times.is_empty() {
-        return None;
-    }
-    let columns = subquery
-        .positions
-        .iter()
-        .zip(&plan.inputs)
-        .map(|(position, input)| match position.and_then(|at| batch.columns.get(at)) {
-            Some(column) => cast(column, input.kind),
-            None => rows::absent(input.kind.field_type(), batch.times.len()),
-        })
-        .collect();
-    Some(RowBatch { series: batch.series, times: batch.times, columns })
 }

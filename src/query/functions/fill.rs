@@ -26,7 +26,7 @@ pub(crate) fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
 }
 
 /// Returns [`fill_value`], or else `""` for a string column and `false` for a boolean column.
-pub(crate) fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
+fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
     fill_value(fill, field_type).or(match field_type {
         FieldType::String => Some(Value::String(Vec::new())),
         FieldType::Boolean => Some(Value::Boolean(false)),
@@ -167,6 +167,10 @@ impl WindowFiller {
                 Some(&time) if if self.ascending { time <= expected } else { time >= expected } => {
                     out.push_row(time, &points.values, &points.aux, self.row);
                     self.row += 1;
+                    // A row of a subquery can precede the range. It does not replace the first window.
+                    if self.ascending && time < expected && time < self.windows.start_of(self.windows.start) {
+                        continue;
+                    }
                 }
                 _ => {
                     self.windows_added += 1;
@@ -208,11 +212,7 @@ impl WindowFiller {
 
 /// Returns the value at position `at` on the line through two `(position, value)` points, truncating
 /// integers. Returns `None` for strings and booleans.
-pub(crate) fn interpolate(
-    at: i64,
-    (before, left): (i64, &Value),
-    (after, right): (i64, &Value),
-) -> Option<Value> {
+fn interpolate(at: i64, (before, left): (i64, &Value), (after, right): (i64, &Value)) -> Option<Value> {
     let line = |left: f64, right: f64| {
         let slope = (right - left) / (after - before) as f64;
         slope * (at - before) as f64 + left

@@ -1,6 +1,6 @@
 //! InfluxQL functions, evaluated over one series at a time.
 //!
-//! * [`reduce`]: aggregates and selectors, evaluated per window;
+//! * [`reduce`]: aggregates and selectors, evaluated per window, some from a `buffer` of rows;
 //! * [`statistics`] and [`distribution`]: the functions that need all values of a window, from rows and from
 //!   the cores' summaries;
 //! * [`transform`]: stateful point-by-point transformations;
@@ -15,6 +15,7 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+mod buffer;
 pub(crate) mod counter;
 pub(crate) mod distribution;
 pub(crate) mod fill;

@@ -2,8 +2,11 @@
 //!
 //! `count`, `sum`, `mean`, `spread` and sketches accumulate incrementally. `min`, `max`, `first`, `last`,
 //! `top` and `bottom` periodically discard all but the best rows. The other functions buffer a whole window.
+//!
+//! Rows in time order need the state of one window. A fold, whose rows are not, keeps all windows open.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidemark_engine::model::kernel::sum_to_float;
@@ -11,15 +14,13 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_engine::scan::summary::{Segment, Sketch};
 
 use super::Points;
+use super::buffer::Buffer;
 use super::counter::encode_segment;
 use super::hll::SketchAggregate;
-use super::statistics::{
-    best_rows, distinct, median, mode, percentile_position, sample, sorted_rows, stddev,
-};
+use super::statistics::median;
 use super::steps::{PASS_NS, STEP_ROWS};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::rows;
 use crate::window::{Windows, result_time};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -59,6 +60,12 @@ impl Reduce {
         }
     }
 
+    /// Returns whether a window has a small state that does not depend on the order of its rows.
+    pub(crate) fn can_fold(&self) -> bool {
+        use Reduce::{Distinct, Median, Mode, Percentile, Sample, Segment};
+        !matches!(self, Segment | Median | Mode | Percentile(_) | Distinct | Sample(_))
+    }
+
     /// Returns whether the function supports arguments of type `input`.
     pub(crate) fn accepts(&self, input: FieldType) -> bool {
         let number = matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned);
@@ -71,8 +78,6 @@ impl Reduce {
     }
 }
 
-/// The number of rows that a selector buffers before discarding all but the best.
-const SELECTOR_ROWS: usize = 4096;
 /// Estimated fixed cost of a run of rows in one window, in nanoseconds.
 const RUN_NS: u64 = 50;
 
@@ -83,28 +88,33 @@ pub(crate) struct Reducer {
     windows: Windows,
     /// True if results use the window's start as their timestamp instead of the selected point's.
     uses_window_time: bool,
-    /// The bounds of the window being accumulated, if any.
+    input: FieldType,
+    /// The start of the window that `state` belongs to, and the time of its first row.
     window: Option<(i64, i64)>,
-    accumulator: Accumulator,
-    sketch: Sketch,
-    /// The window's rows, for functions that do not use `accumulator` or `sketch`.
-    buffer: Points,
+    state: State,
+    /// For a fold, the direction of the results.
+    fold_ascending: Option<bool>,
+    /// The windows of a fold by their start, and their total size.
+    open: BTreeMap<i64, State>,
+    open_bytes: u64,
     rng_state: u64,
-    /// One entry for each window that had points but no result, which happens when a `percentile` rank is out
-    /// of range. The entry is the number of results in `out` before that window.
-    pub holes: Vec<usize>,
     pub out: Points,
 }
 
-#[derive(Debug, Clone, Default)]
-struct Accumulator {
-    count: i64,
-    segment: Option<Segment>,
-    /// `float` and `integer` are running sums. Only the one for the input's type is used.
-    float: f64,
-    integer: i128,
-    min: Option<Value>,
-    max: Option<Value>,
+/// What a function keeps of the rows of one window.
+#[derive(Debug, Clone)]
+enum State {
+    /// Only the sum for the input's type is used.
+    Totals {
+        count: i64,
+        float: f64,
+        integer: i128,
+    },
+    /// The minimum and the maximum.
+    Extremes(Box<[Option<Value>; 2]>),
+    Segment(Box<Option<Segment>>),
+    Sketch(Box<Sketch>),
+    Rows(Box<Buffer>),
 }
 
 impl Reducer {
@@ -116,21 +126,34 @@ impl Reducer {
         aux: &[FieldType],
         seed: u64,
     ) -> Self {
+        let state = match function {
+            Reduce::Count | Reduce::Sum | Reduce::FloatSum | Reduce::Mean => State::ZERO,
+            Reduce::Spread => State::Extremes(Box::default()),
+            Reduce::Segment => State::Segment(Box::default()),
+            Reduce::Sketch(_) => State::Sketch(Box::default()),
+            _ => State::Rows(Box::new(Buffer::new(input, aux))),
+        };
         Self {
             out: Points::empty(function.output(input), aux),
             function,
             windows,
             uses_window_time,
+            input,
             window: None,
-            accumulator: Accumulator::default(),
-            sketch: Sketch::default(),
-            buffer: Points::empty(input, aux),
+            state,
+            fold_ascending: None,
+            open: BTreeMap::new(),
+            open_bytes: 0,
             rng_state: seed | 1,
-            holes: Vec::new(),
         }
     }
 
-    /// Consumes `rows` in order, skipping nulls.
+    /// Accepts rows in any order, and returns the windows in the given direction at the end of the series.
+    pub(crate) fn keep_windows_open(&mut self, ascending: bool) {
+        self.fold_ascending = Some(ascending);
+    }
+
+    /// Consumes `rows`, skipping nulls.
     pub(crate) async fn push(
         &mut self,
         times: &[i64],
@@ -139,7 +162,7 @@ impl Reducer {
         mut rows: Range<usize>,
         context: &QueryContext,
     ) -> Result<()> {
-        let mut window = (0, 0);
+        let (mut window, folds) = ((0, 0), self.fold_ascending.is_some());
         while let Some(first) = rows.next() {
             if !(window.0..window.1).contains(&times[first]) {
                 window = self.windows.bounds(times[first]);
@@ -148,240 +171,169 @@ impl Reducer {
                 self.windows.run_length(&times[rows.start..rows.end.min(first + STEP_ROWS)], window);
             let run = first..rows.start;
             context.consume_cpu_budget(RUN_NS + PASS_NS * (run.len() * (1 + aux.len())) as u64).await?;
-            // A subquery's rows are not always in time order, so a window's rows may be interleaved with rows
-            // of other windows. If those rows are all null, they must not close the current window.
             if !run.clone().any(|row| values.is_present(row)) {
                 continue;
             }
-            if self.window != Some(window) {
-                self.close_window(context).await?;
-                self.window = Some(window);
+            let state = if folds {
+                let entry = self.open.entry(window.0).and_modify(|state| self.open_bytes -= state.bytes());
+                entry.or_insert_with(|| self.state.clone())
+            } else {
+                // Windows can overlap at a clock change. The results must still advance with the rows.
+                let advances =
+                    |(start, time)| window.0 != start && (window.0 > start) == (times[first] > time);
+                if self.window.is_none_or(advances) {
+                    self.emit_window(context).await?;
+                    self.window = Some((window.0, times[first]));
+                }
+                &mut self.state
+            };
+            match (&mut *state, &self.function) {
+                (State::Sketch(sketch), Reduce::Sketch(aggregate)) => {
+                    Box::pin(aggregate.push(sketch, values, run, context)).await?;
+                }
+                (State::Rows(buffer), function) => {
+                    buffer.rows.reserve_step(context).await?;
+                    buffer.append(times, values, aux, run);
+                    if buffer.needs_compaction(function, folds) {
+                        Box::pin(buffer.compact(function, context)).await?;
+                    }
+                }
+                (state, function) => state.accumulate(function, times, values, run),
             }
-            if let Reduce::Sketch(aggregate) = self.function {
-                Box::pin(aggregate.push(&mut self.sketch, values, run, context)).await?;
-                continue;
-            }
-            self.buffer.reserve_step(context).await?;
-            self.accumulate(times, values, aux, run);
-            if self.has_many_unselected() {
-                Box::pin(self.discard_unselected(context)).await?;
+            if folds {
+                self.open_bytes += state.bytes();
             }
         }
         Ok(())
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        let Points { times, values, .. } = &self.buffer;
-        (times.len() + self.holes.len()) as u64 * 8
-            + rows::column_bytes(values)
-            + self.sketch.bytes()
-            + self.out.bytes()
+        self.window.map_or(self.open_bytes, |_| self.state.bytes()) + self.out.bytes()
     }
 
-    fn accumulate(&mut self, times: &[i64], values: &Column, aux: &[&Column], rows: Range<usize>) {
-        match self.function {
-            Reduce::Count => {
-                self.accumulator.count += match &values.present {
-                    None => rows.len() as i64,
-                    Some(_) => rows.filter(|row| values.is_present(*row)).count() as i64,
-                };
-            }
-            Reduce::Segment => {
-                // One at a time, because the rows may descend.
-                let points = rows.filter_map(|row| Segment::of(times, values, row..row + 1));
-                self.accumulator.segment =
-                    self.accumulator.segment.into_iter().chain(points).reduce(Segment::join);
-            }
-            Reduce::Sum | Reduce::FloatSum | Reduce::Mean => self.accumulator.add(values, rows),
-            Reduce::Spread => self.accumulator.update_min_max(values, rows),
-            _ if values.present.is_none() => self.buffer.append(times, values, aux.iter().copied(), rows),
-            _ => {
-                // The buffer has no nulls. A bitmap would be rebuilt for all of its rows.
-                let present: Vec<usize> = rows.filter(|row| values.is_present(*row)).collect();
-                self.buffer.times.extend(present.iter().map(|row| times[*row]));
-                rows::append(&mut self.buffer.values, &rows::take(values, &present), 0..present.len());
-                for (to, from) in self.buffer.aux.iter_mut().zip(aux) {
-                    present.iter().for_each(|row| rows::append(to, from, *row..*row + 1));
-                }
-            }
+    /// Appends the remaining results to `out`. Call it at the end of the series.
+    pub(crate) async fn close_window(&mut self, context: &QueryContext) -> Result<()> {
+        loop {
+            self.emit_window(context).await?;
+            let next =
+                if self.fold_ascending == Some(true) { self.open.pop_first() } else { self.open.pop_last() };
+            let Some((start, state)) = next else { return Ok(()) };
+            (self.window, self.state) = (Some((start, start)), state);
+            context.consume_cpu_budget(4 * RUN_NS).await?;
         }
     }
 
-    fn has_many_unselected(&self) -> bool {
-        let selected = match self.function {
-            Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => 1,
-            Reduce::Top(n) | Reduce::Bottom(n) => n,
-            _ => return false,
-        };
-        self.buffer.times.len() > SELECTOR_ROWS.max(selected.saturating_mul(2))
+    /// Frees the open windows in steps, even if the query is canceled.
+    pub(crate) async fn discard(self, context: &QueryContext) {
+        for _window in self.open {
+            let _ = context.consume_cpu_budget(RUN_NS).await;
+        }
     }
 
-    /// Discards the buffered rows that a selector can no longer return.
-    async fn discard_unselected(&mut self, context: &QueryContext) -> Result<()> {
-        let selected = self.select(context).await?;
-        let all = self.buffer.drain();
-        self.buffer.append_picked(&all, &selected, None, context).await
-    }
-
-    /// Appends the results of the current window to `out`. Call it at the end of the series.
-    pub(crate) async fn close_window(&mut self, context: &QueryContext) -> Result<()> {
-        let Some((start, _)) = self.window.take() else { return Ok(()) };
-        self.out.reserve_step(context).await?;
-        let start = result_time(start);
-        let input = self.buffer.values.field_type();
-        match self.function {
-            Reduce::Count | Reduce::Sum | Reduce::FloatSum | Reduce::Mean | Reduce::Spread
-                if self.accumulator.count == 0 => {}
-            Reduce::Count => self.out.push(start, Some(Value::Integer(self.accumulator.count))),
-            Reduce::Segment => self.out.push(start, self.accumulator.segment.map(encode_segment)),
-            Reduce::Sum => self.out.push(start, self.accumulator.sum(input)),
-            Reduce::FloatSum => self.out.push(start, self.accumulator.float_sum(input).map(Value::Float)),
-            Reduce::Mean => self.out.push(start, self.accumulator.mean(input)),
-            Reduce::Spread => self.out.push(start, self.accumulator.spread()),
-            Reduce::Sketch(aggregate) => {
-                self.out.push(start, Some(aggregate.finish(std::mem::take(&mut self.sketch))))
+    /// Appends the results of the current window to `out`, and resets the state.
+    async fn emit_window(&mut self, context: &QueryContext) -> Result<()> {
+        let Some(start) = self.window.take().map(|(start, _)| result_time(start)) else { return Ok(()) };
+        let Self { function, state, out, .. } = self;
+        out.reserve_step(context).await?;
+        match (&mut *state, &*function) {
+            (&mut State::Totals { count, float, integer }, _) => {
+                let sum = || if self.input == FieldType::Float { float } else { sum_to_float(integer) };
+                let value = match (&*function, self.input) {
+                    (Reduce::Count, _) => Value::Integer(count),
+                    (Reduce::Mean, _) => Value::Float(sum() / count as f64),
+                    // Integer sums wrap, as in InfluxDB.
+                    (Reduce::Sum, FieldType::Integer) => Value::Integer(integer as i64),
+                    (Reduce::Sum, FieldType::Unsigned) => Value::Unsigned(integer as u64),
+                    _ => Value::Float(sum()),
+                };
+                out.push(start, Some(value));
+                *state = State::ZERO;
             }
-            _ if self.buffer.times.is_empty() => {}
-            Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
-                let best = self.best();
-                let time = if self.uses_window_time { start } else { self.buffer.times[best] };
-                self.out.push_row(time, &self.buffer.values, &self.buffer.aux, best);
+            (State::Extremes(extremes), _) => {
+                let [min, max] = std::mem::take(&mut **extremes);
+                out.push(start, min.zip(max).and_then(|(min, max)| spread(&min, &max)));
+            }
+            (State::Segment(segment), _) => out.push(start, segment.take().map(encode_segment)),
+            (State::Sketch(sketch), Reduce::Sketch(aggregate)) => {
+                out.push(start, Some(aggregate.finish(std::mem::take(&mut **sketch))));
+            }
+            (State::Rows(buffer), Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last) => {
+                let (Points { times, values, aux }, best) = (&buffer.rows, buffer.best(function));
+                out.push_row(if self.uses_window_time { start } else { times[best] }, values, aux, best);
             }
             // Boxed, so that the other functions do not carry this large future.
             _ => Box::pin(self.reduce_buffer(start, context)).await?,
         }
-        self.accumulator = Accumulator::default();
-        self.buffer.times.clear();
-        self.buffer.values.clear();
-        self.buffer.aux.iter_mut().for_each(Column::clear);
+        if let State::Rows(buffer) = &mut self.state {
+            buffer.rows.times.clear();
+            buffer.rows.values.clear();
+            buffer.rows.aux.iter_mut().for_each(Column::clear);
+        }
         Ok(())
     }
 
     /// Appends the results of a function whose buffer can have any size. `start` is the window's timestamp.
     async fn reduce_buffer(&mut self, start: i64, context: &QueryContext) -> Result<()> {
-        let values = &self.buffer.values;
-        let uses_window_time = match self.function {
-            Reduce::Median => return median(values, context).await.map(|value| self.out.push(start, value)),
-            Reduce::Stddev => {
-                return stddev(values, context)
-                    .await
-                    .map(|value| self.out.push(start, Some(Value::Float(value))));
+        let State::Rows(buffer) = &mut self.state else { return Ok(()) };
+        let value = match &self.function {
+            Reduce::Median => median(&buffer.rows.values, context).await?,
+            Reduce::Stddev => Some(Value::Float(buffer.stddev(context).await?)),
+            function => {
+                let selected = buffer.select(function, &mut self.rng_state, context).await?;
+                let time = (self.uses_window_time || *function == Reduce::Mode).then_some(start);
+                return self.out.append_picked(&buffer.rows, &selected, time, context).await;
             }
-            Reduce::Mode => true,
-            Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_) => false,
-            _ => self.uses_window_time,
         };
-        let selected = self.select(context).await?;
-        if selected.is_empty() && matches!(self.function, Reduce::Percentile(_)) {
-            self.holes.push(self.out.times.len());
-        }
-        self.out.append_picked(&self.buffer, &selected, uses_window_time.then_some(start), context).await
-    }
-
-    /// Returns the buffered rows that the function picks.
-    async fn select(&mut self, context: &QueryContext) -> Result<Vec<usize>> {
-        let Points { times, values, .. } = &self.buffer;
-        match self.function {
-            Reduce::Mode => Ok(vec![mode(times, values, context).await?]),
-            Reduce::Percentile(percentile) => match percentile_position(times.len() as u64, percentile) {
-                Some(at) => sorted_rows(values, at as usize..at as usize + 1, context).await,
-                None => Ok(Vec::new()),
-            },
-            Reduce::Distinct => distinct(times, values, context).await,
-            Reduce::Sample(size) => sample(times.len(), size, &mut self.rng_state, context).await,
-            Reduce::Top(n) => best_rows(times, values, n, true, context).await,
-            Reduce::Bottom(n) => best_rows(times, values, n, false, context).await,
-            _ => Ok(vec![self.best()]),
-        }
-    }
-
-    /// Returns the buffered row that `min`, `max`, `first` or `last` picks.
-    fn best(&self) -> usize {
-        let (Points { times, values, .. }, mut best) = (&self.buffer, 0);
-        for row in 1..times.len() {
-            let by_value = rows::compare(values, row, values, best);
-            let by_time = times[row].cmp(&times[best]);
-            let better = match self.function {
-                Reduce::Min => by_value.then(by_time).is_lt(),
-                Reduce::Max => by_value.reverse().then(by_time).is_lt(),
-                Reduce::First => by_time.then(self.prefer_on_tie(by_value, true)).is_lt(),
-                _ => by_time.reverse().then(self.prefer_on_tie(by_value, false)).is_lt(),
-            };
-            if better {
-                best = row;
-            }
-        }
-        best
-    }
-
-    /// Breaks a timestamp tie in favor of the larger value, except that `first` prefers `false` for booleans.
-    fn prefer_on_tie(&self, by_value: Ordering, first: bool) -> Ordering {
-        let is_boolean = matches!(self.buffer.values.data, ColumnData::Boolean(_));
-        if is_boolean && first { by_value } else { by_value.reverse() }
+        self.out.push(start, value);
+        Ok(())
     }
 }
 
-impl Accumulator {
-    fn add(&mut self, values: &Column, rows: Range<usize>) {
-        macro_rules! add_present_values {
-            ($slice:expr, $add:expr) => {
-                for row in rows {
-                    if values.is_present(row) {
-                        self.count += 1;
-                        $add($slice[row]);
+impl State {
+    const ZERO: Self = Self::Totals { count: 0, float: 0.0, integer: 0 };
+
+    /// Returns the memory of the state as an entry of a half-full tree.
+    fn bytes(&self) -> u64 {
+        let boxed = match self {
+            Self::Totals { .. } => 0,
+            Self::Extremes(_) | Self::Segment(_) => size_of::<[Value; 2]>() as u64,
+            Self::Sketch(sketch) => size_of::<Sketch>() as u64 + sketch.bytes(),
+            Self::Rows(buffer) => {
+                (size_of::<Buffer>() + size_of_val(&*buffer.rows.aux)) as u64 + buffer.rows.bytes()
+            }
+        };
+        2 * size_of::<Self>() as u64 + boxed
+    }
+
+    fn accumulate(&mut self, function: &Reduce, times: &[i64], values: &Column, rows: Range<usize>) {
+        let present = rows.clone().filter(|row| values.is_present(*row));
+        match self {
+            Self::Totals { count, float, integer } => {
+                *count += if values.present.is_none() { rows.len() } else { present.clone().count() } as i64;
+                match &values.data {
+                    _ if *function == Reduce::Count => {}
+                    ColumnData::Float(data) => *float = present.fold(*float, |sum, row| sum + data[row]),
+                    ColumnData::Integer(data) => present.for_each(|row| *integer += i128::from(data[row])),
+                    ColumnData::Unsigned(data) => present.for_each(|row| *integer += i128::from(data[row])),
+                    _ => {}
+                }
+            }
+            Self::Extremes(extremes) => {
+                for value in rows.filter_map(|row| values.get(row)) {
+                    for (best, order) in extremes.iter_mut().zip([Ordering::Less, Ordering::Greater]) {
+                        if best.as_ref().is_none_or(|best| exceeds(&value, best, order)) {
+                            *best = Some(value.clone());
+                        }
                     }
                 }
-            };
-        }
-        match &values.data {
-            ColumnData::Float(slice) => add_present_values!(slice, |value: f64| self.float += value),
-            ColumnData::Integer(slice) => {
-                add_present_values!(slice, |value: i64| self.integer += i128::from(value))
             }
-            ColumnData::Unsigned(slice) => {
-                add_present_values!(slice, |value: u64| self.integer += i128::from(value))
+            Self::Segment(segment) => {
+                // One at a time, because the rows may descend.
+                let points = rows.filter_map(|row| Segment::of(times, values, row..row + 1));
+                **segment = segment.take().into_iter().chain(points).reduce(Segment::join);
             }
-            _ => {}
+            Self::Sketch(_) | Self::Rows(_) => unreachable!("the caller adds these in steps"),
         }
-    }
-
-    fn update_min_max(&mut self, values: &Column, rows: Range<usize>) {
-        for row in rows {
-            let Some(value) = values.get(row) else { continue };
-            self.count += 1;
-            if self.min.as_ref().is_none_or(|min| compare_numbers(&value, min).is_lt()) {
-                self.min = Some(value.clone());
-            }
-            if self.max.as_ref().is_none_or(|max| compare_numbers(&value, max).is_gt()) {
-                self.max = Some(value);
-            }
-        }
-    }
-
-    /// Integer sums wrap, as in InfluxDB.
-    fn sum(&self, input: FieldType) -> Option<Value> {
-        Some(match input {
-            FieldType::Float => Value::Float(self.float),
-            FieldType::Integer => Value::Integer(self.integer as i64),
-            FieldType::Unsigned => Value::Unsigned(self.integer as u64),
-            _ => return None,
-        })
-    }
-
-    fn float_sum(&self, input: FieldType) -> Option<f64> {
-        match input {
-            FieldType::Float => Some(self.float),
-            FieldType::Integer | FieldType::Unsigned => Some(sum_to_float(self.integer)),
-            _ => None,
-        }
-    }
-
-    fn mean(&self, input: FieldType) -> Option<Value> {
-        Some(Value::Float(self.float_sum(input)? / self.count as f64))
-    }
-
-    fn spread(&self) -> Option<Value> {
-        spread(self.min.as_ref()?, self.max.as_ref()?)
     }
 }
 
@@ -395,11 +347,12 @@ pub(crate) fn spread(min: &Value, max: &Value) -> Option<Value> {
     })
 }
 
-fn compare_numbers(a: &Value, b: &Value) -> Ordering {
-    match (a, b) {
-        (Value::Float(a), Value::Float(b)) => a.partial_cmp(b).unwrap_or(Ordering::Equal),
-        (Value::Integer(a), Value::Integer(b)) => a.cmp(b),
-        (Value::Unsigned(a), Value::Unsigned(b)) => a.cmp(b),
-        _ => Ordering::Equal,
+/// Returns whether `value` lies beyond `best` in the direction `order`. NaN is the worst value.
+fn exceeds(value: &Value, best: &Value, order: Ordering) -> bool {
+    match (value, best) {
+        (Value::Float(value), Value::Float(best)) => best.is_nan() || value.partial_cmp(best) == Some(order),
+        (Value::Integer(value), Value::Integer(best)) => value.cmp(best) == order,
+        (Value::Unsigned(value), Value::Unsigned(best)) => value.cmp(best) == order,
+        _ => false,
     }
 }

@@ -31,11 +31,6 @@ pub(crate) async fn in_steps(
     Ok(())
 }
 
-/// Drops `items` in steps. `item_ns` is the estimated cost of dropping one.
-pub(crate) async fn drop_in_steps<T>(mut items: Vec<T>, item_ns: u64, context: &QueryContext) -> Result<()> {
-    in_steps(items.len(), item_ns, context, |step| items.truncate(items.len() - step.len())).await
-}
-
 /// Returns `item(row)` for each row of `0..length`.
 pub(crate) async fn collect<T>(
     length: usize,

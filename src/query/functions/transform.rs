@@ -263,7 +263,10 @@ impl Transformer {
                     (previous_time, previous) = (end, boundary_value);
                 }
                 self.out.push(start, Some(Value::Float(sum)));
-                (self.window, sum) = (self.directed_window(time), 0.0);
+                // Windows can overlap at a clock change, but the results must stay in order.
+                let (next, end) = self.directed_window(time);
+                self.window = (if self.ascending { next.max(start) } else { next.min(start) }, end);
+                sum = 0.0;
             }
             sum += 0.5 * (value + previous) * (time.wrapping_sub(previous_time) as f64 / unit);
         }

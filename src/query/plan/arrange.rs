@@ -139,16 +139,9 @@ impl Planner<'_> {
         if !compiled.date_parts.is_empty() {
             row_order.push(SortKey { column: None, ascending: compiled.ascending });
         }
-        let is_resorted = outer_dimension_count < dimensions.len()
-            || (compiled.outer_ascending.is_some() && !series_order.is_empty());
         let tag_columns = (source.names.len()..).take(source.point_tags.len() + outer_tags.len());
         let mut plan = Plan {
-            operator: Operator::Arrange(Arrangement {
-                having: having.transpose()?,
-                row_order,
-                series_order,
-                is_resorted,
-            }),
+            operator: Operator::Arrange(Arrangement { having: having.transpose()?, row_order, series_order }),
             outer_dimension_count,
             outputs: (0..names.len()).chain(tag_columns).map(Output::Aux).collect(),
             names,

@@ -6,7 +6,7 @@
 //! - [`rewrite`] resolves sources, [`wildcards`] and [`types`].
 //! - [`plan`] builds the scans ([`inputs`], [`where_clause`]), the [`calls`] and the output columns
 //!   ([`columns`], [`eval`]). [`combine`] and [`arrange`] build plans that read other plans.
-//! - [`subquery_limit`] passes a LIMIT down to subqueries.
+//! - [`subqueries`] decides how each query reads its subqueries.
 //! - [`pushdown`] decides which work the cores do.
 
 mod ambiguity;
@@ -32,9 +32,10 @@ mod planner;
 pub(crate) mod prune;
 pub(crate) mod pushdown;
 pub(crate) mod rewrite;
+mod row_order;
 mod schedule;
 mod static_checks;
-pub(crate) mod subquery_limit;
+pub(crate) mod subqueries;
 pub(crate) mod time_literal;
 mod tree;
 pub(crate) mod types;
@@ -43,6 +44,7 @@ pub(crate) mod where_clause;
 mod wildcards;
 
 pub(crate) use planner::plan;
+pub(crate) use row_order::RowOrder;
 pub use static_checks::{check_continuous_query, check_extensions};
 pub(crate) use tree::{
     CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubquerySource,

@@ -58,8 +58,6 @@ pub(crate) struct Arrangement {
     /// Empty if the rows, or the series, already arrive in order.
     pub row_order: Vec<SortKey>,
     pub series_order: Vec<SortKey>,
-    /// Whether the remaining rows must be sorted by the outer query's tags and by time.
-    pub is_resorted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]

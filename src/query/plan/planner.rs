@@ -22,7 +22,8 @@ use super::operators::Operator;
 use super::placeholders::with_placeholders;
 use super::pushdown::{ScanSupport, push_down_functions};
 use super::rewrite::{ResolvedMeasurement, ResolvedSelect, ResolvedSource, type_in_schema, type_in_sources};
-use super::subquery_limit::push_down_limit;
+use super::row_order::RowOrder;
+use super::subqueries::plan_subqueries;
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
 use super::types::{Type, check_cases, is_selector};
 use super::walk::{collect_calls, collect_refs, top_bottom_refs};
@@ -44,7 +45,7 @@ pub(crate) async fn plan(
     let mut plan = Planner { resolved, outermost_dimension_count: count, context, part_count: &Cell::new(0) }
         .plan(dimensions, count, &[])
         .await?;
-    push_down_limit(&mut plan, context.limits().windows_max());
+    plan_subqueries(&mut plan, context.limits().windows_max());
     context.yield_if_due().await?;
     // `max-select-point` counts the points that reach the coordinator.
     support.is_extended &= context.limits().points_max == 0;
@@ -309,8 +310,6 @@ impl Planner<'_> {
             offset: statement.offset,
             slimit: statement.slimit,
             soffset: statement.soffset,
-            merged_rows_max: u64::MAX,
-            inner_series_rows_max: u64::MAX,
             read_range: (compiled.start, compiled.end),
             has_empty_result: false,
         }
@@ -508,6 +507,6 @@ impl Planner<'_> {
         statement.soffset = statement.soffset.saturating_add(outer.soffset);
         let planner = self.for_select(&widened);
         let plan = planner.plan(inner_dimensions, dimensions.len(), &outer_tags).await?;
-        Ok(Some(SubquerySource { plan, filter, positions, prefix: None }))
+        Ok(Some(SubquerySource { plan, filter, positions, order: RowOrder::Time, prefix: None }))
     }
 }

@@ -90,11 +90,9 @@ fn selection(plan: &Plan, window: Option<Window>) -> Option<Selection> {
     if kind == Type::Tag || !are_tags {
         return None;
     }
-    // As in InfluxDB, a LIMIT restricts the input of `top` and `bottom` if they have no tag arguments.
-    let reads_all_rows = !group_by.is_empty() || (plan.limit, plan.offset) == (0, 0);
     let (ranking, count) = match *function {
-        Reduce::Top(count) if reads_all_rows => (Ranking::Largest, count),
-        Reduce::Bottom(count) if reads_all_rows => (Ranking::Smallest, count),
+        Reduce::Top(count) => (Ranking::Largest, count),
+        Reduce::Bottom(count) => (Ranking::Smallest, count),
         Reduce::Max => (Ranking::Largest, 1),
         Reduce::Min => (Ranking::Smallest, 1),
         // Without windows, these read only one end of each series.

@@ -13,6 +13,7 @@ use super::inputs::Input;
 use super::operators::Operator;
 use super::pushdown::Pushdown;
 use super::rewrite::ResolvedMeasurement;
+use super::row_order::RowOrder;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
 use crate::functions::transform::Transform;
@@ -26,8 +27,7 @@ pub(crate) struct Plan {
     pub inputs: Vec<Input>,
     /// The GROUP BY tags, starting with those of the outer query.
     pub dimensions: Vec<String>,
-    /// The number of leading `dimensions` that group the output rows: the outer query's tags in a subquery,
-    /// and all of them otherwise.
+    /// The number of leading `dimensions` that the outer query groups by, or all if there is none.
     pub outer_dimension_count: usize,
     /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
     pub outermost_dimension_count: usize,
@@ -51,11 +51,6 @@ pub(crate) struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
-    /// The maximum number of rows per series that the outer query reads. Applies only to a subquery that has
-    /// function calls and groups by more tags than its outer query; see [`Plan::is_regrouped`].
-    pub merged_rows_max: u64,
-    /// For such a subquery, the number of rows that each of its own series must produce before the merge.
-    pub inner_series_rows_max: u64,
     /// The inclusive time range to read. It can exceed the query's range, because calls such as `derivative`
     /// need the preceding window.
     pub read_range: (i64, i64),
@@ -92,6 +87,8 @@ pub(crate) struct SubquerySource {
     pub filter: Option<ColumnExpr>,
     /// For each of the outer query's [`Plan::inputs`], the index of the subquery's output column, if any.
     pub positions: Vec<Option<usize>>,
+    /// The order in which the outer query receives the rows of each of its series.
+    pub order: RowOrder,
     /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
     /// more rows than that.
     pub prefix: Option<SubqueryRowLimit>,
@@ -124,11 +121,6 @@ impl Plan {
         self.inputs[input].kind.field_type().unwrap_or(FieldType::Float)
     }
 
-    /// Returns whether the plan's windows or rows come from a feature that InfluxDB lacks.
-    pub(crate) fn is_extension(&self) -> bool {
-        !self.is_select() || self.windows.calendar().is_some() || self.subqueries().any(Self::is_extension)
-    }
-
     /// Returns whether the cores reduce the rows for all of the plan's functions.
     pub(crate) fn is_pushed_down(&self) -> bool {
         if self.is_select() { self.pushdown.is_some() } else { self.subqueries().all(Self::is_pushed_down) }
@@ -143,7 +135,8 @@ impl Plan {
 
     /// Adds a source to a plan that is not a `Select`.
     pub(super) fn push_source(&mut self, plan: Self) {
-        let source = SubquerySource { plan, filter: None, positions: Vec::new(), prefix: None };
+        let source =
+            SubquerySource { plan, filter: None, positions: Vec::new(), order: RowOrder::Time, prefix: None };
         self.sources.push(PlannedSource::Subquery(Box::new(source)));
     }
 
@@ -158,7 +151,6 @@ impl Plan {
     #[inline]
     pub(crate) fn rows_needed(&self) -> u64 {
         match self.limit {
-            _ if self.is_regrouped() && !self.calls.is_empty() => self.inner_series_rows_max,
             0 => u64::MAX,
             limit => limit.saturating_add(self.offset),
         }
@@ -185,11 +177,6 @@ impl Plan {
             [PlannedSource::Measurement(scan)] if (self.slimit, self.soffset) == (0, 0) => Some(scan),
             _ => None,
         }
-    }
-
-    /// Returns whether the query is certain to produce at most one series.
-    pub(crate) fn has_one_series(&self) -> bool {
-        self.dimensions.is_empty() && self.reads_one_measurement()
     }
 
     pub(crate) fn reads_subquery(&self) -> bool {
@@ -235,6 +222,15 @@ impl CallNode {
         let (Self::Reduce { input, .. } | Self::Transform { input, .. } | Self::HoltWinters { input, .. }) =
             self;
         input
+    }
+
+    /// Returns whether the call has windows, whose results do not depend on later windows.
+    pub(crate) fn ignores_later_windows(&self) -> bool {
+        match self {
+            Self::Reduce { fill, windows, .. } => windows.interval.is_some() && *fill != Some(Fill::Linear),
+            Self::Transform { input: CallInput::Call(inner), .. } => inner.node.ignores_later_windows(),
+            _ => false,
+        }
     }
 
     /// Returns the input column if the call is `count(distinct(column))`.

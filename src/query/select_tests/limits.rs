@@ -1,5 +1,7 @@
 //! Tests LIMIT and OFFSET, and that they bound the work and memory of a query and its subqueries.
 
+use tidemark_engine::model::TimeRange;
+
 use super::*;
 use crate::error::QueryError;
 
@@ -176,6 +178,9 @@ fn outer_limit_caps_filled_windows_of_a_subquery() {
         "SELECT x FROM (SELECT x FROM (INNER)) WHERE x < 2 GROUP BY h",
         "SELECT difference(x) FROM (INNER) GROUP BY h",
         "SELECT max(x), count(x) FROM (INNER) WHERE RANGE GROUP BY time(2s), h",
+        "SELECT difference(sum(x)) FROM (INNER) WHERE RANGE GROUP BY time(2s)",
+        "SELECT percentile(x, 90), max(x) FROM (INNER) WHERE RANGE GROUP BY time(2s), h",
+        "SELECT top(x, h, 1) FROM (INNER) WHERE RANGE GROUP BY time(2s)",
     ] {
         for inner in [
             "SELECT derivative(mean(v)) AS x FROM m WHERE RANGE GROUP BY time(1s) fill(0)",
@@ -271,6 +276,7 @@ fn outer_limit_that_needs_too_many_windows_is_rejected() {
     for query in [
         format!("SELECT x FROM {inner} WHERE x > 0 LIMIT 2"),
         format!("SELECT sum(x) FROM {inner} LIMIT 1"),
+        format!("SELECT difference(sum(x)) FROM {inner} WHERE time < 1000w GROUP BY time(1h) LIMIT 1"),
         format!("SELECT x FROM {inner} LIMIT 1000000"),
     ] {
         let actual = values_within_a_mebibyte(&source, &query);
@@ -279,9 +285,10 @@ fn outer_limit_that_needs_too_many_windows_is_rejected() {
 }
 
 #[test]
-fn outer_limit_does_not_cap_the_input_of_top() {
+fn limit_does_not_cap_the_input_of_top() {
     let source = source(&(0..20).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
     assert_eq!(values(&source, "SELECT * FROM (SELECT top(v, 2) FROM m) LIMIT 1"), "[[18,18");
+    assert_eq!(values(&source, "SELECT top(v, 2) FROM m LIMIT 2"), "[[18,18],[19,19");
 }
 
 #[test]
@@ -310,4 +317,13 @@ fn rows_skipped_by_offset_supply_no_previous_values() {
         values(&source, "SELECT a, v FROM m fill(previous) LIMIT 3 OFFSET 1"),
         "[[1,null,1],[2,8,1],[3,8,2"
     );
+}
+
+#[test]
+fn pages_of_series_span_the_shard_groups() {
+    let mut source = source("m,h=b v=1 1\nm,h=a v=2 11\nm,h=b v=4 12", "");
+    source.shard_groups = vec![TimeRange::new(0, 10 * SECOND), TimeRange::new(10 * SECOND, 20 * SECOND)];
+    for (page, expected) in [("SLIMIT 1", "[[0,2"), ("SLIMIT 1 SOFFSET 1", "[[0,5"), ("SOFFSET 1", "[[0,5")] {
+        assert_eq!(values(&source, &format!("SELECT sum(v) FROM m GROUP BY h {page}")), expected);
+    }
 }

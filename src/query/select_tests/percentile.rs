@@ -1,22 +1,22 @@
-//! Tests how windows with too few points for a percentile affect the rest of a result.
+//! Tests that a window with too few points for a percentile is like an empty one.
 
 use super::*;
 
 #[test]
-fn consecutive_windows_without_a_percentile_truncate_output() {
+fn later_windows_and_series_are_returned() {
     // Each word is a series and each letter a window: V has a percentile, E has too few points for one, and N
     // has no points. The expected output lists each series' window numbers, with `-` after a null window.
     for (series, clauses, expected) in [
         ("VEV", "fill(none)", "s0:0,2"),
-        ("VEEV", "fill(none)", "s0:0"),
-        ("EV", "fill(none)", ""),
+        ("VEEV", "fill(none)", "s0:0,3"),
+        ("EV", "fill(none)", "s0:1"),
         ("V E V", "fill(none)", "s0:0 s2:0"),
-        ("V E E V", "fill(none)", "s0:0"),
+        ("V E E V", "fill(none)", "s0:0 s3:0"),
         ("VE EV", "", "s0:0,1- s1:0-,1"),
-        ("VEE EEV", "", "s0:0,1-,2-"),
+        ("VEE EEV", "", "s0:0,1-,2- s1:0-,1-,2"),
         ("VEE EVE", "", "s0:0,1-,2- s1:0-,1,2-"),
         ("VNE EEV", "", "s0:0,1-,2- s1:0-,1-,2"),
-        ("VEE EEV", "ORDER BY time DESC", "s1:2,1-,0-"),
+        ("VEE EEV", "ORDER BY time DESC", "s1:2,1-,0- s0:2-,1-,0"),
     ] {
         let mut lines = String::new();
         for (series_index, windows) in series.split(' ').enumerate() {
@@ -56,19 +56,19 @@ fn consecutive_windows_without_a_percentile_truncate_output() {
 }
 
 #[test]
-fn window_without_a_percentile_ends_a_nested_call() {
+fn nested_call_skips_a_window_without_a_percentile() {
     // The first window has too few points for the percentile.
     let lines: String = (0..30).map(|at| format!("p v={at},w={at} {}\n", 10 + at * 3)).collect();
     let source = source(&lines, "");
     let clauses = "FROM p WHERE time >= 0s AND time < 100s GROUP BY time(20s)";
     assert_eq!(
         values(&source, &format!("SELECT difference(percentile(v, 8)), difference(max(w)) {clauses}")),
-        "[[20,null,6],[40,null,7],[60,null,7],[80,null,6"
+        "[[20,null,6],[40,null,7],[60,7,7],[80,null,6"
     );
 }
 
 #[test]
-fn windows_without_a_percentile_delay_only_that_column() {
+fn windows_without_a_percentile_do_not_repeat() {
     // Eight windows; those before the last have too few points for the percentile.
     let lines: String = (0..7)
         .map(|window| format!("m v={window},w=1 {}\n", window * 10))
@@ -78,18 +78,6 @@ fn windows_without_a_percentile_delay_only_that_column() {
     let clauses = "FROM m WHERE time >= 0s AND time < 80s GROUP BY time(10s)";
     assert_eq!(
         values(&source, &format!("SELECT last(w), percentile(v, 10) {clauses}")),
-        "[[0,1,null],[10,1,null],[20,1,null],[30,1,null],\
-         [0,null,null],[10,null,null],[20,null,null],[30,null,null],\
-         [40,1,null],[50,1,null],[60,1,null],[70,1,0"
+        "[[0,1,null],[10,1,null],[20,1,null],[30,1,null],[40,1,null],[50,1,null],[60,1,null],[70,1,0"
     );
-}
-
-#[test]
-fn delayed_percentile_adds_no_rows_to_a_page() {
-    // Only the last window has enough points for the percentile.
-    let seconds = (0..20).map(|window| window * 10).chain(200..210);
-    let lines: String = seconds.map(|second| format!("m v={} {second}\n", second / 10)).collect();
-    let clauses = "FROM m WHERE time >= 0s AND time < 300s GROUP BY time(10s) LIMIT 2 OFFSET 2";
-    let query = format!("SELECT max(v), percentile(v, 10) {clauses}");
-    assert_eq!(values(&source(&lines, ""), &query), "[[20,2,null],[30,3,null");
 }

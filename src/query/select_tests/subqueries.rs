@@ -1,5 +1,6 @@
 //! Tests how an outer query groups and filters the rows of a subquery.
 
+use super::limits::values_within_a_mebibyte;
 use super::*;
 
 #[test]
@@ -37,14 +38,14 @@ fn outer_condition_sees_only_grouped_tags() {
     }
 }
 
-/// Recorded from influxd 1.6.7.
 #[test]
-fn adjacent_filled_subquery_rows_merge_into_one_window() {
+fn each_inner_series_is_filled_once() {
     let source = source("w,unit=x v=1 20\nw,unit=x v=2 80\nw,unit=y v=10 20\nw,unit=y v=20 80", "");
     for (call, fill, expected) in [
         ("sum", "linear", "[[20,11],[80,22"),
         ("count", "linear", "[[20,2],[80,2"),
-        ("sum", "previous", "[[20,1],[80,1],[20,10],[80,32"),
+        ("sum", "previous", "[[20,11],[80,22"),
+        ("min", "0", "[[20,1],[80,2"),
     ] {
         let range = "WHERE time >= 20s AND time < 140s";
         let inner = format!("SELECT mean(v) AS m FROM w {range} GROUP BY time(1m, 20s), unit fill({fill})");
@@ -73,4 +74,109 @@ fn previous_values_stay_within_their_inner_series() {
     let source = source("m,h=a v=1 1\nm,h=b w=2 2\nm,h=a w=3 3", "");
     let query = "SELECT v, w FROM (SELECT v, w FROM m GROUP BY h fill(previous))";
     assert_eq!(values(&source, query), "[[1,1,null],[2,null,2],[3,1,3");
+}
+
+#[test]
+fn no_rows_of_a_subquery_are_lost_or_repeated() {
+    let source = shared_times();
+    let check = |query: &str, expected: &str| assert_eq!(values(&source, query), expected, "{query}");
+    let inner = "SELECT max(v) AS x FROM t GROUP BY";
+    check(&format!("SELECT sum(x) FROM ({inner} time(20s)) WHERE time >= 5s"), "[[5,17");
+    check(&format!("SELECT count(x) FROM ({inner} time(10s), h LIMIT 1)"), "[[0,4");
+    check(&format!("SELECT count(x) FROM ({inner} time(10s), h OFFSET 1)"), "[[0,7");
+    check(&format!("SELECT x FROM ({inner} h)"), "[[20,4],[20,8],[20,5],[10,9");
+    check(&format!("SELECT sum(x) FROM (SELECT x FROM ({inner} h) LIMIT 2)"), "[[0,12");
+    check(&format!("SELECT cumulative_sum(x) FROM ({inner} h)"), "[[10,9],[20,13],[20,21],[20,26");
+    check(
+        &format!(
+            "SELECT sum(x) FROM ({inner} time(20s)) WHERE time >= 10s AND time < 30s GROUP BY time(10s)"
+        ),
+        "[[0,9],[10,null],[20,8",
+    );
+}
+
+/// Returns hourly points of several hosts, with many equal values, for four days from `start` seconds on.
+fn hourly(start: i64) -> MemorySource {
+    let line = |at: i64| {
+        let (host, value) = (at % 5, at * at % 7 - 1);
+        format!("m,h={host},r={} v={value} {}\n", host % 2, start + at / 5 * 3600 + host / 3 * 1900)
+    };
+    source(&(0..480).filter(|at| at % 11 > 0).map(line).collect::<String>(), "")
+}
+
+#[test]
+fn folding_and_merging_give_the_same_results() {
+    let source = hourly(0);
+    for inner in [
+        "difference(v) AS x FROM m GROUP BY h",
+        "floor(sqrt(max(v))) AS x FROM m GROUP BY time(2h), h fill(1)",
+        "increase(v) AS x FROM m GROUP BY time(3h), h",
+        "2 * y AS x FROM (SELECT last(v) AS y FROM m GROUP BY time(1h), h) GROUP BY h",
+    ] {
+        for calls in [
+            "sum(x), mean(x), spread(x), min(x), first(x), round(1000000 * stddev(x)), count(distinct(x))",
+            "max(x), h",
+            "last(x), h",
+            "top(x, 3), h",
+            "bottom(x, 40)",
+        ] {
+            for clauses in ["", "GROUP BY time(1d), r", "GROUP BY time(1d) ORDER BY time DESC"] {
+                // A level with a LIMIT needs its rows merged.
+                let [folded, merged] = ["", "LIMIT 9999"].map(|limit| {
+                    let from = format!("(SELECT x, h FROM (SELECT {inner}) {limit})");
+                    query_json(
+                        &source,
+                        &format!("SELECT {calls} FROM {from} WHERE time >= 0 AND time < 4d {clauses}"),
+                    )
+                });
+                assert!(folded.contains("values"), "{folded}");
+                assert_eq!(folded, merged, "{calls} of {inner} {clauses}");
+            }
+        }
+    }
+}
+
+#[test]
+fn local_windows_count_each_row_once_at_clock_changes() {
+    for (zone, start) in [
+        ("Europe/Berlin", 1_711_670_400),
+        ("Europe/Berlin", 1_729_814_400),
+        ("America/Havana", 1_709_856_000),
+        ("America/Havana", 1_730_419_200),
+        ("Australia/Lord_Howe", 1_712_275_200),
+        ("Australia/Lord_Howe", 1_728_000_000),
+    ] {
+        let source = hourly(start);
+        for window in ["1d", "1d, 2h", "1d, -3h", "1h", "2h", "5h", "45m", "70m, 20m", "90m, 80m", "3h, 30m"]
+        {
+            for from in ["m", "(SELECT cumulative_sum(v) AS v FROM m GROUP BY h)"] {
+                for order in ["ASC", "DESC"] {
+                    let query = format!(
+                        "SELECT count(v) FROM {from} WHERE time >= {start}s AND time < {start}s + 4d \
+                         GROUP BY time({window}) ORDER BY time {order} tz('{zone}')"
+                    );
+                    let (_, times, counts) = query_chunks(&source, &query).0.remove(0);
+                    assert!(times.is_sorted_by(|a, b| if order == "ASC" { a < b } else { a > b }), "{query}");
+                    assert_eq!(counts.iter().flat_map(|it| it.parse::<u64>()).sum::<u64>(), 436, "{query}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn memory_follows_the_result_instead_of_the_inner_rows() {
+    let line = |at: i64| format!("m,h={} v={} {}\n", at / 400, at % 400, at % 400 - 400);
+    let source = source(&(0..200 * 400).map(line).collect::<String>(), "");
+    let range = "WHERE time >= -400s AND time < 0";
+    for (outer, inner, expected) in [
+        ("sum(x)", "non_negative_derivative(max(v)) AS x FROM m GROUP BY time(1s), h", 200.0),
+        ("max(x) + stddev(x)", "derivative(v) AS x FROM m GROUP BY h", 1.0),
+        ("sum(x)", "8 * y AS x FROM (SELECT rate(v) AS y FROM m GROUP BY time(1s), h)", 1600.0),
+    ] {
+        let query = format!("SELECT {outer} FROM (SELECT {inner}) {range} GROUP BY time(1s)");
+        assert_eq!(values_within_a_mebibyte(&source, &query).expect(&query)[200], Cell::Float(expected));
+    }
+    let query = "SELECT x FROM (SELECT cumulative_sum(v) AS x FROM m GROUP BY h) WHERE x = 3";
+    assert_eq!(values_within_a_mebibyte(&source, query), Ok(vec![Cell::Float(3.0); 200]));
 }

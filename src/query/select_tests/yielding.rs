@@ -9,7 +9,6 @@ use super::*;
 use crate::context::CancelReason;
 use crate::error::QueryError;
 use crate::exec::SelectStream;
-use crate::plan::PlannedSource;
 use crate::select::prepare;
 
 #[test]
@@ -137,18 +136,12 @@ fn functions_yield_while_they_finish_a_large_window() {
 }
 
 #[test]
-fn regrouped_subquery_is_projected_in_chunks() {
+fn regrouped_subquery_is_merged_in_chunks() {
     let source = source("m,h=a v=1 0\nm,h=b v=2 0", "");
     let query = "SELECT x FROM (SELECT sum(v) + 1 AS x FROM m WHERE time >= 0 AND time < 10000s \
                  GROUP BY time(1s), h fill(0))";
-    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let context =
-        StatementContext { now: 0, query: QueryContext::new(Limits::default()), wants_advice: false };
-    let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
-    let [PlannedSource::Subquery(subquery)] = &plan.sources[..] else { panic!("expected a subquery") };
-    let mut stream = SelectStream::new(&subquery.plan, &source, context.query.clone(), 0);
-    let chunks = std::iter::from_fn(|| block_on(stream.next()).expect("query failed"));
-    assert_eq!(chunks.map(|chunk| chunk.times.len()).collect::<Vec<_>>(), [8_192, 8_192, 3_616]);
+    let lengths: Vec<_> = query_chunks(&source, query).0.iter().map(|chunk| chunk.1.len()).collect();
+    assert_eq!(lengths, [vec![2_048; 9], vec![1_568]].concat());
 }
 
 #[test]

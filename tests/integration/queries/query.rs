@@ -85,12 +85,7 @@ const CASES: &[(&str, &str, &str)] = &[
         r#""error":"type error: f::float * s::string: incompatible types: float and string""#,
     ),
     (
-        "a window that starts before the time range stops the output, so the result is empty",
-        "SELECT mean(x) FROM (SELECT max(f) AS x FROM cpu GROUP BY time(20s)) WHERE time >= 30s",
-        "",
-    ),
-    (
-        "a percentile without a value stops the output, so the result is empty",
+        "a series in which no window has a percentile is omitted",
         "SELECT percentile(f, 10) FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(10s)",
         "",
     ),
@@ -104,12 +99,6 @@ const CASES: &[(&str, &str, &str)] = &[
         "subquery series without windows are ordered by tags",
         "SELECT x FROM (SELECT max(f) AS x FROM cpu GROUP BY host)",
         r#""series":[{"name":"cpu","columns":["time","x"],"values":[[50000000000,5],[45000000000,4.5]]}]"#,
-    ),
-    (
-        "subquery fill restarts whenever the tags change",
-        "SELECT count(x) FROM (SELECT max(f) AS x FROM cpu WHERE time >= 0 AND time < 60s \
-         GROUP BY time(20s), host fill(0))",
-        r#""series":[{"name":"cpu","columns":["time","count"],"values":[[0,18]]}]"#,
     ),
     (
         "integer division in a subquery yields integers in the outer query",

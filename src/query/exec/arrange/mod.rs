@@ -16,7 +16,7 @@ use super::row_stream::Cursor;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::Plan;
-use crate::plan::operators::{Arrangement, SortKey};
+use crate::plan::operators::Arrangement;
 use crate::rows::{RowBatch, SeriesId};
 
 pub(crate) struct ArrangeStream<'a> {
@@ -31,8 +31,6 @@ pub(crate) struct ArrangeStream<'a> {
     /// The series that is being sorted or returned, and those that follow it, by sort key.
     current: Option<SortedRows>,
     ranked: BTreeMap<Vec<u8>, SortedRows>,
-    /// The series of the outer query.
-    resorted: BTreeMap<Rc<SeriesId>, SortedRows>,
 }
 
 /// Returns the number of items to read for an offset and a limit, where 0 is no limit.
@@ -47,55 +45,25 @@ impl<'a> ArrangeStream<'a> {
         source: Cursor<'a>,
         context: QueryContext,
     ) -> Self {
-        let (streamed, series_count, current, ranked, resorted) = Default::default();
-        Self { plan, steps, source, context, streamed, series_count, current, ranked, resorted }
+        let (streamed, series_count, current, ranked) = Default::default();
+        Self { plan, steps, source, context, streamed, series_count, current, ranked }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
-        let next =
-            if self.steps.is_resorted { self.next_resorted().await } else { self.next_arranged().await };
+        let next = if self.steps.row_order.is_empty() {
+            self.next_streamed().await
+        } else {
+            self.next_sorted().await
+        };
         if next.is_err() {
             // Freeing a million rows at once would stall the core.
             let _cleanup = self.context.begin_cleanup();
-            let (ranked, resorted) = (std::mem::take(&mut self.ranked), std::mem::take(&mut self.resorted));
-            for mut rows in ranked.into_values().chain(resorted.into_values()).chain(self.current.take()) {
+            for mut rows in std::mem::take(&mut self.ranked).into_values().chain(self.current.take()) {
                 rows.skip(u64::MAX).await;
             }
         }
-        next
-    }
-
-    /// Returns rows in the order that an outer query needs: by its series, then by time.
-    async fn next_resorted(&mut self) -> Result<Option<RowBatch>> {
-        let plan = self.plan;
-        loop {
-            // Unless the series were sorted, an outer series is complete when the next one begins.
-            while (self.resorted.len() < 2 || !self.steps.series_order.is_empty())
-                && let Some(batch) = self.next_arranged().await?
-            {
-                let tags = batch.series.tags[..plan.outer_dimension_count].to_vec();
-                let series = Rc::new(SeriesId { name: batch.series.name.clone(), tags });
-                let rows =
-                    self.resorted.entry(series.clone()).or_insert(SortedRows::new(series, &self.context)?);
-                rows.push(&batch, &[SortKey { column: None, ascending: plan.ascending }], u64::MAX).await?;
-            }
-            let first = if plan.ascending { self.resorted.first_entry() } else { self.resorted.last_entry() };
-            let Some(mut first) = first else { return Ok(None) };
-            match first.get_mut().pop_batch(chunk_rows(plan)).await? {
-                None => drop(first.remove()),
-                batch => return Ok(batch),
-            }
-        }
-    }
-
-    async fn next_arranged(&mut self) -> Result<Option<RowBatch>> {
-        let batch = if self.steps.row_order.is_empty() {
-            self.next_streamed().await?
-        } else {
-            self.next_sorted().await?
-        };
-        Ok(batch.map(|batch| RowBatch {
-            columns: project(self.plan, &|_, _| &[], &batch.times, batch.columns),
+        Ok(next?.map(|batch| RowBatch {
+            columns: project(self.plan, &batch.series.tags, &batch.times, batch.columns),
             ..batch
         }))
     }

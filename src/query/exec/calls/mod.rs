@@ -5,7 +5,6 @@
 //! `SELECT max(v), host`.
 
 mod best_per_tags;
-mod early_termination;
 mod join;
 mod partials;
 mod summaries;
@@ -15,7 +14,6 @@ use std::ops::Range;
 use tidemark_engine::model::{Column, FieldType, Value};
 
 use self::best_per_tags::BestPerTags;
-pub(crate) use self::early_termination::EarlyTermination;
 pub(crate) use self::join::join;
 use self::partials::from_partials;
 use crate::context::QueryContext;
@@ -23,7 +21,7 @@ use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
 use crate::functions::fill::WindowFiller;
 use crate::functions::holt_winters::{HoltWinters, forecast};
-use crate::functions::reduce::{Reduce, Reducer};
+use crate::functions::reduce::Reducer;
 use crate::functions::steps::{in_steps, steps};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at, hll};
@@ -50,20 +48,30 @@ enum Stage<'a> {
     HoltWinters(HoltWinters),
     /// An inner call, and the outer function that consumes its results.
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
-    /// Results that the cores computed as partial aggregates, and their [holes](Reducer::holes).
-    Precomputed(Points, Vec<usize>),
+    /// Results that the cores computed as partial aggregates.
+    Precomputed(Points),
 }
 
 impl<'a> CallState<'a> {
-    pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
+    /// `folds` indicates that the rows arrive one series of a subquery after the other.
+    pub(crate) fn new(
+        call: &'a CallPlan,
+        plan: &Plan,
+        aux_types: &[FieldType],
+        seed: u64,
+        folds: bool,
+    ) -> Self {
         let (input, aux, own_seed) = match call.node.input() {
             CallInput::Column(column) => (plan.input_type(*column), aux_types, seed),
             CallInput::Call(inner) => (inner.output, &[][..], 1),
         };
         let stage = match &call.node {
             CallNode::Reduce { function, windows, uses_window_time, group_by, .. } => {
-                let reducer =
+                let mut reducer =
                     Reducer::new(function.clone(), *windows, *uses_window_time, input, aux, own_seed);
+                if matches!(call.node.input(), CallInput::Column(_)) && folds {
+                    reducer.keep_windows_open(plan.ascending);
+                }
                 let best_per_tags = (!group_by.is_empty())
                     .then(|| Box::new(BestPerTags::new(function, group_by, *windows, input, aux)));
                 Stage::Reduce { reducer, best_per_tags }
@@ -76,7 +84,7 @@ impl<'a> CallState<'a> {
         let stage = match call.node.input() {
             CallInput::Column(_) => stage,
             CallInput::Call(inner) => {
-                Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
+                Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed, folds)), Box::new(stage))
             }
         };
         Self { call, ascending: plan.ascending, stage }
@@ -121,26 +129,14 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns the first non-null row that is outside the call's time range. This happens only when the call
-    /// has no interval and a subquery's first window begins before the range.
-    pub(crate) fn first_row_outside_range(
-        &self,
-        plan: &Plan,
-        times: &[i64],
-        columns: &[Column],
-    ) -> Option<usize> {
-        if let Stage::Nested(inner, _) = &self.stage {
-            return inner.first_row_outside_range(plan, times, columns);
+    /// Frees the state in steps, after an error.
+    pub(crate) async fn discard(mut self, context: &QueryContext) {
+        while let Stage::Nested(inner, _) = self.stage {
+            self = *inner;
         }
-        let CallNode::Reduce { input: CallInput::Column(column), windows, .. } = &self.call.node else {
-            return None;
-        };
-        if windows.interval.is_some() || !plan.reads_subquery() || plan.subqueries().any(Plan::is_extension) {
-            return None;
+        if let Stage::Reduce { reducer, .. } = self.stage {
+            reducer.discard(context).await;
         }
-        (0..times.len()).find(|row| {
-            (times[*row] < windows.start || times[*row] > windows.end) && columns[*column].is_present(*row)
-        })
     }
 
     /// Takes the results that are available before the series ends. Only transformations of raw fields have
@@ -158,12 +154,9 @@ impl<'a> CallState<'a> {
     /// reading.
     #[inline]
     pub(crate) fn has_enough_results(&self, plan: &Plan) -> bool {
-        let results = match (&self.stage, &self.call.node) {
-            (Stage::Transform(transformer), _) => Some(&transformer.out),
-            // In InfluxDB, windows with too few points for a percentile can cut off the next series, so all
-            // windows must be read; see `EarlyTermination`.
-            (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) if !plan.has_one_series() => None,
-            (Stage::Reduce { reducer, best_per_tags: None, .. }, _) => Some(&reducer.out),
+        let results = match &self.stage {
+            Stage::Transform(transformer) => Some(&transformer.out),
+            Stage::Reduce { reducer, best_per_tags: None } => Some(&reducer.out),
             _ => None,
         };
         results.is_some_and(|results| results.times.len() as u64 >= plan.rows_needed())
@@ -178,7 +171,7 @@ impl<'a> CallState<'a> {
             Stage::Transform(transformer) => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
             Stage::HoltWinters(_) => 0,
-            Stage::Precomputed(points, _) => points.bytes(),
+            Stage::Precomputed(points) => points.bytes(),
         }
     }
 
@@ -195,28 +188,19 @@ impl<'a> CallState<'a> {
             let Stage::Nested(inner, _) = &mut state.stage else { return Ok(false) };
             state = inner;
         }
-        let Some((points, holes)) = from_partials(state.call, plan, partials, context).await? else {
+        let Some(points) = from_partials(state.call, plan, partials, context).await? else {
             return Ok(false);
         };
-        state.stage = Stage::Precomputed(points, holes);
+        state.stage = Stage::Precomputed(points);
         Ok(true)
     }
 
-    /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
-    /// `rows_needed` rows. Fails if the fill exceeds the query's limit on windows. Updates `termination` if
-    /// the call must produce no results for later series.
-    pub(crate) async fn finish(
-        &mut self,
-        apply_fill: bool,
-        rows_needed: u64,
-        termination: &mut EarlyTermination,
-        context: &QueryContext,
-    ) -> Result<Points> {
-        let points = self.finish_unfilled(apply_fill, rows_needed, termination, context).await?;
+    /// Finishes the series and returns its results. Fills empty windows, up to `rows_needed` rows. Fails if
+    /// the fill exceeds the query's limit on windows.
+    pub(crate) async fn finish(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Points> {
+        let points = self.finish_unfilled(rows_needed, context).await?;
         match &self.call.node {
-            CallNode::Reduce { fill: Some(fill), windows, .. }
-                if apply_fill && windows.interval.is_some() =>
-            {
+            CallNode::Reduce { fill: Some(fill), windows, .. } if windows.interval.is_some() => {
                 let windows_max = context.limits().windows_max();
                 let mut filler =
                     WindowFiller::new(points, *fill, *windows, self.ascending, windows_max, rows_needed)?;
@@ -228,15 +212,9 @@ impl<'a> CallState<'a> {
 
     /// Finishes the series of a call that is the argument of another call. Returns a filler that produces the
     /// results on demand. The outer call expects to read `rows_needed` of them.
-    async fn finish_argument(
-        &mut self,
-        rows_needed: u64,
-        termination: &mut EarlyTermination,
-        context: &QueryContext,
-    ) -> Result<WindowFiller> {
+    async fn finish_argument(&mut self, rows_needed: u64, context: &QueryContext) -> Result<WindowFiller> {
         let (call, ascending) = (self.call, self.ascending);
-        termination.is_argument = true;
-        let points = self.finish_unfilled(true, u64::MAX, termination, context).await?;
+        let points = self.finish_unfilled(u64::MAX, context).await?;
         match &call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
                 let windows_max = context.limits().windows_max();
@@ -246,50 +224,32 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns the call's results before its fill. `apply_fill` indicates whether the caller will apply the
-    /// fill.
-    async fn finish_unfilled(
-        &mut self,
-        apply_fill: bool,
-        rows_needed: u64,
-        termination: &mut EarlyTermination,
-        context: &QueryContext,
-    ) -> Result<Points> {
+    /// Returns the call's results before its fill.
+    async fn finish_unfilled(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Points> {
         let (call, ascending) = (self.call, self.ascending);
-        let (mut points, holes) = match &mut self.stage {
-            Stage::Precomputed(points, holes) => (points.drain(), std::mem::take(holes)),
+        let points = match &mut self.stage {
+            Stage::Precomputed(points) => points.drain(),
             Stage::Reduce { reducer, best_per_tags } => {
                 if let Some(best) = best_per_tags.take() {
                     Box::pin(best.finish(reducer, ascending, context)).await?;
                 }
                 reducer.close_window(context).await?;
-                (reducer.out.drain(), std::mem::take(&mut reducer.holes))
+                reducer.out.drain()
             }
             Stage::Transform(transformer) => {
                 transformer.finish();
-                (transformer.out.drain(), Vec::new())
+                transformer.out.drain()
             }
-            Stage::HoltWinters(_) => (Points::empty(FieldType::Float, &[]), Vec::new()),
-            Stage::Nested(inner, outer) => {
-                let points = match &mut **outer {
-                    Stage::Transform(transformer) => {
-                        Box::pin(transform_call(inner, transformer, rows_needed, termination, context)).await
-                    }
-                    outer => Box::pin(reduce_call(inner, outer, termination, context)).await,
-                };
-                (points?, Vec::new())
-            }
+            Stage::HoltWinters(_) => Points::empty(FieldType::Float, &[]),
+            Stage::Nested(inner, outer) => match &mut **outer {
+                Stage::Transform(transformer) => {
+                    Box::pin(transform_call(inner, transformer, rows_needed, context)).await?
+                }
+                outer => Box::pin(reduce_call(inner, outer, context)).await?,
+            },
         };
         // Free the buffers before the next call needs memory to finish.
-        self.stage = Stage::Precomputed(Points::empty(call.output, &[]), Vec::new());
-        if let CallNode::Reduce { fill, windows, .. } = &call.node {
-            let windows = (apply_fill && fill.is_some()).then_some(windows);
-            if termination.has_other_calls && !termination.is_argument {
-                termination.record_delay(&points.times, &holes, windows, ascending);
-            } else if let Some(row) = termination.cutoff_row(&points.times, &holes, windows, ascending) {
-                points.retain_range(0..row, context).await?;
-            }
-        }
+        self.stage = Stage::Precomputed(Points::empty(call.output, &[]));
         Ok(points)
     }
 }
@@ -337,10 +297,9 @@ fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usi
 async fn reduce_call(
     argument: &mut CallState<'_>,
     outer: &mut Stage<'_>,
-    termination: &mut EarlyTermination,
     context: &QueryContext,
 ) -> Result<Points> {
-    let mut filler = argument.finish_argument(u64::MAX, termination, context).await?;
+    let mut filler = argument.finish_argument(u64::MAX, context).await?;
     let points = filler.next(u64::MAX, context).await?;
     match outer {
         Stage::HoltWinters(options) => {
@@ -372,7 +331,6 @@ async fn transform_call(
     mut argument: &mut CallState<'_>,
     outermost: &mut Transformer,
     rows_needed: u64,
-    termination: &mut EarlyTermination,
     context: &QueryContext,
 ) -> Result<Points> {
     // The transformations between `argument` and `outermost`, innermost first.
@@ -384,7 +342,7 @@ async fn transform_call(
         }
         argument = inner;
     }
-    let mut filler = argument.finish_argument(rows_needed, termination, context).await?;
+    let mut filler = argument.finish_argument(rows_needed, context).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
         let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), context).await?;
         let is_end = points.times.is_empty();

@@ -16,14 +16,13 @@ use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
 use crate::window::result_time;
 
-/// Returns the results of an aggregate and its [holes](crate::functions::reduce::Reducer::holes), or `None`
-/// if the partial aggregates do not determine them.
+/// Returns the results of an aggregate, or `None` if the partial aggregates do not determine them.
 pub(super) async fn from_partials(
     call: &CallPlan,
     plan: &Plan,
     partials: &MergedPartials,
     context: &QueryContext,
-) -> Result<Option<(Points, Vec<usize>)>> {
+) -> Result<Option<Points>> {
     let Some(Pushdown { reduction: Reduction::Partials(requested), .. }) = &plan.pushdown else {
         return Ok(None);
     };
@@ -37,7 +36,7 @@ pub(super) async fn from_partials(
     };
     let MergedPartials { windows, columns, moments, values, sketches, .. } = partials;
     if *function == Reduce::Segment {
-        return Ok(from_segments(partials, context).await?.map(|points| (points, Vec::new())));
+        return from_segments(partials, context).await;
     }
     if needs_values {
         let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
@@ -54,7 +53,7 @@ pub(super) async fn from_partials(
     } else {
         from_columns(function, call.output, column, *uses_window_time, requested, windows, columns)
     };
-    Ok(Some((points, Vec::new())))
+    Ok(Some(points))
 }
 
 /// Computes the results of `function` on the input `column` from the cores' partial aggregates. `output` is

@@ -72,16 +72,15 @@ pub(super) async fn from_segments(
     Ok(Some(points))
 }
 
-/// Returns the results and the [holes](crate::functions::reduce::Reducer::holes), or `None` if they depend on
-/// the order of the rows. [`Reduce::Count`] counts distinct values.
+/// Returns `None` if the results depend on the order of the rows. [`Reduce::Count`] counts distinct values.
 pub(super) async fn from_values(
     function: &Reduce,
     input: FieldType,
     windows: &[i64],
     values: &[Vec<ValueCounts>],
     context: &QueryContext,
-) -> Result<Option<(Points, Vec<usize>)>> {
-    let (mut points, mut holes) = (Points::empty(function.output(input), &[]), Vec::new());
+) -> Result<Option<Points>> {
+    let mut points = Points::empty(function.output(input), &[]);
     let [negative_zero, zero] = [-0.0, 0.0].map(order_key::from_float);
     for (start, parts) in windows.iter().zip(values) {
         context.consume_cpu_budget(WINDOW_NS).await?;
@@ -97,10 +96,7 @@ pub(super) async fn from_values(
                 median_of(distribution::select(parts, median_positions(total), context).await?, total, input)
             }
             Reduce::Percentile(percentile) => {
-                let Some(position) = percentile_position(total, *percentile) else {
-                    holes.push(points.times.len());
-                    continue;
-                };
+                let Some(position) = percentile_position(total, *percentile) else { continue };
                 let [key, _] = distribution::select(parts, [position; 2], context).await?;
                 if (key == zero || key == negative_zero) && has_both_zeros().await? {
                     return Ok(None);
@@ -118,5 +114,5 @@ pub(super) async fn from_values(
         };
         points.push(result_time(*start), value);
     }
-    Ok(Some((points, holes)))
+    Ok(Some(points))
 }

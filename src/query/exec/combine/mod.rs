@@ -13,7 +13,7 @@ use tidemark_influxql::ast::Fill;
 
 use self::lookback::Lookback;
 use self::parts::{PartInput, PartReader};
-use super::calls::{EarlyTermination, join};
+use super::calls::join;
 use super::output_queue::OutputQueue;
 use super::row_stream::Cursor;
 use crate::context::{QueryContext, Reservation};
@@ -121,8 +121,7 @@ impl<'a> CombineStream<'a> {
     async fn emit(&mut self, group: &Rc<SeriesId>, key: &[i64], mut calls: Vec<Points>) -> Result<()> {
         let (plan, context) = (self.plan, &self.context);
         context.consume_cpu_budget(CALL_NS * calls.len() as u64).await?;
-        let mut terminations = vec![EarlyTermination::default(); calls.len()];
-        let (times, mut columns) = join(&mut calls, &mut terminations, plan, context).await?;
+        let (times, mut columns) = join(&mut calls, plan, context).await?;
         fill_absent(&mut columns, plan.fill, context).await?;
         let mut copies = StringCopies::default();
         for column in columns.iter_mut().filter(|_| plan.fill == Fill::Previous) {

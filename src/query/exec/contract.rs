@@ -1,0 +1,60 @@
+//! The stream contract, which every operator may rely on and must deliver:
+//!
+//! 1. A batch has at least one row, and a cell for each row and column.
+//! 2. Each series is complete before the next begins. Series are ordered by name and tags in the query's
+//!    direction, unless ORDER BY ranks them.
+//! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`].
+//! 4. An aggregate has at most one row for each window.
+//!
+//! Debug builds check the output of every plan and the input of every SELECT.
+
+use std::collections::HashSet;
+use std::rc::Rc;
+
+use crate::plan::{Plan, RowOrder};
+use crate::rows::{RowBatch, SeriesId};
+
+/// Checks one stream. Does nothing in a release build.
+#[derive(Default)]
+pub(super) struct Contract {
+    /// The series and time of the last row.
+    last: Option<(SeriesId, i64)>,
+    /// The series so far, if they are ranked.
+    ranked: Option<HashSet<Rc<SeriesId>>>,
+}
+
+impl Contract {
+    #[inline]
+    pub(super) fn check_input(&mut self, plan: &Plan, batch: &RowBatch) {
+        if cfg!(debug_assertions) {
+            self.check(plan, batch, plan.inputs.len(), plan.input_order(), false);
+        }
+    }
+
+    #[inline]
+    pub(super) fn check_output(&mut self, plan: &Plan, batch: &RowBatch) {
+        if cfg!(debug_assertions) {
+            self.check(plan, batch, plan.outputs.len(), plan.row_order(), plan.has_one_row_per_window());
+        }
+    }
+
+    fn check(&mut self, plan: &Plan, batch: &RowBatch, width: usize, order: RowOrder, is_unique: bool) {
+        let RowBatch { series, times, columns } = batch;
+        assert_eq!((series.tags.len(), columns.len()), (plan.dimensions.len(), width), "tags and columns");
+        assert!(!times.is_empty() && columns.iter().all(|it| it.len() == times.len()), "malformed batch");
+        let mut previous = None;
+        match self.last.replace((SeriesId::clone(series), times[times.len() - 1])) {
+            Some((last, time)) if last == **series => previous = (order == RowOrder::Time).then_some(time),
+            _ if plan.ranks_series() => {
+                assert!(self.ranked.get_or_insert_default().insert(series.clone()), "{series:?} repeats");
+            }
+            Some((last, _)) => assert_eq!(last < **series, plan.ascending, "{series:?} follows {last:?}"),
+            None => {}
+        }
+        for &time in times.iter().filter(|_| order != RowOrder::Listed) {
+            let Some(last) = previous.replace(time) else { continue };
+            let is_next = if last == time { !is_unique } else { (last < time) == plan.ascending };
+            assert!(is_next, "time {time} follows {last} in {series:?}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The order in which a plan returns its rows, which is part of the [contract](crate::exec::contract).
+
+use super::operators::Operator;
+use super::tree::{CallInput, CallNode, Plan, PlannedSource, SubquerySource};
+use crate::functions::reduce::Reduce;
+
+/// The order of the rows of one series, from the strongest guarantee to the weakest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RowOrder {
+    /// By time, in the query's direction.
+    Time,
+    /// One series of a subquery after the other, so only each batch is in time order.
+    BySeries,
+    /// An order for display, which no function reads: that of ORDER BY, or InfluxDB's order of selected
+    /// points, which is by window and then by the tags of a subquery.
+    Listed,
+}
+
+impl Plan {
+    pub(crate) fn input_order(&self) -> RowOrder {
+        let order = |source: &PlannedSource| match source {
+            PlannedSource::Measurement(_) => RowOrder::Time,
+            PlannedSource::Subquery(subquery) => subquery.order,
+        };
+        self.sources.iter().map(order).max().unwrap_or(RowOrder::Time)
+    }
+
+    pub(crate) fn row_order(&self) -> RowOrder {
+        match (&self.operator, self.calls.first().map(|call| &call.node)) {
+            _ if self.ranks_series() => RowOrder::Listed,
+            (Operator::Combine(parts), _) if !parts.date_parts.is_empty() => RowOrder::Listed,
+            (Operator::Arrange(steps), _) if !steps.row_order.is_empty() => RowOrder::Time,
+            (_, None) => self.input_order(),
+            // As in InfluxDB, these always ascend within a window.
+            (_, Some(CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. }))
+                if !self.ascending =>
+            {
+                RowOrder::Listed
+            }
+            _ => RowOrder::Time,
+        }
+    }
+
+    /// Returns whether ORDER BY sorts the series by their values.
+    pub(crate) fn ranks_series(&self) -> bool {
+        matches!(&self.operator, Operator::Arrange(steps) if !steps.series_order.is_empty())
+    }
+
+    pub(crate) fn has_one_row_per_window(&self) -> bool {
+        fn has_one_row(node: &CallNode) -> bool {
+            use Reduce::{Bottom, Distinct, Sample, Top};
+            match (node, node.input()) {
+                (CallNode::Reduce { function, .. }, _) => {
+                    !matches!(function, Distinct | Sample(_) | Top(_) | Bottom(_))
+                }
+                (_, CallInput::Call(inner)) => has_one_row(&inner.node),
+                (_, CallInput::Column(_)) => false,
+            }
+        }
+        let is_windowed = |plan: &Self| plan.calls.iter().all(|call| has_one_row(&call.node));
+        match self.operator {
+            Operator::Combine(_) => self.subqueries().all(is_windowed),
+            _ => !self.calls.is_empty() && is_windowed(self),
+        }
+    }
+}
+
+impl SubquerySource {
+    /// Returns whether the rows must be buffered to put them in the order that the outer query reads.
+    pub(crate) fn is_merged(&self) -> bool {
+        self.order != RowOrder::BySeries && (self.plan.is_regrouped() || self.plan.row_order() != self.order)
+    }
+}
