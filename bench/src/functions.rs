@@ -159,7 +159,7 @@ mod tests {
     /// Reads the planner's source, because it lists its functions only in `match` patterns.
     #[test]
     fn every_function_of_the_planner_is_called() {
-        let compile = include_str!("../../src/query/plan/compile/calls.rs");
+        let compile = include_str!("../../src/query/compile/calls.rs");
         let types = include_str!("../../src/query/plan/types.rs");
         let mut known = string_patterns(compile, "fn check_call(", "undefined function");
         known.extend(string_patterns(types, "fn is_math_function(", "\n}"));

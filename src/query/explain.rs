@@ -7,12 +7,12 @@ use tidemark_influxql::ast::{
     DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef,
 };
 
+use super::compile::walk::collect_calls;
 use super::error::Result;
 use super::exec::{PlanStream, RowStream};
 use super::plan::inputs::Input;
 use super::plan::rewrite::time_range;
 use super::plan::types::Type;
-use super::plan::walk::collect_calls;
 use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{StatementContext, prepare};

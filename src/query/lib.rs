@@ -14,6 +14,7 @@
 //! This crate reads data only through [`DataSource`] and returns results only through [`ResultSink`]. It must
 //! not know about HTTP, sockets, the runtime, or how a scan reaches a core or a replica.
 
+pub mod compile;
 pub mod context;
 pub mod encode;
 pub mod error;

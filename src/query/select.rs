@@ -6,11 +6,11 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_influxql::ast::{Fill, SelectStatement};
 
+use super::compile::compile;
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result};
 use super::exec::PlanStream;
 use super::plan::case_names::check_case_names;
-use super::plan::compile::compile;
 use super::plan::grouped_tags::GroupedTags;
 use super::plan::prune::prune_sources;
 use super::plan::pushdown::ScanSupport;

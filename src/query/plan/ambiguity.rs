@@ -8,12 +8,12 @@ use tidemark_influxql::ast::{DataType, Expr, VarRef};
 use tidemark_influxql::quote_ident;
 use tidemark_influxql::regex::Pattern;
 
-use super::compile::CompiledSelect;
 use super::earlier_types::{History, TypeConflicts, are_convertible};
 use super::rewrite::{NAME_NS, ResolvedSelect};
 use super::types::{Type, is_counter_function, is_scalar_function};
-use super::walk::collect_refs;
 use super::wildcards::is_expandable;
+use crate::compile::CompiledSelect;
+use crate::compile::walk::collect_refs;
 use crate::error::{QueryError, Result};
 
 impl ResolvedSelect {

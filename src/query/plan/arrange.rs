@@ -8,9 +8,6 @@ use std::collections::HashMap;
 use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{DataType, Expr, Field, VarRef};
 
-use super::columns::{column_names, output_fields};
-use super::compile::CompiledSelect;
-use super::date_part::DATE_PART;
 use super::eval::ColumnExpr;
 use super::grouped_tags::GroupedTags;
 use super::operators::{Arrangement, Operator, SortKey};
@@ -18,7 +15,10 @@ use super::planner::Planner;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::tree::{Output, Plan};
 use super::types::{Type, check_cases, is_scalar_function};
-use super::walk::{collect_refs, replace_outermost};
+use crate::compile::CompiledSelect;
+use crate::compile::columns::{column_names, output_fields};
+use crate::compile::date_part::DATE_PART;
+use crate::compile::walk::{collect_refs, replace_outermost};
 use crate::error::{QueryError, Result, bail};
 
 impl ResolvedSelect {

@@ -8,7 +8,7 @@ use tidemark_influxql::ast::{BinaryOp, CASE, Call, DataType, Expr, Field, VarRef
 
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, is_scalar_function};
-use super::walk::{collect_refs, replace_outermost};
+use crate::compile::walk::{collect_refs, replace_outermost};
 use crate::error::{QueryError, Result};
 
 /// Bounds the size of the condition that [`raw_argument`] adds.

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use tidemark_influxql::ast::{CASE, DataType, Expr, Field, VarRef};
 
 use super::case::has_case_argument;
-use super::columns::field_name;
-use super::compile::{CompiledSelect, CompiledSource};
 use super::grouped_tags::GroupedTags;
 use super::rewrite::{ResolvedSelect, is_named, type_in_sources};
 use super::types::Type;
-use super::walk::{collect_calls, replace_outermost};
+use crate::compile::columns::field_name;
+use crate::compile::walk::{collect_calls, replace_outermost};
+use crate::compile::{CompiledSelect, CompiledSource};
 use crate::error::{Result, bail};
 
 /// Decides whether a name is a tag. In a join, it also receives the measurement that the name is read from.

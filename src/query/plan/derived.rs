@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use tidemark_influxql::ast::{Expr, Fill, VarRef};
 
-use super::columns::field_name;
 use super::join::measurement_names;
 use super::rewrite::{ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, is_selector};
-use super::walk::collect_calls;
+use crate::compile::columns::field_name;
+use crate::compile::walk::collect_calls;
 use crate::error::{Result, bail};
 
 impl ResolvedSelect {

@@ -13,9 +13,9 @@ use tidemark_engine::scan::request::MeasurementSchema;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{DataType, Expr};
 
-use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{NAME_NS, SOURCE_NS, resolve_policy, schemas, time_range, type_in_schema};
 use super::types::Type;
+use crate::compile::{CompiledSelect, CompiledSource};
 use crate::context::Limits;
 use crate::error::Result;
 use crate::source::{DataSource, PolicyName};

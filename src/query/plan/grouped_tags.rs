@@ -2,7 +2,7 @@
 
 use hashbrown::HashSet;
 
-use super::compile::CompiledSelect;
+use crate::compile::CompiledSelect;
 
 /// The tags that a query and its outer queries group by name. Each level refers to the one outside it,
 /// because a copy for every subquery would take quadratic time.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tidemark_influxql::ast::{BinaryOp, CASE, DataType, Expr, Field, Fill, MeasurementName, VarRef};
 
 use super::combine::SOURCES_MAX;
-use super::compile::{CompiledSelect, CompiledSource};
 use super::rewrite::{ResolvedSelect, ResolvedSource, is_named, type_in_sources};
 use super::types::{Type, data_type, is_counter_function};
-use super::walk::{collect_calls, collect_refs};
+use crate::compile::walk::{collect_calls, collect_refs};
+use crate::compile::{CompiledSelect, CompiledSource};
 use crate::error::{QueryError, Result, bail};
 
 impl CompiledSelect {

@@ -3,7 +3,7 @@
 
 use tidemark_influxql::ast::{Expr, Field};
 
-use super::walk::replace_outermost;
+use crate::compile::walk::replace_outermost;
 
 /// Returns a copy of `field` with each listed call replaced by its literal.
 pub(super) fn with_placeholders(field: &Field, placeholders: &[(&Expr, Expr)]) -> Field {

@@ -15,13 +15,13 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{CASE, Expr, Field, Measurement, MeasurementName, VarRef};
 use tidemark_influxql::regex::Pattern;
 
-use super::columns::field_name;
-use super::compile::{CompiledSelect, CompiledSource};
 use super::earlier_types::settled_schemas;
 use super::grouped_tags::GroupedTags;
 use super::types::{Type, type_of};
-use super::walk::top_bottom_refs;
 use super::wildcards::expand;
+use crate::compile::columns::field_name;
+use crate::compile::walk::top_bottom_refs;
+use crate::compile::{CompiledSelect, CompiledSource};
 use crate::context::Limits;
 use crate::error::{QueryError, Result, bail};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};

@@ -10,11 +10,11 @@ use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_influxql::ast::{BinaryOp, Expr};
 use tidemark_influxql::duration::DAY;
 
-use super::columns::field_name;
-use super::date_part::{DATE_PART, part_of};
 use super::eval::ColumnExpr;
 use super::rewrite::{ResolvedSelect, ResolvedSource};
 use super::where_clause::collect_conjuncts;
+use crate::compile::columns::field_name;
+use crate::compile::date_part::{DATE_PART, part_of};
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
 

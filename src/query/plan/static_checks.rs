@@ -7,10 +7,10 @@ use tidemark_influxql::ast::{CASE, Dimension, Expr, SelectStatement, Source};
 use super::arrange::unknown_column;
 use super::case_names::check_case_names;
 use super::combine::check_column;
-use super::compile::{CompiledSelect, CompiledSource, compile};
-use super::date_part::DATE_PART;
 use super::types::is_counter_function;
-use super::walk::{collect_calls, collect_refs};
+use crate::compile::date_part::DATE_PART;
+use crate::compile::walk::{collect_calls, collect_refs};
+use crate::compile::{CompiledSelect, CompiledSource, compile};
 use crate::error::{QueryError, Result};
 
 /// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it is accepted, but

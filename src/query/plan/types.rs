@@ -4,7 +4,7 @@ use tidemark_engine::model::FieldType;
 use tidemark_engine::scan::filter::case_type;
 use tidemark_influxql::ast::{Binary, BinaryOp, CASE, Call, DataType, Expr, VarRef};
 
-use super::date_part::DATE_PART;
+use crate::compile::date_part::DATE_PART;
 use crate::error::{QueryError, Result, bail};
 
 /// The type of an expression.
@@ -140,9 +140,9 @@ pub(crate) fn is_scalar_function(name: &str) -> bool {
 }
 
 /// The internal aggregate that summarizes points for a counter function. Parsed names are lower case.
-pub(super) const SEGMENT: &str = "SEGMENT";
+pub(crate) const SEGMENT: &str = "SEGMENT";
 /// The internal aggregate that returns a sum as a float.
-pub(super) const FLOAT_SUM: &str = "FLOAT_SUM";
+pub(crate) const FLOAT_SUM: &str = "FLOAT_SUM";
 
 /// Returns whether a function is [computed from consecutive points](crate::functions::counter).
 pub(crate) fn is_counter_function(name: &str) -> bool {
@@ -299,12 +299,12 @@ fn type_error(binary: &Binary, resolve: &dyn Fn(&VarRef) -> Type, text: &str) ->
 }
 
 /// Returns the values among the arguments of a `CASE`.
-pub(super) fn case_values(args: &[Expr]) -> impl Iterator<Item = &Expr> {
+pub(crate) fn case_values(args: &[Expr]) -> impl Iterator<Item = &Expr> {
     args.chunks(2).filter_map(<[Expr]>::last)
 }
 
 /// Checks the types of every `CASE` in a condition. Other type mismatches make a condition false.
-pub(super) fn check_cases(condition: &Expr, resolve: &dyn Fn(&VarRef) -> Type) -> Result<()> {
+pub(crate) fn check_cases(condition: &Expr, resolve: &dyn Fn(&VarRef) -> Type) -> Result<()> {
     let mut cases = Vec::new();
     condition.walk(&mut |expr| cases.extend(expr.arguments_of(CASE)));
     cases.into_iter().try_for_each(|args| type_of_case(args, resolve).map(drop))

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ast::{Dimension, Expr, Field, VarRef, WildcardKind};
 
-use super::columns::field_name;
-use super::compile::CompiledSelect;
 use super::rewrite::{NAME_NS, ResolvedSelect, ResolvedSource, type_in_sources};
 use super::types::{Type, data_type};
-use super::walk::{top_bottom_refs, wildcards_in};
+use crate::compile::CompiledSelect;
+use crate::compile::columns::field_name;
+use crate::compile::walk::{top_bottom_refs, wildcards_in};
 use crate::error::{QueryError, Result, bail};
 
 /// The approximate CPU cost of expanding a call such as `mean(*)` for one field, in nanoseconds.

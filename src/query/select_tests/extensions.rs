@@ -230,7 +230,7 @@ fn into_rejects_rows_that_only_date_parts_tell_apart() {
         let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(&query) else {
             panic!("not a SELECT")
         };
-        assert_eq!(crate::plan::compile::compile(&select, 0).is_ok(), is_valid, "{query}");
+        assert_eq!(crate::compile::compile(&select, 0).is_ok(), is_valid, "{query}");
     }
 }
 

@@ -9,8 +9,8 @@ use tidemark_influxql::ast::{Expr, Measurement, MeasurementName, Source};
 use tidemark_influxql::regex::Pattern;
 
 use super::ShowContext;
+use crate::compile::condition::{self, TimeContext};
 use crate::error::{QueryError, Result, bail};
-use crate::plan::condition::{self, TimeContext};
 use crate::plan::rewrite::resolve_policy;
 use crate::source::merge_schema::merge_schema_replies;
 use crate::source::{DataSource, PolicyName};

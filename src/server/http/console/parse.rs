@@ -7,7 +7,7 @@ use serde::Serialize;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::{SelectStatement, Source, Statement};
 use tidemark_net::http1::RequestBody;
-use tidemark_query::plan::condition::{self, Bounds, TimeContext};
+use tidemark_query::compile::condition::{self, Bounds, TimeContext};
 
 use super::super::parameters::trim_query;
 use super::super::query_text::{ParsedQuery, TOO_MANY_LARGE_QUERIES};

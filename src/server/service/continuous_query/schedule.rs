@@ -18,8 +18,8 @@ use tidemark_influxql::ast::{
 use tidemark_influxql::duration::DAY;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{ClusterMeta, ContinuousQueryInfo};
-use tidemark_query::plan::compile::compile;
-use tidemark_query::plan::condition::{self, TimeContext};
+use tidemark_query::compile::compile;
+use tidemark_query::compile::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 use tidemark_query::window_history::History;

@@ -29,7 +29,7 @@ use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement
 use tidemark_influxql::parse_statement;
 pub(crate) use tidemark_meta::ExistingResults;
 use tidemark_meta::{ContinuousQueryRun, SubscriptionInfo, UserInfo, WriteLimits};
-use tidemark_query::plan::compile::compile;
+use tidemark_query::compile::compile;
 
 pub(crate) use self::containers::plan_containers;
 pub(crate) use self::object::Objects;

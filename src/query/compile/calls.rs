@@ -3,8 +3,8 @@
 use tidemark_influxql::ast::{CASE, Call, Expr};
 
 use super::{Compiler, fail};
+use crate::compile::condition::{self, go_type};
 use crate::error::Result;
-use crate::plan::condition::{self, go_type};
 
 impl Compiler {
     /// Checks a call that is the argument of another call. A nested `distinct` may be combined with other

@@ -2,7 +2,7 @@
 
 use tidemark_influxql::ast::{BinaryOp, Expr, VarRef};
 
-use super::types::is_scalar_function;
+use crate::plan::types::is_scalar_function;
 
 /// Collects the outermost non-scalar calls in an expression.
 pub(crate) fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
@@ -38,7 +38,7 @@ pub(crate) fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
 
 /// Replaces the nodes for which `replacement` returns an expression. Does not visit the arguments of
 /// functions such as `mean`, because they are inputs rather than results.
-pub(super) fn replace_outermost(expr: &mut Expr, replacement: &mut dyn FnMut(&Expr) -> Option<Expr>) {
+pub(crate) fn replace_outermost(expr: &mut Expr, replacement: &mut dyn FnMut(&Expr) -> Option<Expr>) {
     if let Some(replacement) = replacement(expr) {
         *expr = replacement;
         return;
@@ -71,7 +71,7 @@ pub(crate) fn wildcards_in(expr: &Expr) -> Vec<&Expr> {
 }
 
 /// Returns the fields and tags between the first and last argument if `expr` is a call of `top` or `bottom`.
-pub(super) fn top_bottom_refs(expr: &Expr) -> impl Iterator<Item = &VarRef> {
+pub(crate) fn top_bottom_refs(expr: &Expr) -> impl Iterator<Item = &VarRef> {
     let middle: &[Expr] = match expr.arguments_of("top").or_else(|| expr.arguments_of("bottom")) {
         Some([_, middle @ .., _]) => middle,
         _ => &[],

@@ -3,11 +3,11 @@
 use tidemark_influxql::ast::{CASE, Expr, Field, Fill, SelectStatement, Source};
 
 use super::{CompiledSource, Compiler, fail};
+use crate::compile::columns::field_name;
+use crate::compile::date_part::{DATE_PART, rewritten_call};
+use crate::compile::walk::collect_calls;
 use crate::error::Result;
-use crate::plan::columns::field_name;
-use crate::plan::date_part::{DATE_PART, rewritten_call};
 use crate::plan::types::{case_values, is_counter_function};
-use crate::plan::walk::collect_calls;
 
 /// All values of an expression are computed for a whole chunk at once. These limits bound that memory.
 const BRANCHES_MAX: usize = 256;

@@ -8,8 +8,13 @@
 //! `SELECT max(v), host`.
 
 mod calls;
+pub(crate) mod columns;
+pub mod condition;
+pub(crate) mod date_part;
 mod dimensions;
 mod extensions;
+mod time_literal;
+pub(crate) mod walk;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,14 +23,14 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
 
+use self::columns::{column_names, field_name, output_fields};
+use self::condition::{Bounds, TimeContext, fold_constants};
 use self::dimensions::compile_dimensions;
 use self::extensions::{uses_calendar, validate_cases};
-use super::columns::{column_names, field_name, output_fields};
-use super::condition::{self, Bounds, TimeContext, fold_constants};
-use super::date_part;
-use super::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
-use super::walk::wildcards_in;
+
+use self::walk::wildcards_in;
 use crate::error::{QueryError, Result};
+use crate::plan::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 /// A SELECT that has passed the semantic checks.
@@ -68,7 +73,7 @@ impl CompiledSelect {
         (!self.has_field_wildcard()).then(|| column_names(&output_fields(&self.statement), None))
     }
 
-    pub(super) fn subqueries(&self) -> impl Iterator<Item = &Self> {
+    pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
         self.sources.iter().filter_map(|source| match source {
             CompiledSource::Subquery(inner) => Some(&**inner),
             CompiledSource::Measurement(_) => None,
@@ -76,33 +81,33 @@ impl CompiledSelect {
     }
 
     /// Returns the columns that an outer query can name, apart from those of wildcards.
-    pub(super) fn named_columns(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn named_columns(&self) -> impl Iterator<Item = String> {
         let fields = output_fields(&self.statement).into_iter().map(|field| field_name(&field));
         fields.chain(self.date_parts.iter().map(|part| part.name().to_owned()))
     }
 
     /// Returns the columns that the subqueries select by name.
-    pub(super) fn subquery_columns(&self) -> BTreeSet<String> {
+    pub(crate) fn subquery_columns(&self) -> BTreeSet<String> {
         self.subqueries().flat_map(Self::named_columns).collect()
     }
 
     /// Returns the tags that GROUP BY lists by name.
-    pub(super) fn named_tags(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn named_tags(&self) -> impl Iterator<Item = &str> {
         self.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
             Expr::VarRef(tag) => Some(tag.name.as_str()),
             _ => None,
         })
     }
 
-    pub(super) fn has_field_wildcard(&self) -> bool {
+    pub(crate) fn has_field_wildcard(&self) -> bool {
         self.statement.fields.iter().any(|field| !wildcards_in(&field.expr).is_empty())
     }
 
-    pub(super) fn has_dimension_wildcard(&self) -> bool {
+    pub(crate) fn has_dimension_wildcard(&self) -> bool {
         self.statement.dimensions.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_)))
     }
 
-    pub(super) fn has_wildcard(&self) -> bool {
+    pub(crate) fn has_wildcard(&self) -> bool {
         self.has_field_wildcard() || self.has_dimension_wildcard()
     }
 }

@@ -4,10 +4,10 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Dimension, Expr, SelectStatement};
 
 use super::fail;
+use crate::compile::condition::{TimeContext, fold_constants};
+use crate::compile::date_part::{self, DATE_PART};
+use crate::compile::time_literal::{is_time_literal, time_literal};
 use crate::error::Result;
-use crate::plan::condition::{TimeContext, fold_constants};
-use crate::plan::date_part::{self, DATE_PART};
-use crate::plan::time_literal::{is_time_literal, time_literal};
 use crate::window::Interval;
 
 /// Returns the GROUP BY tags, the time interval and the distinct date parts.

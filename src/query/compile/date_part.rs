@@ -10,7 +10,7 @@ use crate::error::{QueryError, Result};
 pub(crate) const DATE_PART: &str = "date_part";
 
 /// Returns the part that the arguments of a call name.
-pub(super) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
+pub(crate) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
     let error = |text: &str| QueryError::statement(format!("date_part: {text}"));
     match args {
         [Expr::String(name), Expr::VarRef(var)] if var.is_time() => {
@@ -29,12 +29,12 @@ pub(super) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
     }
 }
 
-pub(super) fn rewritten_call(part: DatePart, zone: Option<&str>) -> Expr {
+pub(crate) fn rewritten_call(part: DatePart, zone: Option<&str>) -> Expr {
     Expr::call(DATE_PART, [part.name(), zone.unwrap_or("UTC")].map(|name| Expr::String(name.into())).into())
 }
 
 /// Rewrites all calls in an expression.
-pub(super) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
+pub(crate) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
     let mut result = Ok(());
     expr.walk_mut(&mut |expr| {
         if let Some(args) = expr.arguments_of(DATE_PART) {
@@ -48,7 +48,7 @@ pub(super) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
 }
 
 /// Returns the part if `expr` is a call of `date_part`.
-pub(super) fn part_of(expr: &Expr) -> Option<DatePart> {
+pub(crate) fn part_of(expr: &Expr) -> Option<DatePart> {
     match expr.arguments_of(DATE_PART)? {
         [Expr::String(name), ..] => DatePart::from_name(name),
         _ => None,

@@ -6,8 +6,8 @@ use tidemark_calendar::time_zone::Zone;
 use tidemark_influxql::ast::{BinaryOp, Call, Expr};
 
 use super::time_literal::{is_time_literal, time_literal};
-use super::types::{is_math_function, is_scalar_function, math_argument_count};
 use crate::error::{QueryError, Result, bail};
+use crate::plan::types::{is_math_function, is_scalar_function, math_argument_count};
 
 /// The inclusive time bounds of a condition. `None` means unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -184,7 +184,7 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
             let all_numbers = !args.is_empty()
                 && args.iter().all(|a| matches!(a, Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_)));
             let call = Expr::call(call.name.clone(), args);
-            if all_numbers && let Some(value) = super::eval::eval_constant(&call) {
+            if all_numbers && let Some(value) = crate::plan::eval::eval_constant(&call) {
                 return Ok(value);
             }
             call
@@ -301,7 +301,7 @@ fn fold_binary(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> R
         (
             Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
             Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
-        ) => super::eval::eval_constant(&Expr::binary(op, left.clone(), right.clone())),
+        ) => crate::plan::eval::eval_constant(&Expr::binary(op, left.clone(), right.clone())),
         _ => None,
     })
 }
