@@ -21,8 +21,6 @@ pub(crate) use bail;
 pub enum QueryError {
     /// The statement is invalid or refers to something that does not exist. The text is InfluxDB's.
     Statement(String),
-    /// A function does not accept the type of its argument. The text is InfluxDB's.
-    UnsupportedType(String),
     /// `max-select-series` was exceeded.
     TooManySeries { requested: u64, max: u64 },
     /// `max-select-buckets` was exceeded.
@@ -64,7 +62,7 @@ impl QueryError {
 impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Statement(text) | Self::UnsupportedType(text) => f.write_str(text),
+            Self::Statement(text) => f.write_str(text),
             Self::TooManySeries { requested, max } => {
                 write!(f, "max-select-series limit exceeded: ({requested}/{max})")
             }

@@ -3,21 +3,18 @@
 
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::{ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
-use tidemark_influxql::ast::{
-    DataType, ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef,
-};
+use tidemark_influxql::ast::{ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
 
-use super::compile::walk::collect_calls;
+use super::compile::walk::outermost_calls;
 use super::error::Result;
 use super::exec::{PlanStream, RowStream};
 use super::plan::inputs::Input;
-use super::plan::rewrite::time_range;
-use super::plan::types::Type;
 use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
 use super::select::{StatementContext, prepare};
 use super::source::DataSource;
 use super::source::merge_schema::add_costs;
+use super::window::time_range;
 
 /// A conservative rate at which one core reads and aggregates blocks. Used to estimate the run time.
 const BYTES_PER_SECOND: u64 = 400 << 20;
@@ -91,16 +88,10 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, cost: &ScanCost) -> Vec<Str
     {
         return plan_lines(inner, &subquery.plan, cost);
     }
-    let mut calls: Vec<&Expr> = Vec::new();
-    for field in &select.fields {
-        collect_calls(&field.expr, &mut calls);
-    }
+    let calls = select.fields.iter().flat_map(|field| outermost_calls(&field.expr));
     let mut seen = std::collections::HashSet::new();
-    let mut expressions: Vec<String> = calls
-        .into_iter()
-        .map(|call| format_typed_call(call, plan))
-        .filter(|text| seen.insert(text.clone()))
-        .collect();
+    let mut expressions: Vec<String> =
+        calls.map(|call| format_typed_call(call, plan)).filter(|text| seen.insert(text.clone())).collect();
     if expressions.is_empty() {
         expressions.push("<nil>".to_string());
     }
@@ -139,16 +130,7 @@ fn format_typed_call(call: &Expr, plan: &Plan) -> String {
 }
 
 fn typed_ref(input: &Input) -> Expr {
-    let data_type = match input.kind {
-        Type::Unknown => None,
-        Type::Float => Some(DataType::Float),
-        Type::Integer => Some(DataType::Integer),
-        Type::Unsigned => Some(DataType::Unsigned),
-        Type::String => Some(DataType::String),
-        Type::Boolean => Some(DataType::Boolean),
-        Type::Tag => Some(DataType::Tag),
-    };
-    Expr::VarRef(VarRef { name: input.name.clone(), data_type })
+    Expr::VarRef(VarRef { name: input.name.clone(), data_type: input.kind.cast() })
 }
 
 fn estimate_lines(cost: &ScanCost) -> Vec<String> {

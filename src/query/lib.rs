@@ -1,8 +1,7 @@
 //! The query engine: plans and executes SELECT and SHOW statements, and encodes their results.
 //!
-//! 1. [`plan`] validates the statement and computes its time range and [`window`]s. It resolves sources,
-//!    wildcards and types against the schema from [`source`], and decides which work is pushed down to the
-//!    cores.
+//! 1. [`compile`] validates the statement and computes its time range and [`window`]s. [`bind`] turns its
+//!    names into typed columns, and [`plan`] decides what is read and which work the cores do.
 //! 2. [`exec`] scans each source on all cores, merges the rows, and evaluates [`functions`], limits and
 //!    subqueries.
 //! 3. [`result`] passes chunks of the result to a sink, and [`encode`] writes them as JSON, CSV or
@@ -14,6 +13,7 @@
 //! This crate reads data only through [`DataSource`] and returns results only through [`ResultSink`]. It must
 //! not know about HTTP, sockets, the runtime, or how a scan reaches a core or a replica.
 
+mod bind;
 pub mod compile;
 pub mod context;
 pub mod encode;
@@ -22,7 +22,7 @@ mod exec;
 pub mod explain;
 mod functions;
 pub mod into;
-pub mod plan;
+mod plan;
 mod reject;
 pub mod result;
 mod rows;
@@ -33,6 +33,7 @@ pub mod tag_filter;
 pub mod window;
 pub mod window_history;
 
+pub use bind::check_continuous_query;
 pub use context::{CancelReason, Limits, QueryContext};
 pub use error::QueryError;
 pub use reject::Reject;

@@ -6,15 +6,12 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_influxql::ast::{Fill, SelectStatement};
 
+use super::bind::bind;
 use super::compile::compile;
 use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result};
 use super::exec::PlanStream;
-use super::plan::case_names::check_case_names;
-use super::plan::grouped_tags::GroupedTags;
-use super::plan::prune::prune_sources;
 use super::plan::pushdown::ScanSupport;
-use super::plan::rewrite::resolve;
 use super::plan::{Output, Plan, plan};
 use super::result::{Cell, Cells, ChunkSplit, ResultSink, Series};
 use super::rows::{RowBatch, SeriesId, column_bytes};
@@ -35,37 +32,40 @@ pub struct StatementContext {
     pub wants_advice: bool,
 }
 
-/// Validates, resolves and plans a statement. Returns the plan and the name of the time column.
+/// What a response holds besides the rows of a plan.
+pub(crate) struct Annotations {
+    time_name: String,
+    advice: Vec<String>,
+}
+
+impl Annotations {
+    pub(crate) async fn send_advice(&self, sink: &mut dyn ResultSink) -> Result<()> {
+        for text in &self.advice {
+            sink.message("advice", text).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Validates, binds and plans a statement.
 pub(crate) async fn prepare<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
     context: &StatementContext,
-) -> Result<(Plan, String)> {
+) -> Result<(Plan, Annotations)> {
     context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
-    check_case_names(&compiled)?;
-    context.query.yield_if_due().await?;
-    let time_name = compiled.time_name.clone();
-    let limits = context.query.limits();
-    let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
-    let mut resolved = resolve(source, &limits, compiled, &GroupedTags::default()).await?;
-    context.query.yield_if_due().await?;
+    let bound = bind(Some(source), &compiled, &context.query, context.wants_advice).await?;
     let support = ScanSupport {
         is_extended: source.supports_extended_scans(),
         has_exact_sums: source.has_exact_sums(),
     };
-    let plan = match plan(&resolved, &context.query, support).await {
-        Err(QueryError::UnsupportedType(_)) => {
-            prune_sources(source, &mut resolved, &context.query).await?;
-            plan(&resolved, &context.query, support).await?
-        }
-        planned => planned?,
-    };
+    let plan = plan(&bound.select, &context.query, support).await?;
     context.query.yield_if_due().await?;
-    if interval.is_some() && !is_raw && start > super::window::MIN_TIME {
-        check_buckets(&plan, start, end, &limits)?;
+    if compiled.interval.is_some() && !compiled.is_raw && compiled.start > super::window::MIN_TIME {
+        check_buckets(&plan, compiled.start, compiled.end, &context.query.limits())?;
     }
-    Ok((plan, time_name))
+    Ok((plan, Annotations { time_name: compiled.time_name, advice: bound.advice }))
 }
 
 fn check_buckets(plan: &Plan, start: i64, end: i64, limits: &Limits) -> Result<()> {
@@ -108,13 +108,13 @@ async fn try_select<D: DataSource>(
     context: &StatementContext,
     sink: &mut dyn ResultSink,
 ) -> Result<bool> {
-    let (plan, time_name) = match prepare(source, statement, context).await {
+    let (plan, annotations) = match prepare(source, statement, context).await {
         Err(_) if !source.validate_cached_schema().await => return Ok(false),
         prepared => prepared?,
     };
     // One allocation per statement keeps the executor's deeply nested future out of the caller's.
     let running: Pin<Box<dyn Future<Output = _>>> =
-        Box::pin(execute(source, &plan, &time_name, context, sink));
+        Box::pin(execute(source, &plan, &annotations, context, sink));
     running.await
 }
 
@@ -122,12 +122,12 @@ async fn try_select<D: DataSource>(
 async fn execute<D: DataSource>(
     source: &D,
     plan: &Plan,
-    time_name: &str,
+    annotations: &Annotations,
     context: &StatementContext,
     sink: &mut dyn ResultSink,
 ) -> Result<bool> {
     let mut stream = PlanStream::new(plan, source, context.query.clone(), context.now as u64);
-    let columns = header(plan, time_name);
+    let columns = header(plan, &annotations.time_name);
     let mut next = stream.next().await;
     if !source.validate_cached_schema().await {
         return Ok(false);
@@ -148,6 +148,7 @@ async fn execute<D: DataSource>(
             None => stream.next().await,
         };
     }
+    annotations.send_advice(sink).await?;
     Ok(true)
 }
 

@@ -2,7 +2,7 @@
 
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
-use tidemark_engine::model::Window;
+use tidemark_engine::model::{TimeRange, Window};
 use tidemark_influxql::duration::{DAY, MONTH_MAX};
 
 /// The earliest and latest timestamps of a query, both inclusive.
@@ -239,6 +239,11 @@ pub(crate) fn gcd(a: i64, b: i64) -> i64 {
 fn zone_offset(zone: Zone, time: i64) -> i64 {
     const SECOND: i64 = 1_000_000_000;
     zone.offset_at(time.div_euclid(SECOND)) * SECOND
+}
+
+/// Converts inclusive bounds to a half-open range.
+pub(crate) fn time_range(start: i64, end: i64) -> TimeRange {
+    TimeRange::new(start, end.saturating_add(1))
 }
 
 #[cfg(test)]

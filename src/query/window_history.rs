@@ -15,6 +15,8 @@
 
 use tidemark_influxql::ast::{Call, Expr, Fill, Measurement, MeasurementName, SelectStatement, Source};
 
+use crate::functions::table::{Function, Memory};
+
 /// A longer history is treated as unbounded. This limits the work that one late point causes.
 const WINDOWS_MAX: u64 = 1_000;
 /// The history of functions for sparse data, where a point affects every window up to the next point.
@@ -60,7 +62,7 @@ impl History {
 
     fn of_expr(expr: &Expr) -> Option<Self> {
         match expr {
-            Expr::Call(call) if matches!(call.name.as_str(), "increase" | "rate" | "time_weighted_mean") => {
+            Expr::Call(call) if Function::named(&call.name).is_some_and(Function::is_counter) => {
                 Some(Self { windows: GAP_WINDOWS, warm_up: 0 })
             }
             Expr::Call(call) => {
@@ -107,26 +109,12 @@ fn may_read(select: &SelectStatement, target: &Measurement) -> bool {
 /// Returns the number of earlier input values that a function's result depends on, or `None` if the result
 /// depends on where the statement's range starts.
 fn earlier_values(call: &Call) -> Option<u64> {
-    match call.name.as_str() {
-        "derivative" | "non_negative_derivative" | "difference" | "non_negative_difference" | "elapsed" => {
-            Some(1)
-        }
-        "moving_average" => match call.args.get(1)? {
-            Expr::Integer(size) => u64::try_from(*size).ok()?.checked_sub(1),
-            _ => None,
-        },
-        "cumulative_sum"
-        | "holt_winters"
-        | "holt_winters_with_fit"
-        | "exponential_moving_average"
-        | "double_exponential_moving_average"
-        | "triple_exponential_moving_average"
-        | "triple_exponential_derivative"
-        | "relative_strength_index"
-        | "kaufmans_efficiency_ratio"
-        | "kaufmans_adaptive_moving_average"
-        | "chande_momentum_oscillator" => None,
-        _ => Some(0),
+    match (Function::named(&call.name).map_or(Memory::Nothing, |it| it.signature().memory), call.args.get(1))
+    {
+        (Memory::Nothing, _) => Some(0),
+        (Memory::Previous, _) => Some(1),
+        (Memory::Period, Some(Expr::Integer(size))) => u64::try_from(*size).ok()?.checked_sub(1),
+        _ => None,
     }
 }
 

@@ -2,203 +2,53 @@
 
 use tidemark_influxql::ast::{CASE, Call, Expr};
 
+use super::condition::{self, go_type};
 use super::{Compiler, fail};
-use crate::compile::condition::{self, go_type};
-use crate::error::Result;
+use crate::error::{Result, bail};
+use crate::functions::table::{Class, Function, Memory};
 
 impl Compiler {
-    /// Checks a call that is the argument of another call. A nested `distinct` may be combined with other
-    /// functions and fields.
-    fn check_nested(&mut self, expr: &Expr, wildcard_allowed: bool) -> Result<()> {
-        match expr {
-            Expr::Call(call) if call.name == "distinct" => self.check_distinct(&call.args, true),
-            Expr::Distinct(name) => self.check_distinct(&[Expr::var(name.clone())], true),
-            other => self.check_expr(other, &mut wildcard_allowed.clone()),
-        }
-    }
-
-    fn check_field_argument(&mut self, name: &str, field: &Expr, wildcard_allowed: bool) -> Result<()> {
-        match field {
-            Expr::VarRef(_) => Ok(()),
-            Expr::Call(call) if call.name == CASE => condition::validate(field),
-            Expr::Wildcard(_) => {
-                if !wildcard_allowed {
-                    return fail(format!("unsupported expression with wildcard: {name}()"));
-                }
-                self.only_selectors = false;
-                Ok(())
-            }
-            Expr::Regex(_) => {
-                if !wildcard_allowed {
-                    return fail(format!("unsupported expression with regex field: {name}()"));
-                }
-                self.only_selectors = false;
-                Ok(())
-            }
-            _ => fail(format!("expected field argument in {name}()")),
-        }
-    }
-
+    /// Checks a call that is not scalar.
     pub(super) fn check_call(&mut self, call: &Call, wildcard_allowed: bool) -> Result<()> {
         let (name, args) = (call.name.as_str(), call.args.as_slice());
-        match name {
-            "percentile" => {
-                check_arg_count(name, args, 2)?;
-                if !matches!(args[1], Expr::Integer(_) | Expr::Number(_)) {
-                    return fail("expected float argument in percentile()");
-                }
-                self.check_field_argument(name, &args[0], wildcard_allowed)
+        let function = match Function::named(name) {
+            None => bail!("undefined function {name}()"),
+            Some(Function::Distinct) => return self.check_distinct(args, false),
+            Some(function @ (Function::Top | Function::Bottom)) => {
+                return self.check_top_bottom(function, args);
             }
-            "sample" => {
-                check_arg_count(name, args, 2)?;
-                match args[1] {
-                    Expr::Integer(size) if size <= 0 => {
-                        return fail(format!("sample window must be greater than 1, got {size}"));
-                    }
-                    Expr::Integer(_) => {}
-                    _ => return fail("expected integer argument in sample()"),
-                }
-                self.check_field_argument(name, &args[0], wildcard_allowed)
-            }
-            "sum_hll" | "merge_hll" | "count_hll" => {
-                check_arg_count(name, args, 1)?;
-                self.only_selectors = false;
-                match &args[0] {
-                    field if name != "count_hll" => self.check_field_argument(name, field, wildcard_allowed),
-                    Expr::Call(inner) if inner.name != CASE => self.check_nested(&args[0], wildcard_allowed),
-                    _ => self.check_transform_argument(name, args, wildcard_allowed),
-                }
-            }
-            "distinct" => self.check_distinct(args, false),
-            "top" | "bottom" => self.check_top_bottom(call),
-            "derivative" | "non_negative_derivative" | "elapsed" => {
-                check_arg_count_range(name, args, 1, 2)?;
-                if let Some(unit) = args.get(1) {
-                    check_positive_duration(
-                        unit,
-                        &format!("second argument to {name} must be a duration, got {}", go_type(unit)),
-                    )?;
-                }
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "difference" | "non_negative_difference" | "cumulative_sum" => {
-                check_arg_count(name, args, 1)?;
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "moving_average" => {
-                check_arg_count(name, args, 2)?;
-                match &args[1] {
-                    Expr::Integer(size) if *size <= 1 => {
-                        return fail(format!("moving_average window must be greater than 1, got {size}"));
-                    }
-                    Expr::Integer(_) => {}
-                    other => {
-                        return fail(format!(
-                            "second argument for moving_average must be an integer, got {}",
-                            go_type(other)
-                        ));
-                    }
-                }
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "exponential_moving_average"
-            | "double_exponential_moving_average"
-            | "triple_exponential_moving_average"
-            | "relative_strength_index"
-            | "triple_exponential_derivative" => {
-                check_arg_count_range(name, args, 2, 4)?;
-                let hold_min = if name == "triple_exponential_derivative" { 1 } else { 0 };
-                check_technical_args(name, args, hold_min, &["exponential", "simple"])?;
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "kaufmans_efficiency_ratio" | "kaufmans_adaptive_moving_average" => {
-                check_arg_count_range(name, args, 2, 3)?;
-                check_technical_args(name, args, 0, &[])?;
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "chande_momentum_oscillator" => {
-                check_arg_count_range(name, args, 2, 4)?;
-                check_technical_args(name, args, 0, &["none", "exponential", "simple"])?;
-                self.check_transform_argument(name, args, wildcard_allowed)
-            }
-            "increase" => {
-                check_arg_count(name, args, 1)?;
-                self.only_selectors = false;
-                self.check_field_argument(name, &args[0], wildcard_allowed)
-            }
-            "integral" | "rate" | "time_weighted_mean" => {
-                check_arg_count_range(name, args, 1, 2)?;
-                if let Some(unit) = args.get(1) {
-                    check_positive_duration(unit, "second argument must be a duration")?;
-                }
-                self.only_selectors = false;
-                self.check_field_argument(name, &args[0], wildcard_allowed)
-            }
-            "holt_winters" | "holt_winters_with_fit" => {
-                check_arg_count(name, args, 3)?;
-                match args[1] {
-                    Expr::Integer(n) if n <= 0 => {
-                        return fail(format!("second arg to {name} must be greater than 0, got {n}"));
-                    }
-                    Expr::Integer(_) => {}
-                    _ => return fail(format!("expected integer argument as second arg in {name}")),
-                }
-                match args[2] {
-                    Expr::Integer(s) if s < 0 => {
-                        return fail(format!("third arg to {name} cannot be negative, got {s}"));
-                    }
-                    Expr::Integer(_) => {}
-                    _ => return fail(format!("expected integer argument as third arg in {name}")),
-                }
-                self.only_selectors = false;
-                if !matches!(&args[0], Expr::Call(inner) if inner.name != CASE) {
-                    return fail(format!("must use aggregate function with {name}"));
-                }
-                if self.interval.is_none() {
-                    return fail(format!("{name} aggregate requires a GROUP BY interval"));
-                }
-                self.check_nested(&args[0], wildcard_allowed)
-            }
-            "max" | "min" | "first" | "last" | "count" | "sum" | "mean" | "median" | "mode" | "stddev"
-            | "spread" => {
-                if !matches!(name, "max" | "min" | "first" | "last") {
-                    self.only_selectors = false;
-                }
-                check_arg_count(name, args, 1)?;
-                if name == "count" {
-                    match &args[0] {
-                        Expr::Call(inner) if inner.name == "distinct" => {
-                            return self.check_distinct(&inner.args, true);
-                        }
-                        Expr::Distinct(inner) => {
-                            return self.check_distinct(&[Expr::var(inner.clone())], true);
-                        }
-                        _ => {}
-                    }
-                }
-                self.check_field_argument(name, &args[0], wildcard_allowed)
-            }
-            _ => fail(format!("undefined function {name}()")),
+            Some(function) => function,
+        };
+        function.check_argument_count(args.len())?;
+        check_parameters(function, args)?;
+        self.only_selectors &= function.is_selector();
+        let (input, is_transformation) = (&args[0], function.class() == Class::Transformation);
+        let is_nested = matches!(input, Expr::Call(inner) if inner.name != CASE);
+        // The input of a transformation is an aggregate if the query has GROUP BY time(), and else a field.
+        if !is_nested && matches!(function, Function::HoltWinters | Function::HoltWintersWithFit) {
+            bail!("must use aggregate function with {name}");
+        } else if is_transformation && is_nested && self.interval.is_none() && function != Function::CountHll
+        {
+            bail!("{name} aggregate requires a GROUP BY interval");
+        } else if is_transformation && !is_nested && self.interval.is_some() && !self.inherited_interval {
+            bail!("aggregate function required inside the call to {name}");
         }
-    }
-
-    /// Checks the argument of a transformation. It must be an aggregate call if the query has GROUP BY
-    /// time(), and a field otherwise.
-    fn check_transform_argument(&mut self, name: &str, args: &[Expr], wildcard_allowed: bool) -> Result<()> {
-        self.only_selectors = false;
-        match &args[0] {
-            call @ Expr::Call(Call { name: inner, .. }) if inner != CASE => {
-                if self.interval.is_none() {
-                    return fail(format!("{name} aggregate requires a GROUP BY interval"));
-                }
-                self.check_nested(call, wildcard_allowed)
+        match (input, Function::of(input)) {
+            // A nested `distinct` may be combined with other functions and fields.
+            (_, Some((Function::Distinct, args))) if is_transformation || function == Function::Count => {
+                self.check_distinct(args, true)
             }
-            field => {
-                if self.interval.is_some() && !self.inherited_interval {
-                    return fail(format!("aggregate function required inside the call to {name}"));
-                }
-                self.check_field_argument(name, field, wildcard_allowed)
+            (Expr::Distinct(_), _) if function == Function::Count => Ok(()),
+            (_, Some((Function::Case, _))) => condition::validate(input),
+            (Expr::Call(_), _) if is_transformation => self.check_expr(input, &mut { wildcard_allowed }),
+            (Expr::VarRef(_), _) => Ok(()),
+            (Expr::Wildcard(_) | Expr::Regex(_), _) if wildcard_allowed => {
+                self.only_selectors = false;
+                Ok(())
             }
+            (Expr::Wildcard(_), _) => bail!("unsupported expression with wildcard: {name}()"),
+            (Expr::Regex(_), _) => bail!("unsupported expression with regex field: {name}()"),
+            _ => bail!("expected field argument in {name}()"),
         }
     }
 
@@ -214,17 +64,12 @@ impl Compiler {
         Ok(())
     }
 
-    fn check_top_bottom(&mut self, call: &Call) -> Result<()> {
-        let (name, args) = (call.name.as_str(), call.args.as_slice());
+    fn check_top_bottom(&mut self, function: Function, args: &[Expr]) -> Result<()> {
+        let name = function.name();
         if let Some(other) = &self.top_bottom {
             return fail(format!("selector function {other}() cannot be combined with other functions"));
         }
-        if args.len() < 2 {
-            return fail(format!(
-                "invalid number of arguments for {name}, expected at least 2, got {}",
-                args.len()
-            ));
-        }
+        function.check_argument_count(args.len())?;
         let last = &args[args.len() - 1];
         match last {
             Expr::Integer(limit) if *limit <= 0 => {
@@ -259,35 +104,40 @@ impl Compiler {
     }
 }
 
-fn check_arg_count(name: &str, args: &[Expr], expected: usize) -> Result<()> {
-    if args.len() == expected {
-        return Ok(());
-    }
-    fail(format!("invalid number of arguments for {name}, expected {expected}, got {}", args.len()))
-}
-
-fn check_arg_count_range(name: &str, args: &[Expr], min: usize, max: usize) -> Result<()> {
-    if (min..=max).contains(&args.len()) {
-        return Ok(());
-    }
-    fail(format!(
-        "invalid number of arguments for {name}, expected at least {min} but no more than {max}, got {}",
-        args.len()
-    ))
-}
-
-fn check_positive_duration(unit: &Expr, type_error: &str) -> Result<()> {
-    match unit {
-        Expr::Duration(unit) if *unit <= 0 => {
-            fail(format!("duration argument must be positive, got {}", Expr::Duration(*unit)))
+/// Checks the arguments after the first.
+fn check_parameters(function: Function, args: &[Expr]) -> Result<()> {
+    use Function::{Derivative, Elapsed, HoltWinters, HoltWintersWithFit, MovingAverage, Percentile, Sample};
+    let (name, Some(second)) = (function.name(), args.get(1)) else { return Ok(()) };
+    match (function, second) {
+        (Sample, Expr::Integer(size @ ..=0)) => bail!("sample window must be greater than 1, got {size}"),
+        (MovingAverage, Expr::Integer(size @ ..=1)) => {
+            bail!("{name} window must be greater than 1, got {size}")
         }
-        Expr::Duration(_) => Ok(()),
-        _ => fail(type_error),
+        (Percentile, Expr::Number(_)) | (Percentile | Sample | MovingAverage, Expr::Integer(_)) => Ok(()),
+        (Percentile, _) => bail!("expected float argument in percentile()"),
+        (Sample, _) => bail!("expected integer argument in sample()"),
+        (MovingAverage, _) => bail!("second argument for {name} must be an integer, got {}", go_type(second)),
+        (HoltWinters | HoltWintersWithFit, _) => match (second, &args[2]) {
+            (Expr::Integer(n @ ..=0), _) => bail!("second arg to {name} must be greater than 0, got {n}"),
+            (Expr::Integer(_), Expr::Integer(0..)) => Ok(()),
+            (Expr::Integer(_), Expr::Integer(s)) => bail!("third arg to {name} cannot be negative, got {s}"),
+            (Expr::Integer(_), _) => bail!("expected integer argument as third arg in {name}"),
+            _ => bail!("expected integer argument as second arg in {name}"),
+        },
+        _ if function.signature().memory == Memory::All => check_technical_args(function, args),
+        (_, Expr::Duration(1..)) => Ok(()),
+        (_, Expr::Duration(_)) => bail!("duration argument must be positive, got {second}"),
+        (Derivative | Function::NonNegativeDerivative | Elapsed, _) => {
+            bail!("second argument to {name} must be a duration, got {}", go_type(second))
+        }
+        _ => bail!("second argument must be a duration"),
     }
 }
 
 /// Checks the period, hold period and warmup type of a technical analysis function.
-fn check_technical_args(name: &str, args: &[Expr], hold_min: i64, warmups: &[&str]) -> Result<()> {
+fn check_technical_args(function: Function, args: &[Expr]) -> Result<()> {
+    let (name, hold_min) = (function.name(), i64::from(function == Function::Trix));
+    let warmups = &["none", "exponential", "simple"][usize::from(function != Function::Momentum)..];
     match args[1] {
         Expr::Integer(period) if period < 1 => {
             return fail(format!("{name} period must be greater than or equal to 1"));

@@ -1,8 +1,9 @@
 //! Names the output columns.
 
-use std::collections::HashMap;
+use std::borrow::Cow;
 
-use tidemark_influxql::ast::{Expr, Field, SelectStatement};
+use hashbrown::HashMap;
+use tidemark_influxql::ast::{Expr, Field};
 
 use super::walk::top_bottom_refs;
 
@@ -43,24 +44,21 @@ fn collect_names(expr: &Expr, names: &mut Vec<String>) {
     }
 }
 
-/// Returns the fields that become columns. Except in SELECT INTO, each `top` and `bottom` is followed by its
-/// tag arguments.
-pub(crate) fn output_fields(statement: &SelectStatement) -> Vec<Field> {
-    let mut fields = Vec::with_capacity(statement.fields.len());
-    for field in &statement.fields {
-        fields.push(field.clone());
-        if statement.target.is_none() {
-            for var in top_bottom_refs(&field.expr) {
-                fields.push(Field { expr: Expr::VarRef(var.clone()), alias: None });
-            }
+/// Adds the tag arguments of `top` and `bottom` as fields, each after its call.
+pub(crate) fn with_ranked_tags(mut fields: Cow<'_, [Field]>) -> Cow<'_, [Field]> {
+    for at in (0..fields.len()).rev() {
+        let tags = top_bottom_refs(&fields[at].expr).map(|var| Expr::VarRef(var.clone()));
+        let tags = Vec::from_iter(tags.map(|expr| Field { expr, alias: None }));
+        if !tags.is_empty() {
+            fields.to_mut().splice(at + 1..at + 1, tags);
         }
     }
     fields
 }
 
-/// Returns the column names for `fields`, preceded by `time_name` if set. Aliases are never changed. Other
-/// names that are already taken get the suffixes `_1`, `_2` and so on.
-pub(crate) fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
+/// Returns the column names for `fields`. Aliases are never changed. Other names that are already taken get
+/// the suffixes `_1`, `_2` and so on.
+pub(crate) fn column_names(fields: &[Field]) -> Vec<String> {
     let mut used: HashMap<String, u64> = HashMap::new();
     for field in fields {
         if let Some(alias) = &field.alias
@@ -69,8 +67,7 @@ pub(crate) fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<Str
             used.insert(alias.clone(), 1);
         }
     }
-    let mut names = Vec::with_capacity(fields.len() + 1);
-    names.extend(time_name.map(str::to_string));
+    let mut names = Vec::with_capacity(fields.len());
     for field in fields {
         if let Some(alias) = &field.alias
             && !alias.is_empty()
@@ -106,13 +103,13 @@ mod tests {
             .iter()
             .map(|(name, alias)| Field { expr: Expr::var(*name), alias: alias.map(str::to_string) })
             .collect();
-        assert_eq!(column_names(&fields, Some("time")), expected);
+        assert_eq!(column_names(&fields), expected);
     }
 
     #[test]
     fn duplicate_column_names_get_suffixes() {
-        check(&[("a", None), ("a", None), ("a", None)], &["time", "a", "a_1", "a_2"]);
-        check(&[("a", None), ("b", Some("a")), ("a", None)], &["time", "a_1", "a", "a_2"]);
-        check(&[("a", Some("x")), ("x", None), ("x_1", None)], &["time", "x", "x_1", "x_1_1"]);
+        check(&[("a", None), ("a", None), ("a", None)], &["a", "a_1", "a_2"]);
+        check(&[("a", None), ("b", Some("a")), ("a", None)], &["a_1", "a", "a_2"]);
+        check(&[("a", Some("x")), ("x", None), ("x_1", None)], &["x", "x_1", "x_1_1"]);
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! As in InfluxDB, time comparisons are always intersected, even when they are joined by OR.
 
-use tidemark_calendar::time_zone::Zone;
-use tidemark_influxql::ast::{BinaryOp, Call, Expr};
+use tidemark_influxql::ast::{BinaryOp, Expr};
 
-use super::time_literal::{is_time_literal, time_literal};
+pub use super::constants::TimeContext;
+use super::constants::{fold_constants, time_literal_expr};
+use super::time_literal::is_time_literal;
 use crate::error::{QueryError, Result, bail};
-use crate::plan::types::{is_math_function, is_scalar_function, math_argument_count};
+use crate::functions::table::Function;
 
 /// The inclusive time bounds of a condition. `None` means unbounded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -24,14 +25,6 @@ impl Bounds {
         };
         Self { min: combine(self.min, other.min, i64::max), max: combine(self.max, other.max, i64::min) }
     }
-}
-
-/// The context for evaluating time expressions: the value of `now()` and the zone for literals without an
-/// offset.
-#[derive(Debug, Clone, Copy)]
-pub struct TimeContext {
-    pub now: i64,
-    pub zone: Option<Zone>,
 }
 
 /// Splits a condition into its non-time part and its time range.
@@ -149,161 +142,35 @@ pub(crate) fn validate(condition: &Expr) -> Result<()> {
             validate(&binary.right)
         }
         Expr::Paren(inner) => validate(inner),
-        Expr::Call(Call { name, args }) => {
-            if !is_scalar_function(name) {
+        Expr::Call(call) => {
+            let Some(function) = Function::named(&call.name).filter(|it| it.is_scalar()) else {
                 bail!("invalid function call in condition: {condition}");
-            }
-            let expected = math_argument_count(name);
-            if is_math_function(name) && args.len() != expected {
-                bail!("invalid number of arguments for {name}, expected {expected}, got {}", args.len());
-            }
-            args.iter().try_for_each(validate)
+            };
+            function.check_argument_count(call.args.len())?;
+            call.args.iter().try_for_each(validate)
         }
         _ => Ok(()),
     }
 }
 
-fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
-    time_literal(text, zone).map(Expr::Time)
-}
-
-/// Folds constant expressions. Also evaluates `now()` if `time_context` is set.
-pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> Result<Expr> {
-    Ok(match expr {
-        Expr::Call(call) => {
-            if let Some(time_context) = time_context
-                && call.name == "now"
-                && call.args.is_empty()
-            {
-                return Ok(Expr::Time(time_context.now));
-            }
-            let mut args = Vec::with_capacity(call.args.len());
-            for argument in &call.args {
-                args.push(fold_constants(argument, time_context)?);
-            }
-            let all_numbers = !args.is_empty()
-                && args.iter().all(|a| matches!(a, Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_)));
-            let call = Expr::call(call.name.clone(), args);
-            if all_numbers && let Some(value) = crate::plan::eval::eval_constant(&call) {
-                return Ok(value);
-            }
-            call
+/// Returns whether `OR` joins different comparisons of the time, which [`split`] intersects. Appends the
+/// comparisons to `found`.
+pub(crate) fn has_alternative_times<'a>(condition: &'a Expr, found: &mut Vec<&'a Expr>) -> bool {
+    let first = found.len();
+    match condition.unparenthesized() {
+        Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
+            let (in_left, middle) = (has_alternative_times(&binary.left, found), found.len());
+            in_left
+                || has_alternative_times(&binary.right, found)
+                || (binary.op == BinaryOp::Or && found[first..middle] != found[middle..])
         }
-        Expr::Paren(inner) => match fold_constants(inner, time_context)? {
-            inner @ Expr::Binary(_) => Expr::Paren(Box::new(inner)),
-            inner => inner,
-        },
-        Expr::Binary(binary) => {
-            let left = fold_constants(&binary.left, time_context)?;
-            let right = fold_constants(&binary.right, time_context)?;
-            match fold_binary(
-                binary.op,
-                &left,
-                &right,
-                time_context.and_then(|time_context| time_context.zone),
-            )? {
-                Some(folded) => folded,
-                None => binary.with_operands(left, right),
-            }
+        comparison @ Expr::Binary(binary) => {
+            let is_time = |side: &Expr| matches!(side, Expr::VarRef(var) if var.is_time());
+            found.extend((is_time(&binary.left) || is_time(&binary.right)).then_some(comparison));
+            false
         }
-        other => other.clone(),
-    })
-}
-
-/// Evaluates an operation on two literals. Returns `None` if it cannot be folded.
-fn fold_binary(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<Option<Expr>> {
-    use BinaryOp::{
-        Add, And, Divide, Equal, Greater, GreaterEqual, Less, LessEqual, Multiply, NotEqual, Or, Subtract,
-    };
-    let compare = |ordering: std::cmp::Ordering| -> Option<Expr> {
-        Some(Expr::Boolean(match op {
-            Equal => ordering.is_eq(),
-            NotEqual => ordering.is_ne(),
-            Less => ordering.is_lt(),
-            LessEqual => ordering.is_le(),
-            Greater => ordering.is_gt(),
-            GreaterEqual => ordering.is_ge(),
-            _ => return None,
-        }))
-    };
-    Ok(match (left, right) {
-        (Expr::Boolean(a), Expr::Boolean(b)) => match op {
-            And => Some(Expr::Boolean(*a && *b)),
-            Or => Some(Expr::Boolean(*a || *b)),
-            Equal => Some(Expr::Boolean(a == b)),
-            NotEqual => Some(Expr::Boolean(a != b)),
-            _ => None,
-        },
-        (Expr::Boolean(literal), other) | (other, Expr::Boolean(literal)) if matches!(op, And | Or) => {
-            match (op, literal) {
-                (And, true) | (Or, false) => Some(other.clone()),
-                (And, _) => Some(Expr::Boolean(false)),
-                _ => Some(Expr::Boolean(true)),
-            }
-        }
-        (Expr::Time(a), Expr::Duration(b)) => match op {
-            Add => Some(Expr::Time(a.saturating_add(*b))),
-            Subtract => Some(Expr::Time(a.saturating_sub(*b))),
-            _ => None,
-        },
-        (Expr::Time(a), Expr::Integer(b)) if matches!(op, Add | Subtract) => {
-            fold_binary(op, &Expr::Time(*a), &Expr::Duration(*b), zone)?
-        }
-        (Expr::Time(a), Expr::Time(b)) => match op {
-            Subtract => Some(Expr::Duration(a.saturating_sub(*b))),
-            _ => compare(a.cmp(b)),
-        },
-        (Expr::Duration(a) | Expr::Integer(a), Expr::Time(b)) if op == Add => {
-            Some(Expr::Time(a.saturating_add(*b)))
-        }
-        (Expr::Duration(a), Expr::Duration(b)) => match op {
-            Add => Some(Expr::Duration(a.wrapping_add(*b))),
-            Subtract => Some(Expr::Duration(a.wrapping_sub(*b))),
-            _ => compare(a.cmp(b)),
-        },
-        (Expr::Duration(a), Expr::Integer(b)) => match op {
-            Multiply => Some(Expr::Duration(a.wrapping_mul(*b))),
-            Divide => Some(Expr::Duration(if *b == 0 { 0 } else { a.wrapping_div(*b) })),
-            _ => None,
-        },
-        (Expr::Duration(a), Expr::Number(b)) => match op {
-            Multiply => Some(Expr::Duration((*a as f64 * b) as i64)),
-            Divide => Some(Expr::Duration(if *b == 0.0 { 0 } else { (*a as f64 / b) as i64 })),
-            _ => None,
-        },
-        (Expr::Integer(a), Expr::Duration(b)) => match op {
-            Add => Some(Expr::Time(a.saturating_add(*b))),
-            Subtract => Some(Expr::Time(a.saturating_sub(*b))),
-            Multiply => Some(Expr::Duration(a.wrapping_mul(*b))),
-            _ => None,
-        },
-        (Expr::Number(a), Expr::Duration(b)) if op == Multiply => {
-            Some(Expr::Duration((a * *b as f64) as i64))
-        }
-        (Expr::String(a), Expr::String(b)) => match op {
-            Add => Some(Expr::String(format!("{a}{b}"))),
-            Equal | NotEqual if is_time_literal(a) && is_time_literal(b) => {
-                fold_binary(op, &time_literal_expr(a, zone)?, &time_literal_expr(b, zone)?, zone)?
-            }
-            Equal | NotEqual => compare(a.cmp(b)),
-            _ => None,
-        },
-        (Expr::String(a), other @ (Expr::Duration(_) | Expr::Time(_) | Expr::Integer(_)))
-            if is_time_literal(a) =>
-        {
-            fold_binary(op, &time_literal_expr(a, zone)?, other, zone)?
-        }
-        (other @ (Expr::Duration(_) | Expr::Time(_) | Expr::Integer(_)), Expr::String(b))
-            if is_time_literal(b) =>
-        {
-            fold_binary(op, other, &time_literal_expr(b, zone)?, zone)?
-        }
-        (
-            Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
-            Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),
-        ) => crate::plan::eval::eval_constant(&Expr::binary(op, left.clone(), right.clone())),
-        _ => None,
-    })
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,7 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::Expr;
 
 use crate::error::{QueryError, Result};
-
-pub(crate) const DATE_PART: &str = "date_part";
+use crate::functions::table::Function;
 
 /// Returns the part that the arguments of a call name.
 pub(crate) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
@@ -30,14 +29,17 @@ pub(crate) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
 }
 
 pub(crate) fn rewritten_call(part: DatePart, zone: Option<&str>) -> Expr {
-    Expr::call(DATE_PART, [part.name(), zone.unwrap_or("UTC")].map(|name| Expr::String(name.into())).into())
+    Expr::call(
+        Function::DatePart.name(),
+        [part.name(), zone.unwrap_or("UTC")].map(|name| Expr::String(name.into())).into(),
+    )
 }
 
 /// Rewrites all calls in an expression.
 pub(crate) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
     let mut result = Ok(());
     expr.walk_mut(&mut |expr| {
-        if let Some(args) = expr.arguments_of(DATE_PART) {
+        if let Some(args) = expr.arguments_of(Function::DatePart.name()) {
             match parse_arguments(args) {
                 Ok(part) => *expr = rewritten_call(part, zone),
                 Err(error) => result = Err(error),
@@ -49,7 +51,7 @@ pub(crate) fn rewrite(expr: &mut Expr, zone: Option<&str>) -> Result<()> {
 
 /// Returns the part if `expr` is a call of `date_part`.
 pub(crate) fn part_of(expr: &Expr) -> Option<DatePart> {
-    match expr.arguments_of(DATE_PART)? {
+    match expr.arguments_of(Function::DatePart.name())? {
         [Expr::String(name), ..] => DatePart::from_name(name),
         _ => None,
     }

@@ -3,11 +3,11 @@
 use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Dimension, Expr, SelectStatement};
 
-use super::fail;
-use crate::compile::condition::{TimeContext, fold_constants};
-use crate::compile::date_part::{self, DATE_PART};
-use crate::compile::time_literal::{is_time_literal, time_literal};
+use super::constants::{TimeContext, fold_constants};
+use super::time_literal::{is_time_literal, time_literal};
+use super::{date_part, fail};
 use crate::error::Result;
+use crate::functions::table::Function;
 use crate::window::Interval;
 
 /// Returns the GROUP BY tags, the time interval and the distinct date parts.
@@ -24,7 +24,7 @@ pub(super) fn compile_dimensions(
                 return fail("time() is a function and expects at least one argument");
             }
             Expr::VarRef(_) | Expr::Wildcard(_) | Expr::Regex(_) => {}
-            Expr::Call(call) if call.name == DATE_PART => {
+            Expr::Call(call) if call.name == Function::DatePart.name() => {
                 let part = date_part::parse_arguments(&call.args)?;
                 if !date_parts.contains(&part) {
                     date_parts.push(part);

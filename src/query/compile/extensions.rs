@@ -1,13 +1,15 @@
 //! Semantic checks of the clauses and functions that InfluxDB lacks.
 
-use tidemark_influxql::ast::{CASE, Expr, Field, Fill, SelectStatement, Source};
+use tidemark_influxql::ast::{CASE, Expr, Field, Fill, MeasurementName, SelectStatement, Source};
 
-use super::{CompiledSource, Compiler, fail};
-use crate::compile::columns::field_name;
-use crate::compile::date_part::{DATE_PART, rewritten_call};
-use crate::compile::walk::collect_calls;
-use crate::error::Result;
-use crate::plan::types::{case_values, is_counter_function};
+use super::columns::field_name;
+use super::date_part::{part_of, rewritten_call};
+use super::walk::{
+    calls_any, outermost_calls, references, result_operands, statement_calls_any, wildcards_in,
+};
+use super::{CompiledSelect, CompiledSource, Compiler, fail};
+use crate::error::{Result, bail};
+use crate::functions::table::Function;
 
 /// All values of an expression are computed for a whole chunk at once. These limits bound that memory.
 const BRANCHES_MAX: usize = 256;
@@ -20,7 +22,7 @@ pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
     let is_long = |value: &Expr| matches!(value, Expr::String(text) if text.len() > STRING_BYTES_MAX);
     let problem = if cases.iter().map(|args| args.len() / 2).sum::<usize>() > BRANCHES_MAX {
         format!("an expression may have {BRANCHES_MAX} WHEN clauses at most")
-    } else if cases.iter().any(|args| case_values(args).any(is_long)) {
+    } else if cases.iter().any(|args| args.chunks(2).filter_map(<[Expr]>::last).any(is_long)) {
         format!("a string value of CASE may have {STRING_BYTES_MAX} bytes at most")
     } else if cases.iter().any(|args| args.iter().any(Expr::mentions_time)) {
         "time is not supported in CASE; use date_part()".to_owned()
@@ -30,27 +32,38 @@ pub(super) fn validate_cases(expr: &Expr) -> Result<()> {
     fail(problem)
 }
 
-/// Returns whether a statement, apart from its subqueries, has calendar windows or calls `date_part`.
-pub(super) fn uses_calendar(statement: &SelectStatement) -> bool {
-    let fields = statement.fields.iter().map(|field| &field.expr);
-    let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
-    let mut exprs = fields.chain(dimensions).chain(statement.condition.as_deref()).chain(&statement.having);
-    statement.has_calendar_windows() || exprs.any(|expr| expr.contains_call(&|name| name == DATE_PART))
+/// Returns whether the subqueries of a statement inherit `tz()`. In InfluxDB they do not, so it takes an
+/// extension in one of them, or an outermost query that uses the calendar.
+pub(super) fn passes_zone_down(statement: &SelectStatement) -> bool {
+    let is_extended = |it: &SelectStatement| {
+        it.has_extended_clauses() || statement_calls_any(it, Function::is_extension) || may_join(it)
+    };
+    statement.subqueries().next().is_some()
+        && (statement.subqueries().any(is_extended)
+            || statement.has_calendar_windows()
+            || statement_calls_any(statement, |function| function == Function::DatePart))
+}
+
+/// Returns whether a statement or a subquery starts with a field of one of several listed measurements.
+fn may_join(statement: &SelectStatement) -> bool {
+    let first = statement.fields.iter().flat_map(|it| references(&it.expr)).find(|it| it.name.contains('.'));
+    let is_named = |source: &Source| match (source, first) {
+        (Source::Measurement(it), Some(var)) if statement.sources.len() > 1 => {
+            matches!(&it.name, MeasurementName::Name(name) if var.name.starts_with(&format!("{name}.")))
+        }
+        _ => false,
+    };
+    statement.sources.iter().any(is_named) || statement.subqueries().any(may_join)
 }
 
 /// Returns whether a query passes on rows of a subquery that only their date parts tell apart.
 pub(super) fn returns_rows_by_date_parts(fields: &[Field], sources: &[CompiledSource]) -> bool {
-    let has_one_row_per_window = |name: &str| {
-        matches!(name, "count" | "sum" | "mean" | "median" | "mode" | "spread" | "stddev" | "integral")
-            || matches!(name, "min" | "max" | "first" | "last" | "percentile" | "sum_hll" | "merge_hll")
-            || is_counter_function(name)
-    };
     let has_such_rows = |source: &CompiledSource| {
         let CompiledSource::Subquery(inner) = source else { return false };
         !inner.date_parts.is_empty() || returns_rows_by_date_parts(&inner.statement.fields, &inner.sources)
     };
     sources.iter().any(has_such_rows)
-        && !fields.iter().any(|it| it.expr.contains_call(&has_one_row_per_window))
+        && !fields.iter().any(|it| calls_any(&it.expr, Function::has_one_row_per_window))
 }
 
 impl Compiler {
@@ -66,9 +79,8 @@ impl Compiler {
         if having.mentions_time() {
             return fail("time is not supported in HAVING; use WHERE or date_part()");
         }
-        let (having, mut calls) = (super::with_distinct_calls(having), Vec::new());
-        collect_calls(&having, &mut calls);
-        for call in calls {
+        let having = super::with_distinct_calls(having);
+        for call in outermost_calls(&having) {
             // Repeating the only call must not turn it into several, which restricts what may be selected.
             if !matches!((call, self.calls.as_slice()), (Expr::Call(call), [only]) if call == only) {
                 self.check_expr(call, &mut false)?;
@@ -97,12 +109,12 @@ impl Compiler {
             _ => {}
         }
         for call in self.calls.iter().filter(|_| self.has_calendar_windows()) {
-            match (call.name.as_str(), call.args.len()) {
-                (name @ ("derivative" | "non_negative_derivative"), 1) => {
-                    return fail(format!("{name}() needs a unit with calendar windows, such as 1d"));
+            match (Function::named(&call.name), call.args.len()) {
+                (Some(Function::Derivative | Function::NonNegativeDerivative), 1) => {
+                    bail!("{}() needs a unit with calendar windows, such as 1d", call.name)
                 }
-                (name @ ("holt_winters" | "holt_winters_with_fit"), _) => {
-                    return fail(format!("{name}() is not supported with calendar windows"));
+                (Some(Function::HoltWinters | Function::HoltWintersWithFit), _) => {
+                    bail!("{}() is not supported with calendar windows", call.name)
                 }
                 _ => {}
             }
@@ -117,7 +129,7 @@ impl Compiler {
     /// Appends a column for each date part in GROUP BY, unless INTO writes the parts as tags.
     pub(super) fn add_date_part_columns(&self, fields: &mut Vec<Field>) -> Result<()> {
         for part in &self.date_parts {
-            let (name, expr) = (part.name(), rewritten_call(*part, self.calendar_zone.as_deref()));
+            let (name, expr) = (part.name(), rewritten_call(*part, self.zone_name.as_deref()));
             let existing = fields.iter().find(|field| field_name(field) == name);
             if existing.is_some_and(|field| field.expr != expr) {
                 return fail(format!(
@@ -130,5 +142,51 @@ impl Compiler {
             }
         }
         Ok(())
+    }
+}
+
+impl CompiledSelect {
+    /// Fails unless each column has one value for each window and group, as a join or a query that
+    /// [is combined](Self::is_combined) needs.
+    pub(crate) fn check_combined_columns(&self) -> Result<()> {
+        let feature = match self.fill {
+            _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
+            Fill::Carry { .. } => "fill(carry)",
+            _ if self.is_combined => "increase(), rate() or time_weighted_mean()",
+            _ => "math across measurements",
+        };
+        let selects_regex = |regex: &Expr| self.columns().any(|it| wildcards_in(it).contains(&regex));
+        for expr in self.columns().flat_map(result_operands) {
+            match (expr, part_of(expr), Function::of(expr)) {
+                (Expr::Regex(_), ..) if !selects_regex(expr) => {}
+                (Expr::VarRef(_) | Expr::Wildcard(_) | Expr::Regex(_), ..) => bail!(
+                    "selecting {expr} outside a function is not supported with {feature}; aggregate a field, or \
+                     group by a tag"
+                ),
+                (_, Some(part), _) if !self.date_parts.is_empty() && !self.date_parts.contains(&part) => {
+                    bail!(
+                        "date_part: SELECT date_part('{0}', time) requires '{0}' to be a GROUP BY date_part dimension",
+                        part.name()
+                    )
+                }
+                (_, None, Some((function, [input, ..]))) if !self.can_combine(function, input) => {
+                    bail!("{expr} is not supported with {feature}")
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn can_combine(&self, function: Function, input: &Expr) -> bool {
+        use Function::{Count, First, Last, Max, Mean, Median, Min, Mode, Percentile, Spread, Stddev, Sum};
+        let is_nested = calls_any(input, |inner| !inner.is_scalar());
+        match function {
+            _ if calls_any(input, Function::is_counter) => false,
+            Mean | Median | Mode | Min | Max | First | Last => true,
+            _ if self.fill.is_carry() => function == Function::TimeWeightedMean,
+            Count | Sum | Spread | Stddev | Percentile if !is_nested => true,
+            _ => self.date_parts.is_empty() && (is_nested || function.has_one_row_per_window()),
+        }
     }
 }

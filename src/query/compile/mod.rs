@@ -10,34 +10,34 @@
 mod calls;
 pub(crate) mod columns;
 pub mod condition;
+pub(crate) mod constants;
 pub(crate) mod date_part;
 mod dimensions;
 mod extensions;
 mod time_literal;
 pub(crate) mod walk;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidemark_calendar::date_part::DatePart;
 use tidemark_calendar::time_zone::Zone;
-use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
+use tidemark_influxql::ast::{
+    Call, Expr, Field, Fill, Measurement, MeasurementName, SelectStatement, Source, VarRef,
+};
 
-use self::columns::{column_names, field_name, output_fields};
-use self::condition::{Bounds, TimeContext, fold_constants};
+use self::condition::Bounds;
+use self::constants::{TimeContext, fold_constants};
 use self::dimensions::compile_dimensions;
-use self::extensions::{uses_calendar, validate_cases};
-
-use self::walk::wildcards_in;
+use self::extensions::{passes_zone_down, validate_cases};
+use self::walk::{as_name, references, result_operands, wildcards_in};
 use crate::error::{QueryError, Result};
-use crate::plan::types::{is_counter_function, is_math_function, is_scalar_function, math_argument_count};
+use crate::functions::table::{Class, Function};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 /// A SELECT that has passed the semantic checks.
 #[derive(Debug, Clone)]
 pub struct CompiledSelect {
-    /// The statement without its `time` field and with constants folded. Its condition and sources are moved
-    /// to `condition` and `sources`.
+    /// The statement without its `time` field and with constants folded. Its sources are moved to `sources`.
     pub statement: SelectStatement,
     /// The name of the time column.
     pub time_name: String,
@@ -52,13 +52,15 @@ pub struct CompiledSelect {
     pub zone: Option<Zone>,
     pub fill: Fill,
     pub ascending: bool,
-    /// For a subquery, the direction of the outer query. It differs if the subquery sorts by values.
-    pub outer_ascending: Option<bool>,
     pub is_raw: bool,
     /// The date parts in GROUP BY.
     pub date_parts: Vec<DatePart>,
     /// Whether the last point before the time range affects the result.
     pub reads_earlier_points: bool,
+    /// Whether the functions cannot share one scan, even if the query is not a join.
+    pub is_combined: bool,
+    pub has_field_wildcard: bool,
+    pub has_dimension_wildcard: bool,
     pub now: i64,
     pub sources: Vec<CompiledSource>,
 }
@@ -68,54 +70,46 @@ impl CompiledSelect {
         Windows { interval: self.interval, zone: self.zone, start: self.start, end: self.end }
     }
 
-    /// Returns the names of the columns besides the time, or `None` if they depend on the data.
-    pub fn column_names(&self) -> Option<Vec<String>> {
-        (!self.has_field_wildcard()).then(|| column_names(&output_fields(&self.statement), None))
-    }
-
-    pub(crate) fn subqueries(&self) -> impl Iterator<Item = &Self> {
-        self.sources.iter().filter_map(|source| match source {
-            CompiledSource::Subquery(inner) => Some(&**inner),
-            CompiledSource::Measurement(_) => None,
-        })
-    }
-
-    /// Returns the columns that an outer query can name, apart from those of wildcards.
-    pub(crate) fn named_columns(&self) -> impl Iterator<Item = String> {
-        let fields = output_fields(&self.statement).into_iter().map(|field| field_name(&field));
-        fields.chain(self.date_parts.iter().map(|part| part.name().to_owned()))
-    }
-
-    /// Returns the columns that the subqueries select by name.
-    pub(crate) fn subquery_columns(&self) -> BTreeSet<String> {
-        self.subqueries().flat_map(Self::named_columns).collect()
-    }
-
     /// Returns the tags that GROUP BY lists by name.
-    pub(crate) fn named_tags(&self) -> impl Iterator<Item = &str> {
-        self.statement.dimensions.iter().filter_map(|dimension| match &dimension.expr {
-            Expr::VarRef(tag) => Some(tag.name.as_str()),
-            _ => None,
-        })
+    pub(crate) fn named_tags(&self) -> impl Iterator<Item = &VarRef> {
+        self.statement.dimensions.iter().filter_map(|dimension| as_name(&dimension.expr))
     }
 
-    pub(crate) fn has_field_wildcard(&self) -> bool {
-        self.statement.fields.iter().any(|field| !wildcards_in(&field.expr).is_empty())
+    /// Returns the select list, and the calls in HAVING.
+    pub(crate) fn columns(&self) -> impl Iterator<Item = &Expr> {
+        let calls = self.statement.having.iter().flat_map(result_operands);
+        self.statement.fields.iter().map(|it| &it.expr).chain(calls.filter(|it| matches!(it, Expr::Call(_))))
     }
 
-    pub(crate) fn has_dimension_wildcard(&self) -> bool {
-        self.statement.dimensions.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_)))
+    /// Returns whether a column has this alias, and reads no field or tag of that name.
+    pub(crate) fn is_alias(&self, name: &str) -> bool {
+        let mut aliased = self.statement.fields.iter().filter(|field| field.alias.as_deref() == Some(name));
+        aliased.any(|field| references(&field.expr).iter().all(|var| var.name != name))
     }
 
     pub(crate) fn has_wildcard(&self) -> bool {
-        self.has_field_wildcard() || self.has_dimension_wildcard()
+        self.has_field_wildcard || self.has_dimension_wildcard
+    }
+
+    pub(crate) fn reads_earlier_points_for(&self, function: Function) -> bool {
+        self.reads_earlier_points && (self.fill.is_carry() || function.is_counter())
     }
 }
 
 #[derive(Debug, Clone)]
 pub enum CompiledSource {
     Measurement(Measurement),
-    Subquery(Arc<CompiledSelect>),
+    Subquery(Box<CompiledSelect>),
+}
+
+impl CompiledSource {
+    /// Returns the name of the measurement, unless this is a regex or a subquery.
+    pub(crate) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Measurement(Measurement { name: MeasurementName::Name(name), .. }) => Some(name),
+            _ => None,
+        }
+    }
 }
 
 /// Checks a statement. `now` is in nanoseconds since the Unix epoch.
@@ -130,10 +124,8 @@ fn fail<T>(text: impl Into<String>) -> Result<T> {
 struct Compiler {
     now: i64,
     zone: Option<Zone>,
-    /// The name of the zone of this query, or else of the nearest outer query that has one.
-    calendar_zone: Option<String>,
-    /// Whether this query or an outer one uses the calendar of a time zone.
-    is_calendar: bool,
+    zone_name: Option<String>,
+    passes_zone_down: bool,
     date_parts: Vec<DatePart>,
     condition: Option<Arc<Expr>>,
     start: i64,
@@ -162,12 +154,11 @@ struct Compiler {
 
 impl Compiler {
     fn preprocess(statement: &SelectStatement, now: i64, outer: Option<&Self>) -> Result<Self> {
-        let outer_zone = outer.and_then(|outer| outer.calendar_zone.as_ref());
-        let calendar_zone = statement.time_zone.as_ref().or(outer_zone).cloned();
-        let is_calendar = outer.is_some_and(|outer| outer.is_calendar)
-            || (calendar_zone.is_some() && uses_calendar(statement));
-        // In InfluxDB, a subquery does not inherit the zone.
-        let zone = match statement.time_zone.as_ref().or(outer_zone.filter(|_| is_calendar)) {
+        let passes_zone_down =
+            outer.map_or_else(|| passes_zone_down(statement), |outer| outer.passes_zone_down);
+        let outer_zone = outer.filter(|_| passes_zone_down).and_then(|outer| outer.zone_name.as_ref());
+        let zone_name = statement.time_zone.as_ref().or(outer_zone).cloned();
+        let zone = match &zone_name {
             None => None,
             Some(name) => match Zone::from_name(name) {
                 Some(zone) => Some(zone),
@@ -182,7 +173,7 @@ impl Compiler {
             clause => {
                 let (mut condition, bounds) = condition::split(clause.as_deref(), time_context)?;
                 if let Some(condition) = &mut condition {
-                    date_part::rewrite(condition, calendar_zone.as_deref())?;
+                    date_part::rewrite(condition, zone_name.as_deref())?;
                     validate_cases(condition)?;
                     condition::validate(condition)?;
                 }
@@ -191,12 +182,13 @@ impl Compiler {
         };
         let (dimensions, interval, date_parts) = compile_dimensions(statement, time_context)?;
         // Windowed aggregates end at `now` by default. Otherwise they would produce empty windows forever.
-        let end_default = if interval.is_some() { now } else { MAX_TIME };
+        let is_open = outer.is_none_or(|outer| outer.end >= MAX_TIME);
+        let end_default = if interval.is_some() && is_open { now } else { MAX_TIME };
         Ok(Self {
             now,
             zone,
-            calendar_zone,
-            is_calendar,
+            zone_name,
+            passes_zone_down,
             date_parts,
             condition,
             start: bounds.min.unwrap_or(MIN_TIME),
@@ -221,7 +213,7 @@ impl Compiler {
 
     fn prepare_expr(&self, expr: &Expr) -> Result<Expr> {
         let mut expr = fold_constants(expr, None)?;
-        date_part::rewrite(&mut expr, self.calendar_zone.as_deref())?;
+        date_part::rewrite(&mut expr, self.zone_name.as_deref())?;
         validate_cases(&expr)?;
         Ok(expr)
     }
@@ -252,12 +244,15 @@ impl Compiler {
         for source in &statement.sources {
             sources.push(match source {
                 Source::Measurement(measurement) => CompiledSource::Measurement(measurement.clone()),
-                Source::Subquery(inner) => CompiledSource::Subquery(Arc::new(self.compile_subquery(inner)?)),
+                Source::Subquery(inner) => CompiledSource::Subquery(Box::new(self.compile_subquery(inner)?)),
             });
         }
         let is_raw = self.calls.is_empty();
-        let reads_earlier_points = sources.iter().all(|it| matches!(it, CompiledSource::Measurement(_)))
-            && (self.fill.is_carry() || self.calls.iter().any(|call| is_counter_function(&call.name)));
+        let has_counter =
+            self.calls.iter().any(|it| Function::named(&it.name).is_some_and(Function::is_counter));
+        let holds_points = has_counter || self.fill.is_carry();
+        let reads_earlier_points =
+            holds_points && self.start > MIN_TIME && statement.subqueries().next().is_none();
         if self.has_target && extensions::returns_rows_by_date_parts(&fields, &sources) {
             return fail(
                 "the rows of GROUP BY date_part() share timestamps, so INTO must be in the same query",
@@ -267,13 +262,16 @@ impl Compiler {
         if self.has_target && self.fill == Fill::Null && !is_raw {
             self.fill = Fill::None;
         }
-        Ok(CompiledSelect {
-            // Copied field by field, because the sources and the condition can be large.
+        let compiled = CompiledSelect {
+            is_combined: holds_points || !self.date_parts.is_empty(),
+            has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
+            has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
+            // Copied field by field, because the sources can be large.
             statement: SelectStatement {
                 fields,
                 target: statement.target.clone(),
                 sources: Vec::new(),
-                condition: None,
+                condition: statement.condition.clone(),
                 dimensions: self.dimensions,
                 fill: statement.fill,
                 having,
@@ -292,13 +290,16 @@ impl Compiler {
             zone: self.zone,
             fill: self.fill,
             ascending: self.ascending,
-            outer_ascending: None,
             is_raw,
             date_parts: self.date_parts,
             reads_earlier_points,
             now: self.now,
             sources,
-        })
+        };
+        if compiled.is_combined {
+            compiled.check_combined_columns()?;
+        }
+        Ok(compiled)
     }
 
     fn compile_subquery(&self, statement: &SelectStatement) -> Result<CompiledSelect> {
@@ -324,12 +325,8 @@ impl Compiler {
         if inner.interval.is_none() && self.interval.is_some() {
             inner.interval = self.interval;
             inner.inherited_interval = true;
-            if self.has_calendar_windows() {
-                inner.zone = inner.zone.or(self.zone);
-            }
         }
         let mut compiled = inner.compile(statement)?;
-        compiled.outer_ascending = Some(self.ascending);
         // The outer query skips empty windows anyway.
         if !compiled.is_raw && compiled.fill == Fill::Null {
             compiled.fill = Fill::None;
@@ -387,29 +384,17 @@ impl Compiler {
                 self.has_auxiliary = true;
                 Ok(())
             }
-            Expr::Call(call) if is_math_function(&call.name) => {
-                let (expected, got) = (math_argument_count(&call.name), call.args.len());
-                if expected != got {
-                    return fail(format!(
-                        "invalid number of arguments for {}, expected {expected}, got {got}",
-                        call.name
-                    ));
-                }
-                for argument in call.args.iter().filter(|argument| !is_literal(argument)) {
-                    self.check_expr(argument, wildcard_allowed)?;
-                }
-                Ok(())
-            }
-            Expr::Call(call) if is_scalar_function(&call.name) => {
-                self.has_row_function = true;
-                call.args
-                    .iter()
-                    .filter(|argument| !is_literal(argument))
-                    .try_for_each(|argument| self.check_expr(argument, &mut false))
-            }
             Expr::Call(call) => {
-                self.calls.push(call.clone());
-                self.check_call(call, *wildcard_allowed)
+                let Some(function) = Function::named(&call.name).filter(|it| it.is_scalar()) else {
+                    self.calls.push(call.clone());
+                    return self.check_call(call, *wildcard_allowed);
+                };
+                function.check_argument_count(call.args.len())?;
+                self.has_row_function |= function.class() == Class::Row;
+                let wildcard_allowed =
+                    if function.class() == Class::Row { &mut false } else { wildcard_allowed };
+                let mut arguments = call.args.iter().filter(|argument| !is_literal(argument));
+                arguments.try_for_each(|argument| self.check_expr(argument, wildcard_allowed))
             }
             Expr::Distinct(name) => {
                 let call = Call { name: "distinct".to_string(), args: vec![Expr::var(name.clone())] };

@@ -1,59 +1,54 @@
-//! Visits the parts of an expression that are evaluated on result rows.
+//! Finds calls, names and wildcards in the syntax tree.
 
-use tidemark_influxql::ast::{BinaryOp, Expr, VarRef};
+use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement, VarRef};
 
-use crate::plan::types::is_scalar_function;
+use crate::functions::table::Function;
 
-/// Collects the outermost non-scalar calls in an expression.
-pub(crate) fn collect_calls<'a>(expr: &'a Expr, calls: &mut Vec<&'a Expr>) {
-    match expr {
-        Expr::Call(call) if is_scalar_function(&call.name) => {
-            call.args.iter().for_each(|argument| collect_calls(argument, calls));
+/// Returns the operands that are evaluated on result rows: names, literals, and calls that are not scalar or
+/// are `date_part`.
+pub(super) fn result_operands(expr: &Expr) -> Vec<&Expr> {
+    let (mut pending, mut operands) = (vec![expr], Vec::new());
+    while let Some(expr) = pending.pop() {
+        match (expr, Function::of(expr)) {
+            (Expr::Binary(binary), _) => pending.extend([&binary.right, &binary.left]),
+            (Expr::Paren(inner), _) => pending.push(inner),
+            (_, Some((it, args))) if it.is_scalar() && it != Function::DatePart => {
+                pending.extend(args.iter().rev())
+            }
+            _ => operands.push(expr),
         }
-        Expr::Call(_) => calls.push(expr),
-        Expr::Binary(binary) => {
-            collect_calls(&binary.left, calls);
-            collect_calls(&binary.right, calls);
-        }
-        Expr::Paren(inner) => collect_calls(inner, calls),
-        _ => {}
     }
+    operands
 }
 
-/// Collects the references in an expression that are not arguments of a non-scalar call.
-pub(crate) fn collect_refs<'a>(expr: &'a Expr, refs: &mut Vec<&'a VarRef>) {
-    match expr {
-        Expr::Call(call) if is_scalar_function(&call.name) => {
-            call.args.iter().for_each(|argument| collect_refs(argument, refs));
-        }
-        Expr::VarRef(var) => refs.push(var),
-        Expr::Binary(binary) => {
-            collect_refs(&binary.left, refs);
-            collect_refs(&binary.right, refs);
-        }
-        Expr::Paren(inner) => collect_refs(inner, refs),
-        _ => {}
-    }
+/// Returns the outermost calls that are not scalar.
+pub(crate) fn outermost_calls(expr: &Expr) -> impl Iterator<Item = &Expr> {
+    let is_call =
+        |it: &&Expr| matches!(it, Expr::Call(_)) && Function::of(it).is_none_or(|it| !it.0.is_scalar());
+    result_operands(expr).into_iter().filter(is_call)
 }
 
-/// Replaces the nodes for which `replacement` returns an expression. Does not visit the arguments of
-/// functions such as `mean`, because they are inputs rather than results.
-pub(crate) fn replace_outermost(expr: &mut Expr, replacement: &mut dyn FnMut(&Expr) -> Option<Expr>) {
-    if let Some(replacement) = replacement(expr) {
-        *expr = replacement;
-        return;
-    }
-    match expr {
-        Expr::Paren(inner) => replace_outermost(inner, replacement),
-        Expr::Binary(binary) => {
-            replace_outermost(&mut binary.left, replacement);
-            replace_outermost(&mut binary.right, replacement);
-        }
-        Expr::Call(call) if is_scalar_function(&call.name) => {
-            call.args.iter_mut().for_each(|argument| replace_outermost(argument, replacement));
-        }
-        _ => {}
-    }
+pub(crate) fn references(expr: &Expr) -> Vec<&VarRef> {
+    let mut found = Vec::new();
+    expr.walk(&mut |expr| found.extend(as_name(expr)));
+    found
+}
+
+pub(super) fn as_name(expr: &Expr) -> Option<&VarRef> {
+    if let Expr::VarRef(var) = expr { Some(var) } else { None }
+}
+
+pub(crate) fn calls_any(expr: &Expr, is_match: fn(Function) -> bool) -> bool {
+    expr.contains_call(&|name| Function::named(name).is_some_and(is_match))
+}
+
+/// Returns whether any clause of a statement or of its subqueries has a matching call.
+pub(crate) fn statement_calls_any(statement: &SelectStatement, is_match: fn(Function) -> bool) -> bool {
+    let fields = statement.fields.iter().map(|field| &field.expr);
+    let dimensions = statement.dimensions.iter().map(|dimension| &dimension.expr);
+    let mut exprs = fields.chain(dimensions).chain(statement.condition.as_deref()).chain(&statement.having);
+    exprs.any(|it| calls_any(it, is_match))
+        || statement.subqueries().any(|it| statement_calls_any(it, is_match))
 }
 
 /// Returns the wildcards and regexes that stand for names. The pattern after `=~` in a `CASE` does not.
@@ -72,12 +67,22 @@ pub(crate) fn wildcards_in(expr: &Expr) -> Vec<&Expr> {
 
 /// Returns the fields and tags between the first and last argument if `expr` is a call of `top` or `bottom`.
 pub(crate) fn top_bottom_refs(expr: &Expr) -> impl Iterator<Item = &VarRef> {
-    let middle: &[Expr] = match expr.arguments_of("top").or_else(|| expr.arguments_of("bottom")) {
-        Some([_, middle @ .., _]) => middle,
+    let middle: &[Expr] = match Function::of(expr) {
+        Some((Function::Top | Function::Bottom, [_, middle @ .., _])) => middle,
         _ => &[],
     };
-    middle.iter().filter_map(|argument| match argument {
-        Expr::VarRef(var) => Some(var),
-        _ => None,
+    middle.iter().filter_map(as_name)
+}
+
+/// Returns the operands of a chain of `op` from left to right, ignoring parentheses.
+pub(crate) fn operands(expr: &Expr, op: BinaryOp) -> impl Iterator<Item = &Expr> {
+    let mut pending = vec![expr];
+    std::iter::from_fn(move || {
+        loop {
+            match pending.pop()?.unparenthesized() {
+                Expr::Binary(binary) if binary.op == op => pending.extend([&binary.right, &binary.left]),
+                operand => return Some(operand),
+            }
+        }
     })
 }

@@ -6,8 +6,8 @@ use tidemark_engine::model::{Column, ColumnData, FieldType};
 use tidemark_engine::scan::request::ScanGroup;
 
 use super::pushed::MergedPartials;
+use crate::bind::types::Type;
 use crate::plan::MeasurementScan;
-use crate::plan::types::Type;
 use crate::rows::{self, RowBatch, SeriesId};
 
 /// Estimated cost of converting one column of a scanned batch, in nanoseconds.

@@ -22,12 +22,12 @@ use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, Sc
 
 use super::series_limit::series_keys;
 use super::tie_order::{TIED_SERIES_MAX, TieOrder};
+use crate::bind::types::Type;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
-use crate::plan::rewrite::time_range;
-use crate::plan::types::Type;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
 use crate::source::DataSource;
+use crate::window::time_range;
 
 /// How a stream reads its rows. Inputs are the fields and tags that the plan reads, identified by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

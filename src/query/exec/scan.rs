@@ -10,9 +10,9 @@ use super::selector_columns;
 use super::series_limit::{self, TagSets};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::plan::rewrite::time_range;
 use crate::plan::{MeasurementScan, Plan};
 use crate::source::DataSource;
+use crate::window::time_range;
 
 /// Starts to read the rows of a measurement.
 pub(crate) async fn open_scan<D: DataSource>(

@@ -16,13 +16,13 @@ use super::merge::MergedScan;
 use super::pushed::MergedPartials;
 use super::read_mode::ReadMode;
 use super::series_limit::{TagSetSelection, TagSets};
+use crate::bind::types::Type;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
-use crate::plan::rewrite::time_range;
-use crate::plan::types::Type;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource};
 use crate::source::DataSource;
+use crate::window::time_range;
 
 /// Maximum number of timestamps that are read individually. Each needs a request to the cores.
 const TIMES_MAX: usize = 128;

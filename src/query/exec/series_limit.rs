@@ -16,10 +16,10 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 
 use crate::context::{Limits, QueryContext};
 use crate::error::{QueryError, Result};
-use crate::plan::rewrite::time_range;
 use crate::plan::{MeasurementScan, Plan};
 use crate::source::DataSource;
 use crate::source::merge_schema::merge_schema_replies;
+use crate::window::time_range;
 
 /// Maximum number of tag sets that are pushed down as a filter. It is small because the cores compare every
 /// series with every tag set in the filter.

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use tidemark_engine::model::{Column, FieldType, Value};
 use tidemark_engine::scan::summary::Sketch;
-use tidemark_influxql::ast::{Call, Expr};
 
 use super::Points;
 use crate::context::QueryContext;
@@ -23,21 +22,6 @@ pub(crate) struct SketchAggregate {
 }
 
 impl SketchAggregate {
-    /// Returns the aggregate of a call and its argument. `count_hll` of `sum_hll` or `merge_hll` is a single
-    /// aggregate, so that a query does not hold the sketches of all windows.
-    pub(crate) fn from_call(call: &Call) -> Option<(Self, &Expr)> {
-        let (call, counts) = match (call.name.as_str(), call.args.first()?) {
-            ("count_hll", Expr::Call(inner)) => (inner, true),
-            _ => (call, false),
-        };
-        let merges = call.name == "merge_hll";
-        (merges || call.name == "sum_hll").then_some((Self { merges, counts }, call.args.first()?))
-    }
-
-    pub(crate) fn accepts(self, input: FieldType) -> bool {
-        !self.merges || input == FieldType::String
-    }
-
     pub(crate) fn output(self) -> FieldType {
         if self.counts { FieldType::Unsigned } else { FieldType::String }
     }

@@ -26,6 +26,7 @@ pub(crate) mod reduce;
 pub(crate) mod schedule;
 pub(crate) mod statistics;
 pub(crate) mod steps;
+pub(crate) mod table;
 pub(crate) mod technical;
 pub(crate) mod transform;
 

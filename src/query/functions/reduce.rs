@@ -65,17 +65,6 @@ impl Reduce {
         use Reduce::{Distinct, Median, Mode, Percentile, Sample, Segment};
         !matches!(self, Segment | Median | Mode | Percentile(_) | Distinct | Sample(_))
     }
-
-    /// Returns whether the function supports arguments of type `input`.
-    pub(crate) fn accepts(&self, input: FieldType) -> bool {
-        let number = matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned);
-        match self {
-            Self::Count | Self::Mode | Self::First | Self::Last | Self::Distinct | Self::Sample(_) => true,
-            Self::Min | Self::Max => number || input == FieldType::Boolean,
-            Self::Sketch(aggregate) => aggregate.accepts(input),
-            _ => number,
-        }
-    }
 }
 
 /// Estimated fixed cost of a run of rows in one window, in nanoseconds.

@@ -8,6 +8,8 @@
 
 use std::collections::VecDeque;
 
+use super::table::Function;
+
 /// How an average behaves until it has seen a full period of values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Warmup {
@@ -178,8 +180,8 @@ pub(crate) struct TechnicalIndicator {
 impl TechnicalIndicator {
     /// Creates the function called `name`, or returns `None` if there is none. `hold` is the number of values
     /// consumed before the first result, and defaults to the function's warmup length.
-    pub(crate) fn by_name(
-        name: &str,
+    pub(crate) fn new(
+        function: Function,
         period: usize,
         hold: Option<usize>,
         warmup: Option<Warmup>,
@@ -189,20 +191,18 @@ impl TechnicalIndicator {
         // With simple warmup, each nested average starts only after the previous one is warm.
         let default_hold =
             |count| if average_warmup == Warmup::Simple { count * (period - 1) } else { period - 1 };
-        let (kind, default_hold) = match name {
-            "exponential_moving_average" => (Kind::Nested(averages(1)), default_hold(1)),
-            "double_exponential_moving_average" => (Kind::Nested(averages(2)), default_hold(2)),
-            "triple_exponential_moving_average" => (Kind::Nested(averages(3)), default_hold(3)),
-            "triple_exponential_derivative" => {
-                (Kind::Trix { averages: averages(3), last: 0.0 }, default_hold(3) + 1)
-            }
-            "relative_strength_index" => (Kind::Rsi(GainsAndLosses::new(period, average_warmup)), period),
-            "chande_momentum_oscillator" => match warmup.unwrap_or(Warmup::None) {
+        let (kind, default_hold) = match function {
+            Function::Ema => (Kind::Nested(averages(1)), default_hold(1)),
+            Function::DoubleEma => (Kind::Nested(averages(2)), default_hold(2)),
+            Function::TripleEma => (Kind::Nested(averages(3)), default_hold(3)),
+            Function::Trix => (Kind::Trix { averages: averages(3), last: 0.0 }, default_hold(3) + 1),
+            Function::Rsi => (Kind::Rsi(GainsAndLosses::new(period, average_warmup)), period),
+            Function::Momentum => match warmup.unwrap_or(Warmup::None) {
                 Warmup::None => (Kind::Momentum(MomentumOscillator::new(period)), period - 1),
                 warmup => (Kind::SmoothMomentum(GainsAndLosses::new(period, warmup)), period),
             },
-            "kaufmans_efficiency_ratio" => (Kind::Efficiency(EfficiencyRatio::new(period)), period),
-            "kaufmans_adaptive_moving_average" => {
+            Function::Efficiency => (Kind::Efficiency(EfficiencyRatio::new(period)), period),
+            Function::AdaptiveAverage => {
                 (Kind::Adaptive { efficiency: EfficiencyRatio::new(period), count: 0, last: 0.0 }, period)
             }
             _ => return None,
@@ -340,8 +340,9 @@ mod tests {
             ),
             ("chande_momentum_oscillator", &[100.0, 50.0, 66.66666666666666, 20.0, 71.42857142857143, -40.0]),
         ] {
-            let mut function =
-                TechnicalIndicator::by_name(name, 3, None, None).expect("unknown function name");
+            let mut function = Function::named(name)
+                .and_then(|it| TechnicalIndicator::new(it, 3, None, None))
+                .expect("unknown function name");
             let actual: Vec<f64> = prices.iter().filter_map(|price| function.next(*price)).collect();
             assert_eq!(actual, expected, "{name}");
         }

@@ -46,14 +46,6 @@ impl Transform {
             _ => FieldType::Float,
         }
     }
-
-    pub(crate) fn accepts(&self, input: FieldType) -> bool {
-        if matches!(self, Self::CountSketch) {
-            return input == FieldType::String;
-        }
-        matches!(self, Self::Elapsed { .. })
-            || matches!(input, FieldType::Float | FieldType::Integer | FieldType::Unsigned)
-    }
 }
 
 /// A numeric field type. Integer arithmetic wraps.

@@ -9,10 +9,10 @@ use tidemark_influxql::ast::{MeasurementName, SelectStatement};
 
 use super::error::{Result, bail};
 use super::exec::{PlanStream, RowStream};
-use super::plan::rewrite::resolve_policy;
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
 use super::select::{StatementContext, prepare};
+use super::source::resolve_policy;
 use super::source::{DataSource, PolicyName};
 use kept::KeptFilter;
 pub use kept::KeptWindows;
@@ -63,7 +63,7 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
         bail!("invalid measurement");
     };
     let destination = resolve_policy(source, &target.measurement)?;
-    let (plan, _) = prepare(source, statement, context).await?;
+    let (plan, annotations) = prepare(source, statement, context).await?;
     let mut stream = PlanStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut filter = kept.map(|kept| KeptFilter::new(kept, &plan, &target.measurement, &context.query));
@@ -118,7 +118,8 @@ pub async fn select_into<D: DataSource, W: PointWriter>(
         }
     }
     let row = vec![Cell::Time(0), Cell::Integer(written)];
-    sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await
+    sink.series(Series::from_rows(b"result", &["time", "written"], vec![row])).await?;
+    annotations.send_advice(sink).await
 }
 
 #[cfg(test)]

@@ -4,237 +4,218 @@
 //! Such a query is split into parts. Each part reads an ordinary SELECT, which keeps its own pushdown, and
 //! computes some of the calls. The results are joined on the tags, the date parts and the window.
 
-use std::collections::HashMap;
-
-use tidemark_calendar::date_part::DatePart;
+use hashbrown::HashMap;
 use tidemark_engine::model::FieldType;
 use tidemark_engine::scan::filter::IntegerDivision;
-use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill};
+use tidemark_engine::scan::request::Expr as ScanExpr;
+use tidemark_influxql::ast::{BinaryOp, Fill};
 use tidemark_influxql::duration::{DAY, SECOND};
 
 use super::calls::reduce_function;
-use super::case::raw_argument;
 use super::eval::ColumnExpr;
 use super::operators::{Combination, Operator, Part, PartKind};
 use super::planner::Planner;
-use super::rewrite::{ResolvedSelect, ResolvedSource};
-use super::schedule::take_schedule;
 use super::tree::{CallNode, Output, Plan, PlannedSource};
-use super::types::{FLOAT_SUM, SEGMENT, Type, is_counter_function, is_scalar_function};
-use crate::compile::CompiledSelect;
-use crate::compile::columns::column_names;
-use crate::compile::date_part::part_of;
-use crate::compile::walk::{collect_calls, collect_refs, replace_outermost};
-use crate::error::{QueryError, Result, bail};
+use crate::bind::tree::{BoundSelect, LocalPart, Node, Typed};
+use crate::bind::types::Type;
+use crate::error::{Result, bail};
 use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
+use crate::functions::table::Function;
 use crate::window::{Interval, MIN_TIME, Windows, gcd};
 
-/// The most SELECTs that one query is split into. All of them run at once.
-pub(super) const SOURCES_MAX: usize = 128;
+/// The most parts that one statement is split into. All of them run at once.
+const PARTS_MAX: usize = 64;
 /// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
 const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 
-impl CompiledSelect {
-    pub(super) fn is_combined<'a>(&self, mut columns: impl Iterator<Item = &'a Expr>) -> bool {
-        !self.date_parts.is_empty()
-            || self.fill.is_carry()
-            || columns.any(|column| column.contains_call(&is_counter_function))
-    }
-
-    fn unsupported(&self, is_join: bool, what: impl std::fmt::Display) -> QueryError {
-        let feature = match self.fill {
-            _ if !self.date_parts.is_empty() => "GROUP BY date_part()",
-            Fill::Carry { .. } => "fill(carry)",
-            _ if is_join => "math across measurements",
-            _ => "increase(), rate() or time_weighted_mean()",
-        };
-        QueryError::statement(format!("{what} is not supported with {feature}"))
-    }
-}
-
-impl ResolvedSelect {
-    pub(super) fn is_combined(&self) -> bool {
-        !self.joined.is_empty() || self.compiled.is_combined(self.fields.iter().map(|field| &field.expr))
-    }
-
-    pub(super) fn reads_subquery(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, ResolvedSource::Subquery(_)))
-    }
-
-    fn unsupported(&self, what: impl std::fmt::Display) -> QueryError {
-        self.compiled.unsupported(!self.joined.is_empty(), what)
-    }
-}
-
-/// The calls of one part, without qualifiers.
-struct CallGroup<'a> {
-    measurement: Option<&'a str>,
-    is_shared: bool,
-    indexes: Vec<usize>,
-    calls: Vec<Call>,
-}
-
 impl Planner<'_> {
-    pub(super) async fn plan_combined(&self, dimensions: Vec<String>, outer_tags: &[String]) -> Result<Plan> {
-        let (select, compiled) = (self.resolved, &self.resolved.compiled);
-        let mut exprs = Vec::with_capacity(select.fields.len());
-        for field in &select.fields {
-            select.type_of(&field.expr)?;
-            check_column(compiled, !select.joined.is_empty(), &field.expr)?;
-            exprs.push(field.expr.clone());
-            self.consume_cpu_budget(1).await?;
-        }
-        if let Some(tag) =
-            dimensions.iter().find(|tag| compiled.date_parts.iter().any(|part| part.name() == *tag))
-        {
-            return Err(select.unsupported(format!("grouping by a tag named {tag}")));
-        }
-        let partial_interval = partial_interval(select);
+    pub(super) async fn plan_combined(&self, dimensions: Vec<String>) -> Result<Plan> {
+        let (select, partial_interval) = (self.select, partial_interval(self.select));
+        let mut fields = select.fields.clone();
         if partial_interval.is_some() {
-            exprs.iter_mut().for_each(|expr| replace_outermost(expr, &mut |expr| split_mean(select, expr)));
+            fields.iter_mut().for_each(|field| field.replace(&mut split_mean));
         }
-        let (groups, positions) = self.group_calls(&exprs).await?;
-        select.check_qualifiers(&dimensions, &|name| {
-            groups.iter().any(|group| group.measurement == Some(name))
-        })?;
-        let mut builder = Builder {
-            planner: self,
-            plan: self.empty_plan(dimensions),
-            types: vec![FieldType::Float; positions.len()],
-            partial_interval,
-        };
-        let mut parts = Vec::new();
-        for group in groups {
-            parts.push(builder.plan_part(group).await?);
-        }
-        let Builder { mut plan, types, .. } = builder;
-        let column = |expr: &Expr| match (part_of(expr), expr) {
-            (Some(part), _) => {
-                compiled.date_parts.iter().position(|other| *other == part).map(|at| types.len() + at)
-            }
-            (None, Expr::Call(call)) if !is_scalar_function(&call.name) => {
-                positions.get(&expr.to_string()).copied()
-            }
-            _ => None,
-        };
-        for expr in &exprs {
-            let expr = ColumnExpr::compile(expr, IntegerDivision::Float, &|expr| column(expr).map(Some))?;
-            plan.outputs.push(Output::Computed(Box::new(expr)));
-            self.consume_cpu_budget(1).await?;
-        }
-        if compiled.statement.target.is_some() {
-            plan.point_tags = compiled.date_parts.iter().map(|part| part.name().to_owned()).collect();
-            plan.outputs.extend((types.len()..).take(plan.point_tags.len()).map(Output::Aux));
-        }
-        for tag in outer_tags {
-            plan.outputs.push(
-                plan.dimensions.iter().position(|name| name == tag).map_or(Output::Absent, Output::Dimension),
-            );
-        }
-        let name = (!select.joined.is_empty()).then(|| select.joined.join("_").into_bytes());
-        let operator =
-            Operator::Combine(Combination { parts, types, date_parts: compiled.date_parts.clone(), name });
-        Ok(Plan { operator, names: column_names(&select.fields, None), fill: compiled.fill, ..plan })
-    }
-
-    /// Assigns the distinct calls to parts. Also returns the index of each call by its text.
-    async fn group_calls(&self, exprs: &[Expr]) -> Result<(Vec<CallGroup<'_>>, HashMap<String, usize>)> {
-        let select = self.resolved;
-        let (mut calls, mut groups, mut positions) =
-            (Vec::new(), Vec::<CallGroup<'_>>::new(), HashMap::new());
-        exprs.iter().for_each(|expr| collect_calls(expr, &mut calls));
-        for expr in calls {
-            self.consume_cpu_budget(1).await?;
-            let index = positions.len();
-            if *positions.entry(expr.to_string()).or_insert(index) != index {
+        // The calls on one member of a join share a part, unless they read earlier points.
+        let (mut positions, mut types) = (HashMap::new(), Vec::new());
+        let mut groups = Vec::<(Option<usize>, Vec<Typed>)>::new();
+        for call in fields.iter().flat_map(Typed::calls) {
+            self.consume_cpu_budget(2).await?;
+            if *positions.entry(call).or_insert(types.len()) < types.len() {
                 continue;
             }
-            let (measurement, Expr::Call(call)) = select.unqualify(expr)? else { continue };
-            if measurement.is_none() && !select.joined.is_empty() {
-                bail!("{expr} has a name without a measurement of FROM; in a join, write measurement.field");
-            }
-            let is_shared = !select.compiled.fill.is_carry() && !is_counter_function(&call.name);
-            match groups
-                .iter_mut()
-                .find(|group| is_shared && group.is_shared && group.measurement == measurement)
-            {
-                Some(group) => {
-                    group.indexes.push(index);
-                    group.calls.push(call);
+            types.push(column_type(call));
+            let is_shared = !select.fill.is_carry() && !call.function().is_some_and(Function::is_counter);
+            let member = is_shared.then(|| call.columns().find_map(|column| column.member).unwrap_or(0));
+            match groups.iter_mut().find(|group| is_shared && group.0 == member) {
+                Some((_, calls)) => calls.push(call.clone()),
+                // Every part reads its own copy of a subquery, so the parts of nested queries multiply.
+                None if self.part_count.replace(self.part_count.get() + 1) == PARTS_MAX => {
+                    bail!(
+                        "a statement cannot compute more than {PARTS_MAX} functions that need their own scan"
+                    )
                 }
-                None => {
-                    groups.push(CallGroup { measurement, is_shared, indexes: vec![index], calls: vec![call] })
-                }
-            }
-            if 2 * (self.part_count.get() + groups.len()) > SOURCES_MAX {
-                return Err(select.unsupported(format!("computing more than {} functions", SOURCES_MAX / 2)));
+                None => groups.push((member, vec![call.clone()])),
             }
         }
-        // Every part reads its own copy of a subquery, so the parts of nested queries multiply.
-        self.part_count.set(self.part_count.get() + groups.len());
-        Ok((groups, positions))
+        let (mut plan, mut parts) = (self.empty_plan(dimensions), Vec::new());
+        for (_, calls) in groups {
+            let indexes = calls.iter().map(|call| positions[call]).collect();
+            parts.push(self.plan_part(&mut plan, select.selecting(calls), indexes, partial_interval).await?);
+        }
+        let mut column = |expr: &Typed| {
+            Some(ScanExpr::column(match &expr.node {
+                Node::DatePart(LocalPart(part, _)) => {
+                    Some(types.len() + select.date_parts.iter().position(|it| it == part)?)
+                }
+                _ => expr.function().map(|_| Some(positions[expr]))?,
+            }))
+        };
+        for field in &fields {
+            plan.outputs.push(match &field.node {
+                Node::GroupTag(key) => {
+                    plan.dimensions.iter().position(|it| it == key).map_or(Output::Absent, Output::Dimension)
+                }
+                _ => Output::Computed(Box::new(ColumnExpr::compile(
+                    field,
+                    IntegerDivision::Float,
+                    &mut column,
+                )?)),
+            });
+            self.consume_cpu_budget(1).await?;
+        }
+        let (date_parts, name) = (select.date_parts.clone(), select.join_name.clone());
+        let operator = Operator::Combine(Combination { parts, types, date_parts, name });
+        Ok(Plan { operator, fill: select.fill, ..plan })
+    }
+
+    /// Adds the sources that compute the calls of `select`, whose indexes are `calls`, to the plan.
+    async fn plan_part(
+        &self,
+        plan: &mut Plan,
+        mut select: BoundSelect,
+        calls: Vec<usize>,
+        partial_interval: Option<Interval>,
+    ) -> Result<Part> {
+        let (call, mut dimensions) = (select.fields[0].clone(), plan.dimensions.clone());
+        let (last, max_age) =
+            (Typed::call(Function::Last, vec![call.args[0].clone()]), max_age(&call, select.fill));
+        let kind = if !self.select.date_parts.is_empty() {
+            select = select.into_raw();
+            by_date_parts(&mut select, partial_interval)
+        } else if call.function().is_some_and(Function::is_counter) {
+            dimensions = select.with_stored_tags(dimensions)?;
+            counter(&mut select, &call, max_age)?
+        } else if select.fill.is_carry() {
+            select.fields.push(last.clone());
+            select.fill = Fill::None;
+            let mut last_times = None;
+            if max_age.is_some() {
+                let source =
+                    self.add_source(plan, &select.selecting(vec![last.clone()]), dimensions.clone()).await?;
+                keep_point_times(&mut plan.sources[source]);
+                last_times = Some(source);
+            }
+            PartKind::Carry { hold: Hold { until: select.now.saturating_add(1), max_age }, last_times }
+        } else {
+            PartKind::Results
+        };
+        let (mut earlier, Windows { start, end, .. }) = (None, select.windows);
+        let looks_back =
+            matches!(kind, PartKind::Counter(..)) || (self.select.fill.is_carry() && start <= select.now);
+        if looks_back && !select.reads_subquery() && (MIN_TIME + 1..=end).contains(&start) {
+            let mut before = select.selecting(vec![last]).into_raw();
+            let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
+            (before.windows.start, before.windows.end) = (oldest, start - 1);
+            earlier =
+                Some(self.add_source(plan, &before, before.with_stored_tags(dimensions.clone())?).await?);
+        }
+        Ok(Part { kind, calls, source: self.add_source(plan, &select, dimensions).await?, earlier })
+    }
+
+    async fn add_source(
+        &self,
+        plan: &mut Plan,
+        select: &BoundSelect,
+        dimensions: Vec<String>,
+    ) -> Result<usize> {
+        let count = dimensions.len();
+        plan.push_source(Box::pin(self.for_select(select).plan_rows(dimensions, count)).await?);
+        Ok(plan.sources.len() - 1)
     }
 }
 
-/// Fails unless a column has one value for each window and group.
-pub(super) fn check_column(select: &CompiledSelect, is_join: bool, expr: &Expr) -> Result<()> {
-    let (mut refs, mut calls, mut ungrouped) = (Vec::new(), Vec::new(), None);
-    collect_refs(expr, &mut refs);
-    if let Some(var) = refs.first() {
-        let error = select.unsupported(is_join, format!("selecting {} outside a function", var.name));
-        bail!("{error}; aggregate a field, or group by a tag");
+fn column_type(expr: &Typed) -> FieldType {
+    expr.kind.field_type().unwrap_or(FieldType::Float)
+}
+
+/// Makes `select` return the results of its calls for each partial window, or else their arguments.
+fn by_date_parts(select: &mut BoundSelect, partial_interval: Option<Interval>) -> PartKind {
+    let mut reducers = Vec::new();
+    for field in &mut select.fields {
+        let mut function = reduce_function(field);
+        match partial_interval {
+            None => *field = field.args.swap_remove(0),
+            Some(_) if function == Some(Reduce::Count) => function = Some(Reduce::Sum),
+            Some(_) => {}
+        }
+        reducers.extend(function.zip(Some(column_type(field))));
     }
-    let date_parts = &select.date_parts;
-    replace_outermost(&mut expr.clone(), &mut |expr| {
-        ungrouped =
-            ungrouped.or(part_of(expr).filter(|part| !date_parts.is_empty() && !date_parts.contains(part)));
-        None
-    });
-    if let Some(name) = ungrouped.map(DatePart::name) {
-        bail!(
-            "date_part: SELECT date_part('{name}', time) requires '{name}' to be a \
-             GROUP BY date_part dimension"
-        );
+    if partial_interval.is_some() {
+        select.narrow(select.range_with_data());
+        (select.windows.interval, select.windows.zone) = (partial_interval, None);
     }
-    collect_calls(expr, &mut calls);
-    for expr in calls {
-        let Expr::Call(call) = expr else { continue };
-        let is_nested = call.args[0].contains_call(&|name| !is_scalar_function(name));
-        let is_supported = match call.name.as_str() {
-            _ if call.args[0].contains_call(&is_counter_function) => false,
-            "mean" | "median" | "mode" | "min" | "max" | "first" | "last" => true,
-            "time_weighted_mean" => date_parts.is_empty(),
-            _ if select.fill.is_carry() => false,
-            "count" | "sum" | "spread" | "stddev" | "percentile" if !is_nested => true,
-            "increase" | "rate" | "integral" | "sum_hll" | "merge_hll" => date_parts.is_empty(),
-            _ => is_nested && date_parts.is_empty(),
-        };
-        if !is_supported {
-            return Err(select.unsupported(is_join, expr));
+    PartKind::ByDateParts(reducers)
+}
+
+/// Makes `select` return the segments, or else the points, that a counter function reads.
+fn counter(select: &mut BoundSelect, call: &Typed, max_age: Option<i64>) -> Result<PartKind> {
+    let argument = call.args[0].clone();
+    select.check_single_origin(&[&argument])?;
+    let schedule = select.take_schedule(&argument)?;
+    let resolution = schedule.as_ref().map(|schedule| schedule.resolution);
+    let function = match (call.function(), select.input_end()) {
+        (Some(Function::Increase), _) => CounterFunction::Increase,
+        (Some(Function::Rate), _) => {
+            CounterFunction::Rate { unit: call.integer_argument(1).unwrap_or(SECOND) }
+        }
+        (_, None) => bail!(
+            "time_weighted_mean() needs sources that end at the same time; set the end in the outer WHERE"
+        ),
+        _ if resolution.is_some_and(|resolution| resolution < SECOND) => {
+            bail!("date_part: time_weighted_mean does not support parts shorter than a second")
+        }
+        (_, Some(end)) => {
+            if select.reads_points() {
+                select.narrow((MIN_TIME, select.now));
+            }
+            CounterFunction::TimeWeightedMean(Hold { until: end.saturating_add(1).min(select.now), max_age })
+        }
+    };
+    match segment_windows(select, [resolution, max_age]) {
+        None => *select = select.selecting(vec![argument]).into_raw(),
+        Some(windows) => {
+            (select.windows, select.fill) = (windows, Fill::None);
+            select.fields = vec![Typed::call(Function::Segment, vec![argument])];
         }
     }
-    Ok(())
+    Ok(PartKind::Counter(function, schedule.map(Box::new)))
 }
 
 /// For `GROUP BY date_part()`, returns windows that each lie within one group, if the results of all
 /// functions can be derived from their results for those windows.
-fn partial_interval(select: &ResolvedSelect) -> Option<Interval> {
-    let resolution = select.compiled.date_parts.iter().map(|part| part.resolution()).min()?;
-    let needs_rows = |name: &str| {
-        !is_scalar_function(name)
-            && !matches!(name, "count" | "sum" | "mean" | "min" | "max" | "first" | "last")
-    };
-    if !select.reads_points() || select.fields.iter().any(|field| field.expr.contains_call(&needs_rows)) {
-        return None;
-    }
-    common_interval(select, resolution)
+fn partial_interval(select: &BoundSelect) -> Option<Interval> {
+    use Function::{Count, First, Last, Max, Mean, Min, Sum};
+    let resolution = select.date_parts.iter().map(|part| part.resolution()).min()?;
+    let mut functions = select.fields.iter().flat_map(Typed::calls).filter_map(Typed::function);
+    let is_derivable = functions.all(|it| matches!(it, Count | Sum | Mean | Min | Max | First | Last));
+    (is_derivable && select.reads_points()).then(|| common_interval(select, resolution))?
 }
 
 /// Returns windows that divide both the query's windows and those of `resolution` nanoseconds of local time.
-fn common_interval(select: &ResolvedSelect, resolution: i64) -> Option<Interval> {
-    let windows = select.clone().narrowed().compiled.windows();
-    let range = (windows.start, windows.end);
+fn common_interval(select: &BoundSelect, resolution: i64) -> Option<Interval> {
+    let range @ (start, end) = select.range_with_data();
+    let windows = Windows { start, end, ..select.windows };
     let parts =
         Windows { interval: Some(Interval::fixed(resolution, 0)), ..windows }.fixed_subdivision(range)?;
     let query = if windows.interval.is_some() { windows.fixed_subdivision(range)? } else { parts };
@@ -244,172 +225,31 @@ fn common_interval(select: &ResolvedSelect, resolution: i64) -> Option<Interval>
 
 /// Returns the windows in which the cores summarize the points of a counter function, if they do. A segment
 /// counts as a whole, so its window divides the `lengths`: a schedule's resolution and a maximum age.
-fn segment_windows(select: &ResolvedSelect, lengths: [Option<i64>; 2]) -> Option<Windows> {
-    let windows = Some(select.compiled.windows()).filter(|_| select.reads_points())?;
-    if lengths != [None; 2] {
-        let interval = common_interval(select, lengths.into_iter().flatten().fold(DAY, gcd))?;
-        return Some(Windows { interval: Some(interval), zone: None, ..windows });
-    }
-    if windows.interval.is_none_or(Interval::is_calendar) {
-        return Some(windows);
-    }
-    let interval = windows.fixed_subdivision((windows.start, windows.end))?;
-    (interval.every >= PARTIAL_WINDOW_MIN).then_some(Windows {
-        interval: Some(interval),
-        zone: None,
-        ..windows
-    })
+fn segment_windows(select: &BoundSelect, lengths: [Option<i64>; 2]) -> Option<Windows> {
+    let windows = Some(select.windows).filter(|_| select.reads_points())?;
+    let interval = match lengths {
+        [None, None] if windows.interval.is_none_or(Interval::is_calendar) => return Some(windows),
+        [None, None] => windows.fixed_subdivision((windows.start, windows.end))?,
+        _ => common_interval(select, lengths.into_iter().flatten().fold(DAY, gcd))?,
+    };
+    Some(Windows { interval: Some(interval), zone: None, ..windows })
+        .filter(|_| interval.every >= PARTIAL_WINDOW_MIN)
 }
 
 /// Turns `mean(x)` into `1.0 * sum(x) / count(x)`, corrected for a sum that wraps.
-fn split_mean(select: &ResolvedSelect, expr: &Expr) -> Option<Expr> {
+fn split_mean(expr: &Typed) -> Option<Typed> {
     use BinaryOp::{Add, Divide, Multiply, Subtract};
-    let args = expr.arguments_of("mean")?;
-    let call = |name: &str| Expr::call(name, args.to_vec());
-    let mut sum = Expr::binary(Multiply, Expr::Number(1.0), call("sum"));
-    if matches!(select.type_of(args.first()?), Ok(Type::Integer | Type::Unsigned)) {
+    expr.function().filter(|function| *function == Function::Mean)?;
+    let call = |function| Typed::call(function, expr.args.clone());
+    let mut sum = Typed::binary(Multiply, Typed::float(1.0), call(Function::Sum));
+    if matches!(expr.args[0].kind, Type::Integer | Type::Unsigned) {
         // Adding the windows as floats loses the last digits, so it serves only to count the wraps.
-        let modulus = || Expr::Number((1u128 << 64) as f64);
-        let lost = Expr::binary(Subtract, call(FLOAT_SUM), sum.clone());
-        let carry = Expr::call("round", vec![Expr::binary(Divide, lost, modulus())]);
-        sum = Expr::binary(Add, sum, Expr::binary(Multiply, carry, modulus()));
+        let modulus = || Typed::float((1u128 << 64) as f64);
+        let lost = Typed::binary(Subtract, call(Function::FloatSum), sum.clone());
+        let carry = Typed::call(Function::Round, vec![Typed::binary(Divide, lost, modulus())]);
+        sum = Typed::binary(Add, sum, Typed::binary(Multiply, carry, modulus()));
     }
-    Some(Expr::binary(Divide, sum, call("count")))
-}
-
-struct Builder<'a> {
-    planner: &'a Planner<'a>,
-    plan: Plan,
-    types: Vec<FieldType>,
-    partial_interval: Option<Interval>,
-}
-
-impl Builder<'_> {
-    async fn plan_part(&mut self, group: CallGroup<'_>) -> Result<Part> {
-        let whole = self.planner.resolved;
-        let mut select = whole.without_result_clauses();
-        if let Some(measurement) = group.measurement {
-            whole.restrict(&mut select, measurement)?;
-        }
-        let mut exprs: Vec<Expr> = group.calls.iter().cloned().map(Expr::Call).collect();
-        for (index, expr) in group.indexes.iter().zip(&exprs) {
-            self.types[*index] = select.type_of(expr)?.field_type().unwrap_or(FieldType::Float);
-        }
-        let (call, mut dimensions) = (&group.calls[0], self.plan.dimensions.clone());
-        let last = Expr::call("last", vec![call.args[0].clone()]);
-        let max_age = max_age(call, whole.compiled.fill);
-        let kind = if !whole.compiled.date_parts.is_empty() {
-            let reducers = self.reducers(&select, &group.calls, &mut exprs)?;
-            select = select.into_raw();
-            if self.partial_interval.is_some() {
-                select = select.narrowed();
-                (select.compiled.interval, select.compiled.zone) = (self.partial_interval, None);
-            }
-            PartKind::ByDateParts(reducers)
-        } else if is_counter_function(&call.name) {
-            dimensions = with_stored_tags(&select, dimensions)?;
-            select.check_single_origin(&[&call.args[0]])?;
-            let function = counter_function(&select, call, max_age)?;
-            let schedule = take_schedule(&mut select, &call.args[0])?;
-            let resolution = schedule.as_ref().map(|schedule| schedule.resolution);
-            if matches!(function, CounterFunction::TimeWeightedMean(_)) {
-                if resolution.is_some_and(|resolution| resolution < SECOND) {
-                    bail!("date_part: time_weighted_mean does not support parts shorter than a second");
-                }
-                if select.reads_points() {
-                    select = select.ending_by(whole.compiled.now);
-                }
-            }
-            match segment_windows(&select, [resolution, max_age]) {
-                None => {
-                    exprs = vec![raw_argument(&call.args[0], &select.sources)?];
-                    select = select.into_raw();
-                }
-                Some(Windows { interval, zone, .. }) => {
-                    let compiled = &mut select.compiled;
-                    (compiled.interval, compiled.zone, compiled.fill) = (interval, zone, Fill::None);
-                    exprs = vec![Expr::call(SEGMENT, vec![call.args[0].clone()])];
-                }
-            }
-            PartKind::Counter(function, schedule.map(Box::new))
-        } else if whole.compiled.fill.is_carry() {
-            exprs.push(last.clone());
-            select.compiled.fill = Fill::None;
-            let mut last_times = None;
-            if max_age.is_some() {
-                let source = self.add_source(select.clone(), vec![last.clone()], dimensions.clone()).await?;
-                keep_point_times(&mut self.plan.sources[source]);
-                last_times = Some(source);
-            }
-            PartKind::Carry {
-                hold: Hold { until: whole.compiled.now.saturating_add(1), max_age },
-                last_times,
-            }
-        } else {
-            PartKind::Results
-        };
-        let mut earlier = None;
-        if !group.is_shared
-            && !select.reads_subquery()
-            && !matches!(kind, PartKind::Carry { hold, .. } if hold.until <= select.compiled.start)
-            && (MIN_TIME + 1..=select.compiled.end).contains(&select.compiled.start)
-        {
-            let mut before = select.clone().into_raw();
-            let start = select.compiled.start;
-            let oldest = max_age.map_or(MIN_TIME, |age| start.saturating_sub(age).max(MIN_TIME));
-            (before.compiled.start, before.compiled.end) = (oldest, start - 1);
-            let per_series = with_stored_tags(&before, dimensions.clone())?;
-            earlier = Some(self.add_source(before, vec![last], per_series).await?);
-        }
-        let source = self.add_source(select, exprs, dimensions).await?;
-        Ok(Part { kind, calls: group.indexes, source, earlier })
-    }
-
-    /// Returns the function that computes each call from its source column. Unless those columns are partial
-    /// results, replaces the calls in `exprs` with their arguments.
-    fn reducers(
-        &self,
-        select: &ResolvedSelect,
-        calls: &[Call],
-        exprs: &mut [Expr],
-    ) -> Result<Vec<(Reduce, FieldType)>> {
-        let mut reducers = Vec::new();
-        for (call, expr) in calls.iter().zip(exprs) {
-            let (mut function, argument) = (reduce_function(call)?, select.type_of(&call.args[0])?);
-            let mut input = argument.field_type().unwrap_or(FieldType::Float);
-            if argument == Type::Tag || !function.accepts(input) {
-                return Err(wrong_type(call, argument));
-            }
-            match self.partial_interval {
-                None => *expr = raw_argument(&call.args[0], &select.sources)?,
-                Some(_) if function == Reduce::Count => (function, input) = (Reduce::Sum, FieldType::Integer),
-                Some(_) if function == Reduce::FloatSum => input = FieldType::Float,
-                Some(_) => {}
-            }
-            reducers.push((function, input));
-        }
-        Ok(reducers)
-    }
-
-    async fn add_source(
-        &mut self,
-        mut select: ResolvedSelect,
-        exprs: Vec<Expr>,
-        dimensions: Vec<String>,
-    ) -> Result<usize> {
-        select.fields = exprs.into_iter().map(|expr| Field { expr, alias: None }).collect();
-        let (planner, count) = (self.planner.for_select(&select), dimensions.len());
-        self.plan.push_source(Box::pin(planner.plan_rows(dimensions, count, &[])).await?);
-        Ok(self.plan.sources.len() - 1)
-    }
-}
-
-/// Appends the tags that tell the stored series of `select` apart to `dimensions`.
-fn with_stored_tags(select: &ResolvedSelect, mut dimensions: Vec<String>) -> Result<Vec<String>> {
-    let mut tags = select.tag_keys(&dimensions)?;
-    dimensions.iter().for_each(|tag| _ = tags.remove(tag));
-    dimensions.extend(tags);
-    Ok(dimensions)
+    Some(Typed::binary(Divide, sum, call(Function::Count)))
 }
 
 /// Makes the selector of a source return the times of its points instead of those of its windows.
@@ -423,34 +263,8 @@ fn keep_point_times(source: &mut PlannedSource) {
 }
 
 /// Returns the shorter of the maximum ages that a call and its fill specify.
-fn max_age(call: &Call, fill: Fill) -> Option<i64> {
+fn max_age(call: &Typed, fill: Fill) -> Option<i64> {
     let of_fill = if let Fill::Carry { max_age } = fill { max_age } else { None };
-    match (call.name.as_str(), call.args.get(1)) {
-        ("time_weighted_mean", Some(&Expr::Duration(age))) => Some(age.min(of_fill.unwrap_or(age))),
-        _ => of_fill,
-    }
-}
-
-fn counter_function(select: &ResolvedSelect, call: &Call, max_age: Option<i64>) -> Result<CounterFunction> {
-    let kind = select.type_of(&call.args[0])?;
-    Ok(match (call.name.as_str(), call.args.get(1)) {
-        _ if kind != Type::Unknown && !kind.is_number() => return Err(wrong_type(call, kind)),
-        ("increase", _) => CounterFunction::Increase,
-        ("rate", Some(Expr::Duration(unit))) => CounterFunction::Rate { unit: *unit },
-        ("rate", _) => CounterFunction::Rate { unit: SECOND },
-        _ => {
-            let Some(end) = select.input_end() else {
-                bail!(
-                    "time_weighted_mean() needs sources that end at the same time; set the end in the outer \
-                     WHERE"
-                );
-            };
-            let until = end.saturating_add(1).min(select.compiled.now);
-            CounterFunction::TimeWeightedMean(Hold { until, max_age })
-        }
-    })
-}
-
-fn wrong_type(call: &Call, kind: Type) -> QueryError {
-    QueryError::statement(format!("the argument {} has the unsupported type {}", call.args[0], kind.name()))
+    let of_call = call.integer_argument(1).filter(|_| call.function() == Some(Function::TimeWeightedMean));
+    of_fill.into_iter().chain(of_call).min()
 }

@@ -1,14 +1,12 @@
 //! The columns a SELECT reads.
 
+use std::rc::Rc;
+
 use hashbrown::HashMap;
 
-use super::types::Type;
+use crate::bind::tree::InputColumn;
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Input {
-    pub name: String,
-    pub kind: Type,
-}
+pub(crate) type Input = Rc<InputColumn>;
 
 /// The distinct columns that the plan reads. `positions` maps each to its index in `list`, because a wildcard
 /// can add thousands and a linear search would be slow.
@@ -19,18 +17,11 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    pub(crate) fn get(&self, name: &str, kind: Type) -> Option<usize> {
-        self.positions.get(&Input { name: name.to_string(), kind }).copied()
-    }
-
     /// Returns the index of an input, adding the input if it is new.
-    pub(crate) fn get_or_insert(&mut self, name: &str, kind: Type) -> usize {
-        let input = Input { name: name.to_string(), kind };
-        let next = self.list.len();
-        let at = *self.positions.entry_ref(&input).or_insert(next);
-        if at == next {
-            self.list.push(input);
-        }
-        at
+    pub(crate) fn position(&mut self, input: &Input) -> usize {
+        *self.positions.entry(input.clone()).or_insert_with(|| {
+            self.list.push(input.clone());
+            self.list.len() - 1
+        })
     }
 }

@@ -4,6 +4,7 @@ use tidemark_calendar::date_part::DatePart;
 use tidemark_engine::model::FieldType;
 
 use super::eval::ColumnExpr;
+pub(crate) use crate::bind::tree::SortKey;
 use crate::functions::counter::{CounterFunction, Hold};
 use crate::functions::reduce::Reduce;
 use crate::functions::schedule::Schedule;
@@ -58,11 +59,4 @@ pub(crate) struct Arrangement {
     /// Empty if the rows, or the series, already arrive in order.
     pub row_order: Vec<SortKey>,
     pub series_order: Vec<SortKey>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SortKey {
-    /// `None` is the time.
-    pub column: Option<usize>,
-    pub ascending: bool,
 }

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use tidemark_engine::scan::request::{PartialCall, PartialKind};
 
 use super::tree::{CallInput, CallNode, Plan};
-use super::types::Type;
+use crate::bind::types::Type;
 use crate::functions::reduce::Reduce;
 
 /// The distinct partial aggregates that the cores compute.

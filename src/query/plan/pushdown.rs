@@ -11,7 +11,7 @@ use tidemark_influxql::ast::Fill;
 
 use super::partials::PartialAggregates;
 use super::tree::{CallInput, CallNode, MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
-use super::types::Type;
+use crate::bind::types::Type;
 use crate::functions::reduce::Reduce;
 
 /// The work that a plan leaves to the cores.

@@ -4,6 +4,8 @@
 //! columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+use std::rc::Rc;
+
 use tidemark_engine::model::{FieldType, TagFilter};
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
 use tidemark_influxql::ast::Fill;
@@ -12,8 +14,8 @@ use super::eval::ColumnExpr;
 use super::inputs::Input;
 use super::operators::Operator;
 use super::pushdown::Pushdown;
-use super::rewrite::ResolvedMeasurement;
 use super::row_order::RowOrder;
+use crate::bind::tree::StoredMeasurement;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
 use crate::functions::transform::Transform;
@@ -69,7 +71,7 @@ pub(crate) enum PlannedSource {
 /// The scan of one measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct MeasurementScan {
-    pub measurement: ResolvedMeasurement,
+    pub measurement: Rc<StoredMeasurement>,
     /// The part of the WHERE clause that selects series by their tags.
     pub series: Option<TagFilter>,
     /// The rest of the WHERE clause, which is evaluated for each row.

@@ -45,7 +45,7 @@ fn only_a_name_in_a_case_that_was_never_a_field_becomes_a_tag() {
     }
     for (name, from) in [("t", "m"), ("j", "m"), ("x", "m, n")] {
         let query = format!("SELECT sum(CASE WHEN {name} = '' THEN v END) FROM {from} WHERE time >= 30d");
-        assert!(values(&source, &query).contains("add ::tag or ::field"), "{query}");
+        assert!(values(&source, &query).contains("has several types"), "{query}");
     }
 }
 
@@ -81,7 +81,7 @@ fn case_argument_can_use_a_tag_and_a_field_of_one_name() {
 fn absent_name_error_shows_where_it_was_a_field() {
     let source = source("m,z=a v=1 10\nm v=2 2592070\nn v=3 2592070", "n z=1 10");
     let query = "SELECT sum(CASE WHEN z = '' THEN v END) FROM m, n WHERE time >= 30d";
-    assert!(values(&source, query).contains("a tag in m and a field in n"), "{}", values(&source, query));
+    assert!(values(&source, query).contains("(float in n, tag in m)"), "{}", values(&source, query));
 }
 
 fn two_hosts() -> MemorySource {
@@ -142,7 +142,7 @@ fn case_rejects_a_name_that_no_subquery_can_return() {
             (format!("SELECT {query}"), format!("{name} in CASE is not returned by a subquery"));
         assert!(values(&two_hosts(), &query).contains(&error), "{query}");
         let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
-        let checked = crate::plan::check_extensions(&statement, 0);
+        let checked = crate::check_continuous_query(&statement, 0);
         assert!(checked.is_err_and(|it| it.to_string().contains(&error)), "{query}");
     }
 }

@@ -34,8 +34,8 @@ fn ambiguous_earlier_types_need_a_cast() {
     };
     for (select, filter, expected) in [
         ("last(s) FROM m", "", "write s::integer or s::string"),
-        ("last(s::field) FROM m", "", "s::string in place of ::field"),
-        ("last(/^s/) FROM m", "", "replace the wildcard"),
+        ("last(s::field) FROM m", "", "write s::integer or s::string"),
+        ("last(/^s/) FROM m", "", "has several types"),
         ("last(m.s), last(o.w) FROM m, o", "", r#"write \"m.s\"::integer or"#),
         ("last(CASE WHEN v > 0 THEN s END) FROM m", "", "s has several types"),
         ("max(b) FROM m", "", "write b::float or b::boolean"),
@@ -48,30 +48,30 @@ fn ambiguous_earlier_types_need_a_cast() {
         ("last(v) FROM r, q", "AND h = 'a'", "[[2592060,7"),
         ("last(v) FROM r, q", "AND h::tag = 'a'", "[[2592060,7"),
         ("last(o.s), last(q.s) FROM o, q", "", r#"[[2592060,2.5,"on""#),
-        ("max(t) FROM r", "", "write t::boolean wherever"),
+        ("max(t) FROM r", "", "[[2592060,true"),
         ("last(r.t) FROM r", "", "[[2592060,42"),
         ("last(h::float), max(CASE WHEN h = 'a' THEN v END) FROM u", "", "write h::float or h::tag"),
-        ("last(s) FROM m, o", "", "(integer and string in m, float in o)"),
-        ("last(s) FROM m, other.o", "", "(integer and string in m)"),
-        ("last(s) FROM m, other.q", "", "db.autogen.m, float in db.other.q)"),
+        ("last(s) FROM m, o", "", "(float in o, integer in m, string in m)"),
+        ("last(s) FROM m, other.o", "", "(integer in m, string in m)"),
+        ("last(s) FROM m, other.q", "", "(float in q, integer in m, string in m)"),
         ("last(b) FROM m, w", "", "write b::float or b::boolean"),
         ("last(u.v), last(r.r.t) FROM u, r", "AND h::tag = 'a'", "[[2592060,7,null"),
-        ("mean(h) FROM u", "", "write h::float wherever"),
+        ("mean(h) FROM u", "", "write h::float"),
         ("last(*) FROM o, q", "AND k8s.pod = ''", "s has several types"),
         ("last(CASE WHEN true THEN s END) FROM o, q", "AND o.pod = ''", "s has several types"),
         ("mean(h::field) FROM u", "", "[[2592060,5"),
-        ("last(q.s), last(w.b) FROM q, w, other.q", "", "(string in db.autogen.q, float in db.other.q)"),
+        ("last(q.s), last(w.b) FROM q, w, other.q", "", "(float in q, string in q)"),
         (
             "last(CASE WHEN true THEN u.v END), last(CASE WHEN true THEN r.h END) FROM u, r",
             "AND h::tag = 'a'",
             "[[2592060,7,null",
         ),
-        ("last(x) FROM p, q", "", "(float and boolean in p, float in q)"),
-        ("mean(x) FROM p, q", "", "range; write x::float wherever"),
+        ("last(x) FROM p, q", "", "(float in p, boolean in p)"),
+        ("mean(x) FROM p, q", "", "write x::float"),
         ("last(v) FROM m", "AND s = 'on'", "[[2592060,2"),
         ("last(s::float) FROM p, q", "AND x = 3", "[[2592060,3"),
         ("last(u.h::float), last(q.v) FROM u, q", "", "[[2592060,5,7"),
-        ("mean(*) FROM p, q", "", "replace the wildcard"),
+        ("mean(*) FROM p, q", "", "has several types"),
         ("last(x::float) FROM p, q", "", "[[2592060,3"),
         ("last(s) FROM p", "", r#"[[2592060,"now""#),
     ] {
@@ -82,7 +82,7 @@ fn ambiguous_earlier_types_need_a_cast() {
     let all_tags = "SELECT increase(v) FROM o WHERE time >= 30d AND s > 0 GROUP BY *";
     assert_eq!(values(&source, all_tags), EMPTY);
     let beside_counter = "SELECT increase(v), last(s) FROM o, q WHERE time >= 30d";
-    assert!(values(&source, beside_counter).contains("write s::float or s::string"));
+    assert_eq!(values(&source, beside_counter), r#"[[2592000,null,"on""#);
     // With a subquery, no earlier point is read, so earlier types do not count.
     let with_subquery = "SELECT last(s), increase(v) FROM o, (SELECT s, v FROM q) WHERE time >= 30d";
     assert_eq!(values(&source, with_subquery), r#"[[2592000,"on",null"#);
@@ -194,7 +194,7 @@ fn conditions_judge_earlier_points_by_their_own_types() {
         let is_mixed = |kinds: &[Stored]| kinds.contains(&Stored::Tag) && kinds.iter().any(is_field);
         // As in InfluxDB, a field in the time range makes the name a field in every measurement.
         let is_field_everywhere = IN_RANGE.iter().any(|slot| is_field(&history[*slot]));
-        for condition in ["s != 'x'", "s = ''", "s IN ('0', '1', '2', '3')", "s >= 0"] {
+        for condition in ["s != 'x'", "s = ''", "s =~ /[0-3]/", "s >= 0"] {
             let select = format!("last(v) FROM a, b WHERE {condition} AND");
             let carried = match slots_read(&source, &select, "carry") {
                 Ok(carried) => carried,

@@ -89,7 +89,7 @@ fn misused_extensions_are_found_without_a_schema() {
         let Ok(Statement::Select(select)) = tidemark_influxql::parse_statement(select) else {
             panic!("not a SELECT: {select}")
         };
-        match crate::plan::check_extensions(&select, 0) {
+        match crate::check_continuous_query(&select, 0) {
             Ok(warning) => warning.unwrap_or_default(),
             Err(error) => format!("error: {error}"),
         }
@@ -327,7 +327,7 @@ fn sorting_by_an_absent_tag_does_not_change_other_clauses() {
         );
     }
     let query = "SELECT CASE WHEN s = '' THEN 0 ELSE v END FROM p WHERE time >= 30d ORDER BY s";
-    assert!(values(&source, query).contains("add ::tag or ::field"));
+    assert!(values(&source, query).contains("write s::float or s::tag"));
 }
 
 #[test]
@@ -345,5 +345,30 @@ fn having_cannot_use_a_tag_that_is_only_sorted_by() {
     for tag in ["rack", "host"] {
         let query = format!("SELECT v FROM m WHERE time >= 30d HAVING {tag} != 'x' ORDER BY {tag}");
         assert!(values(&source, &query).contains(&format!("{tag} in HAVING is neither")), "{query}");
+    }
+}
+
+#[test]
+fn cast_in_order_by_chooses_between_a_tag_and_a_field() {
+    let source = source("m,h=b h=1 10\nm,h=a h=2 20", "");
+    assert_eq!(values(&source, "SELECT h FROM m ORDER BY \"h\"::tag"), "[[20,2],[10,1");
+    assert_eq!(values(&source, "SELECT h FROM m ORDER BY \"h\"::field"), "[[10,1],[20,2");
+    assert!(values(&source, "SELECT h FROM m ORDER BY typo::tag").contains("typo in ORDER BY"));
+}
+
+#[test]
+fn subqueries_inherit_the_zone_if_any_of_them_uses_an_extension() {
+    let source = source("m v=1 90000\nm v=3 90010\nn w=1 90000", "");
+    let days = |select: &str| format!("(SELECT {select} WHERE time < 2d GROUP BY time(1d))");
+    let (plain, counter) = (days("spread(v) AS x FROM m"), days("increase(v) AS x FROM m"));
+    for (from, expected) in [
+        (plain.clone(), "[[86400,2"),
+        (format!("{plain} HAVING x > 0"), "[[86400,2"),
+        (counter.clone(), "[[54000,2"),
+        (format!("{plain}, {counter}"), "[[54000,2],[54000,2"),
+        (days("min(m.v) + min(n.w) AS x FROM m, n"), "[[54000,2"),
+        (days("sum(CASE WHEN v > 0 THEN 1 END) AS x FROM m"), "[[54000,2"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT x FROM {from} tz('Asia/Tokyo')")), expected, "{from}");
     }
 }

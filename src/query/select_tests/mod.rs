@@ -1,6 +1,7 @@
 //! Tests SELECT against [`crate::source::memory`]. Where InfluxDB's behavior is not obvious, the expected
 //! results were recorded from influxd 1.6.7.
 
+mod advice;
 mod by_series;
 mod case_names;
 mod earlier_types;

@@ -11,8 +11,8 @@ use tidemark_influxql::regex::Pattern;
 use super::ShowContext;
 use crate::compile::condition::{self, TimeContext};
 use crate::error::{QueryError, Result, bail};
-use crate::plan::rewrite::resolve_policy;
 use crate::source::merge_schema::merge_schema_replies;
+use crate::source::resolve_policy;
 use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::{self, tag_filter};
 

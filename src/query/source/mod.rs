@@ -7,8 +7,9 @@
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_influxql::ast::Measurement;
 
-use super::error::Result;
+use super::error::{QueryError, Result};
 
 #[cfg(test)]
 pub(crate) mod memory;
@@ -74,4 +75,12 @@ pub trait ChunkStream {
 
     /// Returns the scan's peak memory use in bytes. The value is final once the scan has ended.
     fn peak_bytes(&self) -> u64;
+}
+
+/// Resolves the retention policy of `measurement`, which must come from a
+/// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement) so that the request's defaults are already
+/// applied.
+pub(crate) fn resolve_policy<D: DataSource>(source: &D, measurement: &Measurement) -> Result<PolicyName> {
+    let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
+    source.resolve_policy(database, measurement.retention_policy.as_deref().unwrap_or_default())
 }

@@ -220,7 +220,7 @@ pub(crate) async fn create_continuous_query(
     if meta.feature_level < NEWER_SYNTAX_LEVEL && has_newer_syntax(&create.select) {
         return Err(MetaError::UpgradeIncomplete.into());
     }
-    let warning = tidemark_query::plan::check_continuous_query(&create.select, now)?;
+    let warning = tidemark_query::check_continuous_query(&create.select, now)?;
     let mut create = create.clone();
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());

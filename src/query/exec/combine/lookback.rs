@@ -13,10 +13,10 @@ use tidemark_engine::model::TagFilter;
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
 use crate::exec::row_stream::{Cursor, RowStream};
-use crate::plan::rewrite::time_range;
 use crate::plan::{Plan, PlannedSource};
 use crate::rows::{RowBatch, SeriesId, column_bytes};
 use crate::source::DataSource;
+use crate::window::time_range;
 
 /// The rows read ahead by all functions may use `1 / BUDGET_DIVISOR` of the query's memory.
 const BUDGET_DIVISOR: u64 = 8;

@@ -14,16 +14,16 @@ use tidemark_engine::scan::order_key;
 use tidemark_engine::scan::request::{Ranking, ScanChunk, ScanGroup, Selection};
 use tidemark_engine::task::YieldBudget;
 
+use crate::bind::types::Type;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use crate::exec::series_limit::series_keys;
 use crate::exec::tie_order::TIED_SERIES_MAX;
-use crate::plan::rewrite::time_range;
-use crate::plan::types::Type;
 use crate::plan::{MeasurementScan, Plan};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
+use crate::window::time_range;
 
 /// Returns the rows that remain candidates when those of all cores are compared.
 pub(super) async fn merge(

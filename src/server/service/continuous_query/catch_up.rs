@@ -22,7 +22,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun, ExistingResults, RestoredQuery};
-use tidemark_query::plan::check_continuous_query;
+use tidemark_query::check_continuous_query;
 use tidemark_query::window::{MAX_TIME, MIN_TIME};
 
 use super::progress::Progress;

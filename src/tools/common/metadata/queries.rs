@@ -4,7 +4,7 @@
 use tidemark_influxql::ast::{CreateContinuousQuery, MeasurementName, Statement};
 use tidemark_influxql::{parse_statement, quote_ident};
 use tidemark_meta::{CatchUp, Command, ContinuousQueryRun, ExistingResults, RestoredQuery};
-use tidemark_query::plan::check_continuous_query;
+use tidemark_query::check_continuous_query;
 use tidemark_query::window_history::ignores_late_results;
 
 use super::object::{Object, Objects};

@@ -1,0 +1,115 @@
+//! The binder's only access to the stored schema.
+
+use std::pin::Pin;
+
+use tidemark_engine::model::{TagFilter, TimeRange};
+use tidemark_engine::scan::request::{MeasurementSchema, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_influxql::ast::{Measurement, MeasurementName};
+
+use super::tree::StoredMeasurement;
+use crate::context::QueryContext;
+use crate::error::{QueryError, Result, bail};
+use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
+use crate::source::{DataSource, PolicyName, resolve_policy};
+use crate::tag_filter::regex_filter;
+
+pub(super) type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + 'a>>;
+
+/// The schema methods of a [`DataSource`] as a trait object, so that the binder is compiled once.
+pub(crate) trait SchemaSource {
+    fn policy_of(&self, measurement: &Measurement) -> Result<PolicyName>;
+    fn all_policies(&self, database: &str) -> Result<Vec<PolicyName>>;
+    fn groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange>;
+    fn query<'a>(
+        &'a self,
+        policy: &'a PolicyName,
+        request: &'a SchemaQuery,
+    ) -> Pending<'a, Vec<SchemaQueryReply>>;
+}
+
+impl<D: DataSource> SchemaSource for D {
+    fn policy_of(&self, measurement: &Measurement) -> Result<PolicyName> {
+        resolve_policy(self, measurement)
+    }
+
+    fn all_policies(&self, database: &str) -> Result<Vec<PolicyName>> {
+        self.policies(database)
+    }
+
+    fn groups(&self, policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
+        self.group_ranges(policy, time)
+    }
+
+    fn query<'a>(
+        &'a self,
+        policy: &'a PolicyName,
+        request: &'a SchemaQuery,
+    ) -> Pending<'a, Vec<SchemaQueryReply>> {
+        Box::pin(self.query_schema(policy, request))
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Catalog<'a> {
+    pub source: &'a dyn SchemaSource,
+    pub context: &'a QueryContext,
+}
+
+impl Catalog<'_> {
+    fn request(self, kind: SchemaQueryKind, measurement: Option<&[u8]>, time: TimeRange) -> SchemaQuery {
+        let measurements = measurement.map(|name| vec![name.to_vec()]);
+        let budget_bytes = self.context.limits().budget_bytes;
+        SchemaQuery { shards: Vec::new(), measurements, time, series: None, kind, limit: 0, budget_bytes }
+    }
+
+    async fn query(self, policy: &PolicyName, request: &SchemaQuery) -> Result<Option<SchemaQueryReply>> {
+        self.context.yield_if_due().await?;
+        Ok(merge_schema_replies(self.source.query(policy, request).await?, &YieldBudget::new()).await)
+    }
+
+    /// Returns the schemas of the measurements that match `name`, sorted and merged over `policies`.
+    pub(super) async fn schemas(
+        self,
+        policies: &[PolicyName],
+        name: &MeasurementName,
+        time: TimeRange,
+    ) -> Result<Vec<MeasurementSchema>> {
+        let (mut request, mut pattern) = (self.request(SchemaQueryKind::Schema, None, time), None);
+        match name {
+            MeasurementName::Name(name) => request.measurements = Some(vec![name.clone().into_bytes()]),
+            MeasurementName::Regex(regex) => {
+                pattern = Some(regex.compile().map_err(QueryError::statement)?);
+                // With this filter, the cores open only matching measurements.
+                request.series = Some(regex_filter(regex, b"_name".to_vec(), false));
+            }
+            MeasurementName::BackReference => bail!("invalid measurement"),
+        }
+        let mut merged = Vec::new();
+        for policy in policies {
+            if let Some(SchemaQueryReply::Schema(schemas)) = self.query(policy, &request).await? {
+                merge_schemas(&mut merged, schemas);
+            }
+        }
+        merged.retain(|schema| pattern.as_ref().is_none_or(|it| it.is_match(&schema.measurement)));
+        Ok(merged)
+    }
+
+    pub(super) async fn has_series(
+        self,
+        stored: &StoredMeasurement,
+        series: Option<TagFilter>,
+        time: TimeRange,
+    ) -> Result<bool> {
+        let request = self.request(SchemaQueryKind::Series, Some(&stored.schema.measurement), time);
+        let reply = self.query(&stored.policy, &SchemaQuery { series, limit: 1, ..request }).await?;
+        Ok(matches!(reply, Some(SchemaQueryReply::Series(keys)) if !keys.is_empty()))
+    }
+
+    pub(super) async fn measurements(self, policy: &PolicyName, time: TimeRange) -> Result<Vec<Vec<u8>>> {
+        Ok(match self.query(policy, &self.request(SchemaQueryKind::Measurements, None, time)).await? {
+            Some(SchemaQueryReply::Measurements(names)) => names,
+            _ => Vec::new(),
+        })
+    }
+}

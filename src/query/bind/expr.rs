@@ -1,0 +1,307 @@
+//! Binds expressions, and checks the types of operators and functions.
+
+use tidemark_engine::scan::filter::case_type;
+use tidemark_influxql::ast::{Binary, BinaryOp, Expr, VarRef, balanced_tree};
+
+use super::catalog::Pending;
+use super::comparisons::is_extension;
+use super::names::{Reference, Role};
+use super::scan_filter::split_condition;
+use super::scope::Scope;
+use super::tree::{LocalPart, Node, Relation, Typed};
+use super::types::Type;
+use crate::compile::date_part::part_of;
+use crate::error::{QueryError, Result, bail};
+use crate::functions::table::Function;
+use crate::window::time_range;
+
+/// Bounds the size of the condition that [`only_with_fields`] adds.
+const CASE_FIELDS_MAX: usize = 64;
+
+/// Where an expression stands.
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    pub role: Role,
+    /// In a join, the measurement whose points the expression reads.
+    pub member: Option<usize>,
+    pub reads_earlier_points: bool,
+    /// Whether it is inside a `CASE` at any depth.
+    pub in_case: bool,
+    /// Whether it is inside a clause that InfluxDB lacks, where a comparison that can never match is an error.
+    pub in_extension: bool,
+    /// Whether it is only compared, so that its own type does not matter.
+    pub is_compared: bool,
+    /// Whether it is an operand of `OR`. The alternatives are checked together.
+    pub is_alternative: bool,
+}
+
+impl Position {
+    pub(super) fn new(role: Role) -> Self {
+        let in_extension = role == Role::Having;
+        Self {
+            role,
+            member: None,
+            reads_earlier_points: false,
+            in_case: false,
+            in_extension,
+            is_compared: false,
+            is_alternative: false,
+        }
+    }
+}
+
+impl Scope<'_> {
+    pub(super) fn bind_expr<'b>(&'b mut self, expr: &'b Expr, at: Position) -> Pending<'b, Typed> {
+        let leaf = |node, kind| Box::pin(std::future::ready(Ok(Typed::leaf(node, kind))));
+        match expr {
+            Expr::Paren(inner) => self.bind_expr(inner, at),
+            Expr::VarRef(var) if at.role == Role::Where && var.is_time() => leaf(Node::Time, Type::Integer),
+            Expr::VarRef(var) => Box::pin(self.bind_reference(var, at)),
+            Expr::Binary(binary) => Box::pin(self.bind_binary(expr, binary, at)),
+            Expr::Number(value) => leaf(Node::Float(value.to_bits()), Type::Float),
+            Expr::Integer(value) => leaf(Node::Integer(*value), Type::Integer),
+            Expr::Unsigned(value) => leaf(Node::Unsigned(*value), Type::Unsigned),
+            Expr::String(text) => leaf(Node::String(text.clone()), Type::String),
+            Expr::Boolean(value) => leaf(Node::Boolean(*value), Type::Boolean),
+            Expr::Regex(regex) => leaf(Node::Regex(regex.clone()), Type::Unknown),
+            // In InfluxDB's select list, these take the type of the other operand.
+            Expr::Duration(value) | Expr::Time(value) => leaf(
+                Node::Integer(*value),
+                if at.role == Role::Selected { Type::Unknown } else { Type::Integer },
+            ),
+            _ => Box::pin(self.bind_call(expr, at)),
+        }
+    }
+
+    async fn bind_reference(&mut self, written: &VarRef, at: Position) -> Result<Typed> {
+        let Position { role, member, reads_earlier_points, .. } = at;
+        if role == Role::Having {
+            return self.bind_result(written);
+        }
+        let name = self.split_qualified(&written.name).map_or(written.name.as_str(), |it| it.1);
+        if at.in_case && role != Role::Where && self.is_never_returned(name, true) {
+            bail!(
+                "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
+                 subquery, for a value, select it there and name it with AS, and for a string, use single quotes"
+            );
+        }
+        let reference = Reference { written, name, member, role, reads_earlier_points };
+        let bound = self.bind_name(reference).await?;
+        if self.wants_advice() {
+            Box::pin(self.advise_on_name(reference, &bound)).await;
+        }
+        if role != Role::Operand || bound.kind != Type::Tag {
+            return Ok(bound);
+        }
+        // A missing tag is the empty string, as it is in WHERE.
+        let empty = Typed::leaf(Node::String(String::new()), Type::Tag);
+        Ok(Typed::call(Function::Case, vec![is_present(&bound), bound, empty]))
+    }
+
+    async fn bind_binary(&mut self, expr: &Expr, binary: &Binary, mut at: Position) -> Result<Typed> {
+        at.in_extension |= is_extension(binary);
+        at.is_compared |= binary.op.is_condition();
+        let is_alternative = std::mem::replace(&mut at.is_alternative, binary.op == BinaryOp::Or);
+        let (left, right) =
+            (self.bind_expr(&binary.left, at).await?, self.bind_expr(&binary.right, at).await?);
+        let mut bound = Typed::binary(binary.op, left, right);
+        if binary.op.is_condition() {
+            if !is_alternative && (at.in_extension || binary.op == BinaryOp::Or || self.wants_advice()) {
+                Box::pin(self.check_alternatives(expr, &bound, at.member, at.in_extension)).await?;
+            }
+            return Ok(bound);
+        }
+        match arithmetic_type(binary.op, &bound.args[0], &bound.args[1], at.is_compared) {
+            Ok(kind) => bound.kind = kind,
+            Err(problem) => {
+                let message = format!("type error: {}: {problem}", with_types(expr, &bound));
+                match at.is_compared || at.in_extension {
+                    true => self.report(message, at.in_extension),
+                    false => _ = self.operator_error.get_or_insert(QueryError::statement(message)),
+                }
+                bound.kind = Type::Unknown;
+            }
+        }
+        Ok(bound)
+    }
+
+    async fn bind_call(&mut self, expr: &Expr, mut at: Position) -> Result<Typed> {
+        let Some((function, written)) = Function::of(expr) else { bail!("unsupported expression: {expr}") };
+        at.is_alternative = false;
+        if at.role == Role::Having && (!function.is_scalar() || function == Function::DatePart) {
+            let hidden = self.bind_expr(expr, Position { role: Role::Selected, ..at }).await?;
+            return Ok(self.hidden_output(hidden));
+        }
+        if let (Some(part), [_, Expr::String(zone)]) = (part_of(expr), written) {
+            return Ok(Typed::leaf(Node::DatePart(LocalPart(part, zone.clone())), Type::Integer));
+        }
+        if function == Function::Case {
+            (at.in_case, at.in_extension, at.is_compared) = (true, true, false);
+            at.role = if matches!(at.role, Role::Where | Role::Having) { at.role } else { Role::Operand };
+        } else if !function.is_scalar() {
+            (at.role, at.member) = (Role::Argument(function), self.member_of_call(expr)?);
+            at.reads_earlier_points = self.select.reads_earlier_points_for(function);
+        }
+        let mut args = Vec::with_capacity(written.len());
+        for argument in written {
+            args.push(self.bind_expr(argument, at).await?);
+            at.role = if function.is_scalar() { at.role } else { Role::Selected };
+        }
+        if function == Function::Case {
+            let kind = type_of_case(written, &args).map_err(|message| self.reject(message));
+            return Ok(Typed { kind: kind.unwrap_or(Type::Unknown), ..Typed::call(function, args) });
+        }
+        if let (false, [input, ..], [written, ..]) = (function.is_scalar(), args.as_mut_slice(), written) {
+            match input.node {
+                Node::Call(Function::Case) => *input = only_with_fields(input)?,
+                Node::Call(_) | Node::DatePart(..) if input.function().is_none() => {
+                    let name = Function::of(written).map_or("", |it| it.0.name());
+                    self.argument_error
+                        .get_or_insert(QueryError::statement(format!("undefined function {name}()")));
+                }
+                _ => {}
+            }
+            if input.kind != Type::Unknown && !Role::Argument(function).accepts(input.kind) {
+                Box::pin(self.check_argument(function, written, input)).await?;
+            }
+        }
+        Ok(Typed::call(function, args))
+    }
+
+    /// Handles an argument that is a tag, or has a type that the function does not accept.
+    async fn check_argument(&mut self, function: Function, written: &Expr, input: &mut Typed) -> Result<()> {
+        if function.is_counter() || !self.select.date_parts.is_empty() {
+            self.reject(format!("the argument {written} has the unsupported type {}", input.kind.name()));
+        }
+        let has_values = input.columns().any(|column| column.kind != Type::Unknown);
+        let Some(kind) = input.kind.field_type().filter(|it| has_values && !function.accepts(*it)) else {
+            return Ok(());
+        };
+        // InfluxDB checks the type when it opens a series.
+        if self.argument_error.is_some() || self.is_combined() || self.selects_series(input).await? {
+            let (name, kind) = (function.name(), kind.name());
+            let message = format!("unsupported {name} iterator type: *query.{kind}InterruptIterator");
+            self.argument_error.get_or_insert(QueryError::statement(message));
+        } else {
+            *input = Typed::call(Function::Case, Vec::new());
+        }
+        Ok(())
+    }
+
+    /// Returns whether WHERE leaves any series in the sources of an expression.
+    async fn selects_series(&self, input: &Typed) -> Result<bool> {
+        let Some(catalog) = self.binder.catalog else { return Ok(false) };
+        let is_read =
+            |at: &usize| input.kind == Type::Tag || input.columns().any(|it| it.place_in(*at).is_some());
+        let source =
+            |at: usize| (at, self.sources[at].relation(), self.conditions[at].clone(), self.select.windows());
+        let mut pending = Vec::from_iter((0..self.sources.len()).filter(is_read).map(source));
+        while let Some((at, relation, condition, windows)) = pending.pop() {
+            match (relation, condition) {
+                (Relation::Subquery(inner), _) if !inner.is_combined => {
+                    let sources = inner.sources.iter().cloned().enumerate();
+                    pending.extend(sources.map(|(at, it)| (at, it.relation, it.condition, inner.windows)));
+                }
+                (Relation::Measurement(stored), Some(condition)) => {
+                    let (series, _) = split_condition(&condition, at)?;
+                    if catalog.has_series(&stored, series, time_range(windows.start, windows.end)).await? {
+                        return Ok(true);
+                    }
+                }
+                _ => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn is_present(column: &Typed) -> Typed {
+    Typed::binary(BinaryOp::Equal, column.clone(), column.clone())
+}
+
+/// Makes a function's `CASE` null in the rows without any of its fields, so that its values do not depend on
+/// what else is selected.
+fn only_with_fields(case: &Typed) -> Result<Typed> {
+    let mut fields = Vec::new();
+    for field in case.find(|it| it.as_column().is_some()).filter(|it| it.kind != Type::Tag) {
+        if fields.len() <= CASE_FIELDS_MAX && !fields.contains(&field) {
+            fields.push(field);
+        }
+    }
+    let conditions = fields.iter().copied().map(is_present).collect();
+    match balanced_tree(conditions, &|left, right| Typed::binary(BinaryOp::Or, left, right)) {
+        Some(any) if fields.len() <= CASE_FIELDS_MAX => {
+            Ok(Typed::call(Function::Case, vec![any, case.clone()]))
+        }
+        _ => bail!("CASE in a function must use 1 to {CASE_FIELDS_MAX} fields"),
+    }
+}
+
+/// Returns the result type of an arithmetic operator, or InfluxDB's description of the problem.
+fn arithmetic_type(op: BinaryOp, left: &Typed, right: &Typed, is_compared: bool) -> Result<Type, String> {
+    let (is_bitwise, symbol) =
+        (matches!(op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor), op.symbol());
+    let literal =
+        [left, right].into_iter().find(|it| matches!(it.node, Node::Integer(_) | Node::Unsigned(_)));
+    match (left.kind.min(right.kind), left.kind.max(right.kind)) {
+        (Type::Unsigned, Type::Integer) => match literal.map(|it| it.kind) {
+            kind if is_compared || kind == Some(Type::Integer) => Ok(Type::Unsigned),
+            // An unsigned literal is too large for a signed integer.
+            Some(_) => Err(format!("cannot use {symbol} with an integer and unsigned literal")),
+            None => Err(format!(
+                "cannot use {symbol} between an integer and unsigned, an explicit cast is required"
+            )),
+        },
+        (Type::Unknown, kind) => Ok(kind),
+        (low, high @ (Type::Integer | Type::Unsigned | Type::Boolean)) if is_bitwise && low == high => {
+            Ok(high)
+        }
+        (low, high) if !is_bitwise && low.is_number() => Ok(high),
+        _ => Err(format!("incompatible types: {} and {}", left.kind.name(), right.kind.name())),
+    }
+}
+
+/// Returns `expr` with a cast that shows the type of each name.
+fn with_types(expr: &Expr, bound: &Typed) -> Expr {
+    let columns = bound.find(|it| it.args.is_empty()).filter_map(|it| Some((&it.as_column()?.name, it.kind)));
+    let (kinds, mut expr) = (hashbrown::HashMap::<_, _>::from_iter(columns), expr.clone());
+    expr.walk_mut(&mut |expr| {
+        if let Expr::VarRef(var) = expr {
+            let kind = Type::of_cast(var.data_type).or(kinds.get(&var.name).copied());
+            var.data_type = kind.and_then(Type::cast).or(var.data_type);
+        }
+    });
+    expr
+}
+
+fn type_of_case(written: &[Expr], args: &[Typed]) -> Result<Type, String> {
+    let (mut types, mut signed) = (Vec::new(), None);
+    for (at, (written, bound)) in written.iter().zip(args).enumerate() {
+        if at % 2 == 1 || at + 1 == args.len() {
+            let kind =
+                if bound.kind == Type::Integer && is_quotient(bound) { Type::Float } else { bound.kind };
+            if kind == Type::Integer && !matches!(bound.node, Node::Integer(0..)) {
+                signed = Some(written);
+            }
+            types.extend(kind.field_type());
+        } else if !matches!(bound.kind, Type::Boolean | Type::Unknown) {
+            return Err(format!("invalid condition expression: {written}"));
+        }
+    }
+    let result = case_type(types.iter().copied()).map_or(Type::Unknown, Type::from);
+    match (signed, types.into_iter().map(Type::from).find(|kind| !kind.is_convertible(result))) {
+        (Some(value), _) if result == Type::Unsigned => Err(format!(
+            "type error: CASE has an unsigned value, but {value} may be negative; multiply one by 1.0"
+        )),
+        (_, Some(other)) => {
+            Err(format!("type error: CASE has values of the types {} and {}", result.name(), other.name()))
+        }
+        _ => Ok(result),
+    }
+}
+
+/// Returns whether a value is a float although InfluxDB may call it an integer.
+fn is_quotient(expr: &Typed) -> bool {
+    matches!(expr.node, Node::Binary(BinaryOp::Divide) | Node::Call(Function::Pow))
+        || (expr.node != Node::Call(Function::Case) && expr.args.iter().any(is_quotient))
+}

@@ -1,0 +1,28 @@
+//! The binder, which turns the names in a compiled SELECT into typed columns.
+//!
+//! - [`select`] binds one query level after its subqueries, and returns a [`tree`] for the planner.
+//! - [`scope`] holds the sources of a level, with their schemas from the [`catalog`]. [`names`] has the rules
+//!   that decide what a name means there.
+//! - [`expr`] binds expressions and checks their [`types`]. [`comparisons`] finds those that can never match.
+//! - [`wildcards`] and [`join`] prepare the select list, and [`results`] binds HAVING and ORDER BY.
+//! - [`advice`] explains the mistakes that InfluxDB's clauses must accept.
+//!
+//! No later stage reads a schema to interpret a name. A column keeps its name only as the key for storage.
+
+mod advice;
+pub(crate) mod catalog;
+mod comparisons;
+mod continuous;
+mod expr;
+mod join;
+mod names;
+mod results;
+pub(crate) mod scan_filter;
+mod scope;
+mod select;
+pub(crate) mod tree;
+pub(crate) mod types;
+mod wildcards;
+
+pub use continuous::check_continuous_query;
+pub(crate) use select::bind;

@@ -1,0 +1,287 @@
+//! The sources of one query level, and the types that a name has in them.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::slice;
+
+use hashbrown::{HashMap, HashSet};
+use tidemark_engine::model::TimeRange;
+use tidemark_engine::scan::request::MeasurementSchema;
+use tidemark_influxql::ast::{Measurement, MeasurementName};
+
+use super::catalog::Catalog;
+use super::tree::{BoundSelect, Relation, StoredMeasurement, Typed};
+use super::types::{Type, Types};
+use crate::compile::CompiledSelect;
+use crate::context::{QueryContext, Reservation};
+use crate::error::{QueryError, Result};
+use crate::source::PolicyName;
+use crate::window::{MIN_TIME, time_range};
+
+/// The approximate CPU cost of looking up one name in one source, in nanoseconds.
+const NAME_NS: u64 = 150;
+
+/// The state that all levels of a statement share.
+pub(super) struct Binder<'a> {
+    /// `None` checks the statement as if no measurement existed.
+    pub catalog: Option<Catalog<'a>>,
+    pub context: &'a QueryContext,
+    pub memory: RefCell<Reservation>,
+    /// The first type error in an extension.
+    pub error: OnceCell<QueryError>,
+    /// `None` unless the client asked for advice.
+    pub advice: Option<RefCell<Vec<String>>>,
+}
+
+pub(super) struct Scope<'a> {
+    pub binder: &'a Binder<'a>,
+    pub select: &'a CompiledSelect,
+    pub outer: Option<&'a Scope<'a>>,
+    /// The measurements and regexes in FROM, as they are written.
+    pub listed: Vec<Listed<'a>>,
+    pub sources: Vec<Source>,
+    /// The condition of each source.
+    pub conditions: Vec<Option<Rc<Typed>>>,
+    /// The tags that wildcards see in the measurements. As in InfluxDB, they come from the whole database.
+    pub wildcard_tags: BTreeSet<String>,
+    /// The sorted GROUP BY tags. Those of wildcards are added once the sources are known.
+    pub dimensions: Vec<String>,
+    /// The measurements in FROM if the query joins them, and empty otherwise.
+    pub joined: Vec<String>,
+    pub stored_range: Option<(i64, i64)>,
+    /// The output columns so far. HAVING and ORDER BY find them by name, and add hidden ones.
+    pub fields: Vec<Typed>,
+    pub named_fields: HashMap<String, usize>,
+    pub hidden_fields: HashMap<Typed, usize>,
+    /// The first error of an operator in the current column, and of a function's argument in any column.
+    pub operator_error: Option<QueryError>,
+    pub argument_error: Option<QueryError>,
+}
+
+pub(super) struct Listed<'a> {
+    pub policy: PolicyName,
+    pub name: &'a MeasurementName,
+    /// Whether it matches nothing in the shards that the query reads.
+    pub is_absent: bool,
+    /// The sorted schemas over all time and retention policies, once they have been needed.
+    pub elsewhere: Option<Vec<MeasurementSchema>>,
+}
+
+pub(super) enum Source {
+    Measurement {
+        stored: Rc<StoredMeasurement>,
+        /// The schema of the time range, if the query also reads earlier shards.
+        in_range: Option<MeasurementSchema>,
+        /// An index into [`Scope::listed`].
+        listed: usize,
+    },
+    Subquery(Rc<BoundSelect>, Exports),
+}
+
+/// The names under which an outer query sees the columns of a subquery.
+#[derive(Default)]
+pub(super) struct Exports {
+    /// The first output column of each name, and the type that a wildcard reads it in.
+    pub columns: HashMap<String, (usize, Type)>,
+    /// The columns that only pass on a name which no source can have.
+    pub always_null: HashSet<usize>,
+    /// Whether other data could add columns or tags.
+    pub has_wildcard: bool,
+}
+
+impl Source {
+    pub(super) fn relation(&self) -> Relation {
+        match self {
+            Self::Measurement { stored, .. } => Relation::Measurement(stored.clone()),
+            Self::Subquery(inner, _) => Relation::Subquery(inner.clone()),
+        }
+    }
+
+    pub(super) fn schema(&self) -> Option<&MeasurementSchema> {
+        if let Self::Measurement { stored, .. } = self { Some(&stored.schema) } else { None }
+    }
+
+    /// Returns the output column of a subquery that has this name.
+    pub(super) fn output(&self, name: &str) -> Option<usize> {
+        let Self::Subquery(_, exports) = self else { return None };
+        exports.columns.get(name).map(|column| column.0)
+    }
+
+    /// Returns the types of a name in all that the query may read.
+    pub(super) fn types(&self, name: &str) -> Types {
+        match (self, self.output(name)) {
+            (Self::Measurement { stored, .. }, _) => Types::in_schema(&stored.schema, name),
+            (Self::Subquery(inner, _), Some(at)) => inner.fields[at].kind.into(),
+            (Self::Subquery(inner, _), None) if contains(&inner.dimensions, name) => Type::Tag.into(),
+            _ => Types::default(),
+        }
+    }
+
+    pub(super) fn types_in_range(&self, name: &str) -> Types {
+        match self {
+            Self::Measurement { in_range: Some(schema), .. } => Types::in_schema(schema, name),
+            _ => self.types(name),
+        }
+    }
+}
+
+pub(super) fn contains(sorted: &[String], name: &str) -> bool {
+    sorted.binary_search_by(|it| it.as_str().cmp(name)).is_ok()
+}
+
+fn find<'a>(sorted: &'a [MeasurementSchema], measurement: &[u8]) -> Option<&'a MeasurementSchema> {
+    sorted.binary_search_by(|it| it.measurement.as_slice().cmp(measurement)).ok().map(|at| &sorted[at])
+}
+
+impl Listed<'_> {
+    pub(super) async fn look_elsewhere(&mut self, catalog: Catalog<'_>) -> Result<&[MeasurementSchema]> {
+        if self.elsewhere.is_none() {
+            let policies = catalog.source.all_policies(&self.policy.database)?;
+            self.elsewhere = Some(Box::pin(catalog.schemas(&policies, self.name, TimeRange::ALL)).await?);
+        }
+        Ok(self.elsewhere.as_deref().unwrap_or_default())
+    }
+}
+
+impl<'a> Scope<'a> {
+    pub(super) fn new(binder: &'a Binder<'a>, select: &'a CompiledSelect, outer: Option<&'a Self>) -> Self {
+        let mut dimensions = Vec::from_iter(select.named_tags().map(|tag| tag.name.clone()));
+        dimensions.sort();
+        dimensions.dedup();
+        Self {
+            binder,
+            select,
+            outer,
+            dimensions,
+            listed: Vec::new(),
+            sources: Vec::new(),
+            conditions: Vec::new(),
+            wildcard_tags: BTreeSet::new(),
+            joined: Vec::new(),
+            stored_range: None,
+            fields: Vec::new(),
+            named_fields: HashMap::new(),
+            hidden_fields: HashMap::new(),
+            operator_error: None,
+            argument_error: None,
+        }
+    }
+
+    /// Adds a source for each stored measurement that an item of FROM matches.
+    pub(super) async fn add_measurements(&mut self, measurement: &'a Measurement) -> Result<()> {
+        let (Some(catalog), select) = (self.binder.catalog, self.select) else { return Ok(()) };
+        let (policy, name) = (catalog.source.policy_of(measurement)?, &measurement.name);
+        let (mut time, mut in_range) = (time_range(select.start, select.end), None);
+        let mut schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
+        if select.reads_earlier_points {
+            (time, in_range) = (time_range(MIN_TIME, select.end), Some(schemas));
+            schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
+        }
+        let groups = || catalog.source.groups(&policy, time).into_iter().map(|it| (it.start, it.end - 1));
+        if select.zone.is_some() {
+            self.stored_range = groups().chain(self.stored_range).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        }
+        // InfluxDB consults its index only if the retention policy has a shard in the time range.
+        let is_absent = schemas.is_empty();
+        let expands_tags = select.has_wildcard() && (!is_absent || groups().next().is_some());
+        for schema in schemas {
+            self.consume(1).await?;
+            let in_range =
+                in_range.as_ref().map(|it| find(it, &schema.measurement).cloned().unwrap_or_default());
+            let stored = Rc::new(StoredMeasurement { policy: policy.clone(), schema });
+            self.sources.push(Source::Measurement { stored, in_range, listed: self.listed.len() });
+        }
+        let mut listed = Listed { policy, name, is_absent, elsewhere: None };
+        if expands_tags {
+            for schema in listed.look_elsewhere(catalog).await? {
+                self.consume(schema.tag_keys.len()).await?;
+                self.wildcard_tags
+                    .extend(schema.tag_keys.iter().map(|key| String::from_utf8_lossy(key).into()));
+            }
+        }
+        self.listed.push(listed);
+        Ok(())
+    }
+
+    /// Records the CPU cost of handling this many names, and yields if the time slice is used up.
+    pub(super) async fn consume(&self, names: usize) -> Result<()> {
+        self.binder.context.consume_cpu_budget(NAME_NS * names as u64).await
+    }
+
+    /// Returns the sources with their indexes: all, or those of one member of a join.
+    pub(super) fn sources_of(&self, member: Option<usize>) -> impl Iterator<Item = (usize, &Source)> {
+        self.sources
+            .iter()
+            .enumerate()
+            .filter(move |(_, source)| source.schema().is_none_or(|it| self.is_member(it, member)))
+    }
+
+    pub(super) fn is_member(&self, schema: &MeasurementSchema, member: Option<usize>) -> bool {
+        member.is_none_or(|at| self.joined[at].as_bytes() == schema.measurement)
+    }
+
+    /// Returns the types of a name in all that the query may read.
+    pub(super) fn types(&self, name: &str, member: Option<usize>) -> Types {
+        self.sources_of(member).map(|(_, source)| source.types(name)).collect()
+    }
+
+    pub(super) fn types_in_range(&self, name: &str, member: Option<usize>) -> Types {
+        self.sources_of(member).map(|(_, source)| source.types_in_range(name)).collect()
+    }
+
+    /// Returns the types of a name in the measurements of FROM, over all time and retention policies.
+    pub(super) async fn types_elsewhere(&mut self, name: &str, member: Option<usize>) -> Result<Types> {
+        let Some(catalog) = self.binder.catalog else { return Ok(Types::default()) };
+        let mut count = 0;
+        for listed in &mut self.listed {
+            count += listed.look_elsewhere(catalog).await?.len();
+        }
+        self.consume(count).await?;
+        let schemas = self.listed.iter().flat_map(|listed| listed.elsewhere.iter().flatten());
+        Ok(schemas.filter(|it| self.is_member(it, member)).map(|it| Types::in_schema(it, name)).collect())
+    }
+
+    /// Returns whether a source has had a field at any time. Call [`Self::types_elsewhere`] first.
+    pub(super) fn has_field_elsewhere(&self, source: &Source, name: &str) -> bool {
+        let Source::Measurement { stored, listed, .. } = source else { return false };
+        let schemas = self.listed[*listed].elsewhere.as_deref().unwrap_or_default();
+        find(schemas, &stored.schema.measurement).is_some_and(|it| Types::in_schema(it, name).has_field())
+    }
+
+    /// Returns whether a name was never stored, and is no column or tag of a subquery.
+    pub(super) async fn is_unknown(&mut self, name: &str, member: Option<usize>) -> Result<bool> {
+        Ok(self.types(name, member).is_empty()
+            && !self.is_subquery_column(name)
+            && !(self.reads_subquery() && self.is_grouped(name))
+            && self.types_elsewhere(name, member).await?.is_empty())
+    }
+
+    pub(super) fn is_subquery_column(&self, name: &str) -> bool {
+        self.sources.iter().any(|source| source.output(name).is_some())
+    }
+
+    pub(super) fn reads_subquery(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, Source::Subquery(..)))
+    }
+
+    /// Returns whether the query or a subquery has a measurement to read.
+    pub(super) fn has_data(&self) -> bool {
+        self.sources.iter().any(|source| !source.relation().measurements().is_empty())
+    }
+
+    /// Returns this scope and those of the outer queries.
+    pub(super) fn levels(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |scope| scope.outer)
+    }
+
+    /// Returns whether this query or an outer one groups by a tag.
+    pub(super) fn is_grouped(&self, name: &str) -> bool {
+        self.levels().any(|scope| contains(&scope.dimensions, name))
+    }
+
+    /// Records a type error in an extension, which fails the statement.
+    pub(super) fn reject(&self, message: String) {
+        self.binder.error.get_or_init(|| QueryError::statement(message));
+    }
+}

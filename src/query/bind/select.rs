@@ -1,0 +1,221 @@
+//! Binds a SELECT, one clause after another.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use tidemark_influxql::ast::{BinaryOp, DataType, Expr, Field, balanced_tree};
+
+use super::catalog::{Catalog, Pending, SchemaSource};
+use super::expr::Position;
+use super::names::Role;
+use super::scope::{Binder, Exports, Scope, Source, contains};
+use super::tree::{BoundSelect, BoundSource, LocalPart, Node, RowLimits, Typed};
+use super::types::Type;
+use crate::compile::columns::{column_names, field_name, with_ranked_tags};
+use crate::compile::walk::{calls_any, operands, top_bottom_refs};
+use crate::compile::{CompiledSelect, CompiledSource};
+use crate::context::{QueryContext, Reservation};
+use crate::error::{QueryError, Result, bail};
+use crate::functions::table::Function;
+
+pub(crate) struct BoundStatement {
+    pub select: BoundSelect,
+    /// The likely mistakes, if the client asked for them.
+    pub advice: Vec<String>,
+    _memory: Reservation,
+}
+
+/// Binds a statement. Without a `source`, finds only the errors that do not depend on types.
+pub(crate) async fn bind(
+    source: Option<&dyn SchemaSource>,
+    select: &CompiledSelect,
+    context: &QueryContext,
+    wants_advice: bool,
+) -> Result<BoundStatement> {
+    let binder = Binder {
+        catalog: source.map(|source| Catalog { source, context }),
+        context,
+        memory: RefCell::new(Reservation::new(context)),
+        error: Default::default(),
+        advice: wants_advice.then(RefCell::default),
+    };
+    let (select, _) = bind_level(&binder, select, None).await?;
+    let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
+    match binder.error.into_inner().filter(|_| source.is_some()) {
+        Some(error) => Err(error),
+        None => Ok(BoundStatement { select, advice, _memory }),
+    }
+}
+
+fn bind_level<'a>(
+    binder: &'a Binder<'a>,
+    select: &'a CompiledSelect,
+    outer: Option<&'a Scope<'a>>,
+) -> Pending<'a, (BoundSelect, Exports)> {
+    Box::pin(async move {
+        let (mut scope, statement) = (Scope::new(binder, select, outer), &select.statement);
+        for source in &select.sources {
+            match source {
+                CompiledSource::Measurement(measurement) => scope.add_measurements(measurement).await?,
+                CompiledSource::Subquery(inner) => {
+                    let (inner, exports) = bind_level(binder, inner, Some(&scope)).await?;
+                    scope.sources.push(Source::Subquery(Rc::new(inner), exports));
+                }
+            }
+        }
+        let fields = scope.expand_wildcards().await?;
+        scope.detect_join(&fields).await?;
+        scope.bind_where().await?;
+        let fields = if statement.target.is_none() { with_ranked_tags(fields) } else { fields };
+        let error = scope.bind_fields(&fields).await?;
+        let (names, point_tags) = (column_names(&fields), scope.bind_point_tags(&fields).await?);
+        let (returned, mut having, mut order) = (scope.fields.len(), None, Vec::new());
+        if statement.having.is_some() || statement.sorts_by_values() {
+            for (at, name) in names.iter().chain(&point_tags).enumerate() {
+                scope.named_fields.entry_ref(name).or_insert(at);
+            }
+        }
+        if let Some(condition) = &statement.having {
+            having = Some(scope.bind_expr(condition, Position::new(Role::Having)).await?);
+        }
+        if statement.sorts_by_values() {
+            order = Box::pin(scope.bind_order()).await?;
+        }
+        if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
+            bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
+        }
+        if scope.wants_advice() {
+            Box::pin(scope.advise_on_clauses()).await;
+        }
+        let exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
+        // Hidden columns alone make no result.
+        let sources = scope.sources.iter().zip(scope.conditions.drain(..)).filter(|_| !names.is_empty());
+        let (limit, offset, slimit, soffset) =
+            (statement.limit, statement.offset, statement.slimit, statement.soffset);
+        let bound = BoundSelect {
+            sources: sources
+                .map(|(it, condition)| BoundSource { relation: it.relation(), condition })
+                .collect(),
+            is_combined: scope.is_combined(),
+            join_name: (!scope.joined.is_empty()).then(|| scope.joined.join("_").into_bytes()),
+            hidden: returned..scope.fields.len(),
+            fields: scope.fields,
+            names,
+            point_tags,
+            having,
+            order,
+            dimensions: scope.dimensions,
+            date_parts: select.date_parts.clone(),
+            windows: select.windows(),
+            fill: select.fill,
+            ascending: select.ascending,
+            outer_ascending: outer.map(|outer| outer.select.ascending),
+            limits: RowLimits { limit, offset, slimit, soffset },
+            is_raw: select.is_raw,
+            stored_range: scope.stored_range,
+            now: select.now,
+            error: error.or(scope.argument_error),
+        };
+        Ok((bound, exports))
+    })
+}
+
+impl Scope<'_> {
+    /// Gives each source its condition. In a join, an `AND` term that names a measurement applies only to it.
+    async fn bind_where(&mut self) -> Result<()> {
+        self.conditions = vec![None; self.sources.len()];
+        let Some(condition) = &self.select.condition else { return Ok(()) };
+        let at =
+            Position { reads_earlier_points: self.select.reads_earlier_points, ..Position::new(Role::Where) };
+        if self.joined.is_empty() {
+            let bound = self.bind_expr(condition, at).await?;
+            self.conditions.fill(Some(Rc::new(bound)));
+        }
+        for member in self.members_read()? {
+            let (mut terms, at) = (Vec::new(), Position { member: Some(member), in_extension: true, ..at });
+            for term in operands(condition, BinaryOp::And) {
+                self.consume(self.joined.len()).await?;
+                if self.member_in(term)?.is_some_and(|named| named != member) {
+                    continue;
+                }
+                let bound = self.bind_expr(term, at).await?;
+                Box::pin(self.check_shared_term(term, &bound, member)).await?;
+                terms.push(bound);
+            }
+            let bound =
+                balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right)).map(Rc::new);
+            for source in Vec::from_iter(self.sources_of(at.member).map(|it| it.0)) {
+                self.conditions[source].clone_from(&bound);
+            }
+        }
+        Ok(())
+    }
+
+    /// Binds the select list, and returns its first type error. As in InfluxDB, an outer query takes a column
+    /// with such an error for a missing one.
+    async fn bind_fields(&mut self, fields: &[Field]) -> Result<Option<QueryError>> {
+        let (mut first_error, mut has_extension) = (None, false);
+        for field in fields {
+            let in_extension = !self.joined.is_empty() || calls_any(&field.expr, Function::is_extension);
+            let mut bound = self
+                .bind_expr(&field.expr, Position { in_extension, ..Position::new(Role::Selected) })
+                .await?;
+            if let Some(error) = self.operator_error.take() {
+                self.advise(error.to_string());
+                (bound.kind, first_error) = (Type::Unknown, first_error.or(Some(error)));
+            }
+            has_extension |= in_extension;
+            self.fields.push(bound);
+            self.consume(4).await?;
+        }
+        let mut columns = self.fields.iter().flat_map(Typed::columns);
+        if self.select.is_raw
+            && !fields.is_empty()
+            && !self.reads_subquery()
+            && columns.all(|it| it.kind == Type::Tag)
+        {
+            self.report(
+                "at least 1 non-time field must be queried; tags alone select no points".into(),
+                has_extension,
+            );
+        }
+        Ok(first_error)
+    }
+
+    /// Adds the columns that INTO writes as tags: the date parts, and the tags in `top` and `bottom`.
+    async fn bind_point_tags(&mut self, fields: &[Field]) -> Result<Vec<String>> {
+        let (select, mut names) = (self.select, Vec::new());
+        if select.statement.target.is_none() {
+            return Ok(names);
+        }
+        for part in &select.date_parts {
+            names.push(part.name().to_owned());
+            self.fields.push(Typed::leaf(Node::DatePart(LocalPart(*part, String::new())), Type::Integer));
+        }
+        for var in fields.iter().flat_map(|field| top_bottom_refs(&field.expr)) {
+            let bound = self.bind_expr(&Expr::VarRef(var.clone()), Position::new(Role::Selected)).await?;
+            let is_tag = bound.columns().all(|it| it.kind == Type::Tag) || !self.has_data();
+            if is_tag && !contains(&self.dimensions, &var.name) && !names.contains(&var.name) {
+                names.push(var.name.clone());
+                self.fields.push(bound);
+            }
+        }
+        Ok(names)
+    }
+
+    async fn exports(&self, fields: &[Field]) -> Result<Exports> {
+        let mut exports = Exports { has_wildcard: self.select.has_wildcard(), ..Exports::default() };
+        for (at, (field, bound)) in fields.iter().zip(&self.fields).enumerate() {
+            self.consume(self.select.sources.len()).await?;
+            let (_, kind) = exports.columns.entry(field_name(field)).or_insert((at, bound.kind));
+            *kind = bound.kind.max(*kind);
+            // Outside a CASE, a query sees its own GROUP BY tags only through a cast, as in InfluxDB.
+            if let Expr::VarRef(var) = &field.expr
+                && self.is_never_returned(&var.name, var.data_type == Some(DataType::Tag))
+            {
+                exports.always_null.insert(at);
+            }
+        }
+        Ok(exports)
+    }
+}

@@ -1,0 +1,147 @@
+//! Prepares the input of a counter function, which must be all consecutive points of each stored series.
+//!
+//! Conditions on `date_part` must not remove points: the next step would span the excluded time, and the
+//! previous value would hold through it. They become a [`Schedule`] instead, or are refused.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use tidemark_engine::scan::filter::IntegerDivision;
+use tidemark_influxql::ast::{BinaryOp, balanced_tree};
+use tidemark_influxql::duration::DAY;
+
+use super::eval::ColumnExpr;
+use crate::bind::tree::{BoundSelect, LocalPart, Node, Relation, Typed};
+use crate::error::{Result, bail};
+use crate::functions::schedule::Schedule;
+use crate::functions::table::Function;
+
+/// Returns the resolution of each date part in an expression, in nanoseconds.
+fn resolutions(expr: &Typed) -> impl Iterator<Item = i64> {
+    expr.find(|it| it.args.is_empty()).filter_map(|it| match it.node {
+        Node::DatePart(LocalPart(part, _)) => Some(part.resolution()),
+        _ => None,
+    })
+}
+
+/// Returns the output columns of the source with index `at` that `exprs` read.
+fn outputs_read(exprs: &[&Typed], at: usize) -> BTreeSet<usize> {
+    exprs.iter().flat_map(|expr| expr.columns()).filter_map(|column| column.place_in(at)).collect()
+}
+
+impl BoundSelect {
+    /// Removes the `AND` terms that depend only on the time from the condition, and returns them.
+    pub(super) fn take_schedule(&mut self, argument: &Typed) -> Result<Option<Schedule>> {
+        // The sources of one argument share their condition, also in a join.
+        let source =
+            (0..self.sources.len()).find(|at| argument.columns().any(|it| it.place_in(*at).is_some()));
+        let condition = source.and_then(|at| self.sources[at].condition.clone());
+        let terms = condition.iter().flat_map(|it| it.operands(BinaryOp::And)).cloned();
+        let (on_time, others) =
+            terms.partition(|it| resolutions(it).next().is_some() && it.columns().next().is_none());
+        let conjunction =
+            |terms| balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right));
+        let others = conjunction(others).map(Rc::new);
+        self.sources.iter_mut().for_each(|source| source.condition.clone_from(&others));
+        if self.depends_on_date(vec![argument]) {
+            bail!(
+                "date_part: increase, rate and time_weighted_mean accept it only in their own WHERE, joined \
+                 by AND to any conditions on fields and tags"
+            );
+        }
+        let Some(on_time) = conjunction(on_time) else { return Ok(None) };
+        let condition = ColumnExpr::compile(&on_time, IntegerDivision::Integer, &mut |_| None)?;
+        Ok(Some(Schedule { condition, resolution: resolutions(&on_time).fold(DAY, i64::min) }))
+    }
+
+    /// Returns whether `date_part` affects the rows of a query, or the values of `exprs` in them.
+    fn depends_on_date<'a>(&'a self, mut exprs: Vec<&'a Typed>) -> bool {
+        exprs.extend(self.sources.iter().filter_map(|source| source.condition.as_deref()));
+        exprs.dedup_by(|a, b| std::ptr::eq(*a, *b));
+        exprs.iter().any(|expr| resolutions(expr).next().is_some())
+            || self.subqueries().any(|(at, inner)| {
+                let mut used = outputs_read(&exprs, at);
+                for leaf in inner.having.iter().flat_map(|having| having.find(|it| it.args.is_empty())) {
+                    used.extend(if let Node::Output(output) = leaf.node { Some(output) } else { None });
+                }
+                !inner.date_parts.is_empty()
+                    || inner.depends_on_date(used.iter().map(|it| &inner.fields[*it]).collect())
+            })
+    }
+
+    /// Returns the inclusive end of the time range that is read, which subqueries may shorten. Returns
+    /// `None` if it differs between the sources.
+    pub(super) fn input_end(&self) -> Option<i64> {
+        let mut ends = self.sources.iter().map(|source| match &source.relation {
+            Relation::Measurement(_) => Some(self.windows.end),
+            Relation::Subquery(inner) => inner.input_end(),
+        });
+        let first = ends.next().unwrap_or(Some(self.windows.end));
+        first.filter(|_| ends.all(|end| end == first))
+    }
+
+    /// Fails if the stored values that `arguments` read can come from one measurement in several sources,
+    /// because the alternating points would look like resets. Follows subqueries that pass stored values on,
+    /// but not those that compute new ones, such as sums.
+    pub(super) fn check_single_origin(&self, arguments: &[&Typed]) -> Result<()> {
+        for argument in arguments {
+            let mut seen = BTreeSet::new();
+            for (at, source) in self.sources.iter().enumerate() {
+                let is_field = |output: usize| match &source.relation {
+                    Relation::Subquery(inner) => inner.fields[output].kind.is_field(),
+                    Relation::Measurement(_) => true,
+                };
+                let names = source.relation.measurements().into_iter().map(|it| &it.schema.measurement);
+                if outputs_read(&[argument], at).into_iter().any(is_field)
+                    && let Some(name) = BTreeSet::from_iter(names).into_iter().find_map(|it| seen.replace(it))
+                {
+                    bail!(
+                        "increase, rate and time_weighted_mean cannot read {} from several sources; use one \
+                         subquery with the function for each source",
+                        String::from_utf8_lossy(name)
+                    );
+                }
+            }
+        }
+        let passes_values = |it: Function| {
+            it.is_selector() || matches!(it, Function::Distinct | Function::Mode | Function::Median)
+        };
+        self.subqueries().try_for_each(|(at, inner)| {
+            let mut passed = Vec::new();
+            for field in outputs_read(arguments, at).into_iter().map(|output| &inner.fields[output]) {
+                passed.extend(field.calls().next().is_none().then_some(field));
+                passed.extend(
+                    field.calls().filter(|it| it.function().is_some_and(passes_values)).map(|it| &it.args[0]),
+                );
+            }
+            inner.check_single_origin(&passed)
+        })
+    }
+
+    /// Appends the tags that tell the series of the sources apart to the GROUP BY tags of this query and its
+    /// outer queries. Fails if grouping by more tags would change the limits of a subquery.
+    pub(super) fn with_stored_tags(&self, mut grouped: Vec<String>) -> Result<Vec<String>> {
+        let mut keys = BTreeSet::new();
+        for source in &self.sources {
+            match &source.relation {
+                Relation::Measurement(stored) => {
+                    keys.extend(stored.schema.tag_keys.iter().map(|key| String::from_utf8_lossy(key).into()));
+                }
+                // A raw subquery returns the rows of all its stored series, whatever it groups by.
+                Relation::Subquery(inner) if inner.is_raw => {
+                    let stored = inner.with_stored_tags([&grouped[..], &inner.dimensions].concat())?;
+                    if inner.has_limits() && stored.len() > grouped.len() + inner.dimensions.len() {
+                        bail!(
+                            "increase, rate and time_weighted_mean need GROUP BY * in a subquery with limits"
+                        );
+                    }
+                    keys.extend(stored);
+                }
+                Relation::Subquery(inner) => keys.extend(inner.dimensions.iter().cloned()),
+            }
+        }
+        grouped.iter().for_each(|tag| _ = keys.remove(tag));
+        grouped.extend(keys);
+        Ok(grouped)
+    }
+}
