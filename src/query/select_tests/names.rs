@@ -117,3 +117,16 @@ fn math_function_of_a_non_number_is_null() {
     let text = query_json(&source, "SELECT abs(host) + 1, i FROM m");
     assert!(text.contains("type error: abs(host::tag) + 1: incompatible types: tag and integer"), "{text}");
 }
+
+#[test]
+fn subqueries_inherit_the_range_that_the_outer_query_reads() {
+    let source = source("m v=1 30\nm v=3 40\nm v=9 3800000000", "");
+    let window = "WHERE time >= 40s AND time < 50s GROUP BY time(10s)";
+    for (query, expected) in [
+        (format!("difference(max(v)) FROM (SELECT v FROM (SELECT v FROM m)) {window}"), "[[40,2"),
+        (format!("difference(max(CASE WHEN v > 0 THEN v END)) FROM (SELECT v FROM m) {window}"), "[[40,2"),
+        ("sum(max) FROM (SELECT max(v) FROM m GROUP BY time(1w)) WHERE time < 3900000000s".into(), "[[0,12"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
+    }
+}
