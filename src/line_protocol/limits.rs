@@ -8,6 +8,9 @@ pub(crate) const KEY_BYTES_MAX: usize = 65_535;
 /// row's field list small.
 pub(crate) const ROW_FIELDS_MAX: usize = 4_096;
 
+/// The most memory that a field takes in the parser and in a batch, besides its name.
+pub(super) const FIELD_BYTES: usize = 256;
+
 /// The longest series key and field name on the fast path. Together they stay below the key size limit.
 pub(super) const FAST_KEY_BYTES_MAX: usize = 32_768;
 pub(super) const FAST_NAME_BYTES_MAX: usize = 16_384;
@@ -27,12 +30,19 @@ pub struct Limits {
     pub fields_max: usize,
     /// The size at which a body's error text stops growing. Further invalid lines are only counted.
     pub error_bytes_max: usize,
+    /// A step ends once new row layouts have grown the parser by this much. A short line with a new layout
+    /// takes a hundred times its length, so a limit on the input is not enough.
+    pub step_growth_max: usize,
 }
 
 impl Limits {
-    /// Returns the limits for a request that may use `bytes`. A field takes up to 256 bytes besides its name.
+    /// Returns the limits for a request that may use `bytes`.
     pub fn within(bytes: usize) -> Self {
-        Self { fields_max: (bytes / 256).max(ROW_FIELDS_MAX), error_bytes_max: (bytes / 128).min(1 << 20) }
+        Self {
+            fields_max: (bytes / FIELD_BYTES).max(ROW_FIELDS_MAX),
+            error_bytes_max: (bytes / 128).min(1 << 20),
+            step_growth_max: bytes / 16,
+        }
     }
 }
 

@@ -77,6 +77,12 @@ impl LineEndScanner {
         self.is_quoted
     }
 
+    /// Returns the number of fields so far.
+    #[inline]
+    pub(super) fn field_count(&self) -> usize {
+        self.commas + 1
+    }
+
     /// Resumes scanning at `at`. Returns the position of the terminating newline, or `body.len()`.
     #[inline]
     pub fn find(&mut self, body: &[u8], mut at: usize) -> usize {

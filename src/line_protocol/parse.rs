@@ -8,8 +8,8 @@ use tidemark_engine::model::series_key;
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
 use super::fast;
-use super::limits::quoted;
-use super::line::{self, Line, ParseError};
+use super::limits::{FIELD_BYTES, quoted};
+use super::line::{self, Line, LineEndScanner, ParseError};
 use super::masks::Classifier;
 use super::pattern::RowLayoutPattern;
 use super::tables::{RowLayout, extend_signature, start_signature};
@@ -19,7 +19,7 @@ use super::{KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, S
 /// input, so that the caller can yield in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The step reached its size limit and more lines remain.
+    /// The step reached its limit on input or memory, and more lines remain.
     More,
     /// The sink paused. The next step offers the same line again.
     Paused,
@@ -46,6 +46,8 @@ pub struct Parser {
     lines_failed: u64,
     lines_fast: u64,
     scratch: Scratch,
+    /// Set if the last step ended before a wide line: the memory that is counted for it in advance.
+    wide_line_bytes: Option<usize>,
     /// Whether the fast path is enabled. The fuzzer disables it to compare the two paths.
     pub(super) fast_path: bool,
 }
@@ -67,6 +69,7 @@ impl Parser {
             lines_failed: 0,
             lines_fast: 0,
             scratch,
+            wide_line_bytes: None,
             fast_path: true,
         }
     }
@@ -85,10 +88,14 @@ impl Parser {
         self.at
     }
 
-    /// Parses about `bytes_max` bytes of lines, or until the sink pauses.
+    /// Parses about `bytes_max` bytes of lines, or until the sink pauses or [`Limits::step_growth_max`] is
+    /// reached. A line that would exceed that limit alone is left for the next step, and is already counted
+    /// in [`allocated_bytes`](Self::allocated_bytes), so that the caller can make room for it.
     ///
     /// `body` must be the same body or chunk in every step. It must be smaller than 4 GiB, which all inputs
     /// enforce.
+    ///
+    /// [`Limits::step_growth_max`]: super::Limits::step_growth_max
     pub fn step(&mut self, body: &[u8], sink: &mut dyn Sink, bytes_max: usize) -> Step {
         assert!(u32::try_from(body.len()).is_ok(), "BUG: body is 4 GiB or larger");
         if !self.is_encoding_checked && !body.is_empty() {
@@ -105,6 +112,9 @@ impl Parser {
     /// Parses the lines that start before `stop`.
     #[inline(always)]
     fn read_lines(&mut self, cpu: impl Classifier, body: &[u8], sink: &mut dyn Sink, stop: usize) -> Step {
+        let limits = self.scratch.line.limits;
+        let allocated_max = self.scratch.allocated_bytes().saturating_add(limits.step_growth_max);
+        let counted_line_at = self.wide_line_bytes.take().map(|_| self.at);
         while self.at < body.len() {
             if self.at >= stop {
                 return Step::More;
@@ -128,9 +138,15 @@ impl Parser {
                     fast::FastResult::Fallback => {}
                 }
             }
-            let end = line::end_of_line(body, self.at);
+            let mut scanner = LineEndScanner::default();
+            let end = scanner.find(body, self.at);
             if self.has_more_chunks && !line::is_definite_line_end(body, end) {
                 return Step::Done;
+            }
+            let line_bytes = FIELD_BYTES * scanner.field_count().min(limits.fields_max);
+            if line_bytes > limits.step_growth_max && counted_line_at != Some(self.at) {
+                self.wide_line_bytes = Some(line_bytes);
+                return Step::More;
             }
             let start = text_start(&body[..end], self.at);
             let text = trim_line_end(&body[start..end]);
@@ -143,6 +159,9 @@ impl Parser {
             }
             self.at = end + 1;
             self.line += 1;
+            if self.scratch.allocated_bytes() > allocated_max && self.at < body.len() {
+                return Step::More;
+            }
         }
         Step::Done
     }
@@ -161,12 +180,14 @@ impl Parser {
 
     /// Returns the memory that the parser's caches, buffers and error text use.
     pub fn allocated_bytes(&self) -> usize {
-        self.scratch.allocated_bytes() + self.errors.capacity()
+        self.scratch.allocated_bytes() + self.errors.capacity() + self.wide_line_bytes.unwrap_or(0)
     }
 
     /// Frees the caches and buffers. Series and row layout IDs restart at 0, so the sink must forget them.
     pub fn release_memory(&mut self) {
         self.scratch.release_memory();
+        // The caller has made all the room that it can, and may now wait for a long time.
+        self.wide_line_bytes = self.wide_line_bytes.map(|_| 0);
     }
 
     /// Returns the number of lines that have failed to parse so far.

@@ -2,6 +2,9 @@
 //!
 //! It is counted after each step of parsing. A write never waits or fails for it. If the pool is exceeded,
 //! the write frees its caches and sends its batches early, so that it holds only the output of one step.
+//!
+//! A write starts a step with at most 3/8 of its allowance, because the step may double every buffer. The
+//! remaining quarter is for what the step adds, which the parser and the router limit.
 
 use std::cell::RefCell;
 
@@ -82,9 +85,12 @@ impl BufferPool {
     }
 
     /// Moves a write's charge to the pool for bodies, if half of that stays free and no request waits for it.
-    /// Sending early would cost a disk sync for each step.
+    /// Sending early would cost a disk sync for each step. Refuses a write that has no room for another step.
     #[cold]
     pub(super) fn move_to_bodies(&self, memory: &mut Reservation) -> Option<Reservation> {
+        if memory.bytes() > self.bodies.allowance() / 8 * 3 {
+            return None;
+        }
         let mut loan = self.bodies.empty();
         if !loan.try_grow_to(memory.bytes(), memory.bytes() + self.bodies.limit() / 2) {
             return None;

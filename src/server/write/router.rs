@@ -1,5 +1,5 @@
 //! Routes each point to a shard group by time, to a shard by hash, and into that shard's batch. The router
-//! does no I/O; it pauses when it needs the caller to create a shard group.
+//! does no I/O; it pauses when it needs the caller to create a shard group or to send the batches.
 //!
 //! The parser numbers the series that it sees, and also the row layouts (a row layout is a measurement with
 //! its field names and types). A batch stores each series key and row layout once, and its rows refer to them
@@ -23,7 +23,7 @@ use super::window::{Violations, WriteWindow};
 use crate::cores::Now;
 
 /// Flush threshold for the number of pending batches. A request may touch any number of shard groups.
-const BATCHES_MAX: usize = 1_024;
+pub(super) const BATCHES_MAX: usize = 1_024;
 /// Flush threshold for the total size of pending batches, in bytes. A few megabytes amortize a WAL record and
 /// leave mailbox capacity for other writes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -358,6 +358,10 @@ impl Sink for Router {
         let is_current =
             self.routes.get(self.current_route).is_some_and(|r| r.start <= timestamp && timestamp < r.end);
         if !is_current {
+            // Each group has its own batches and copies of the keys, so the input's size does not limit them.
+            if self.is_full() {
+                return SinkAction::Pause;
+            }
             match self.find_or_add_route(timestamp) {
                 Some(at) => self.current_route = at,
                 None if self.skips_points_without_group => return SinkAction::Continue,

@@ -36,6 +36,8 @@ pub(crate) struct FakeBackend {
     has_no_leader: Cell<bool>,
     pub(super) renames_before_next_group: Cell<bool>,
     yields: Cell<u64>,
+    /// The most batches that were sent at once.
+    batches_peak: Cell<usize>,
 }
 
 /// Returns a database named `db`. Its two policies have the ids that follow `id`.
@@ -125,6 +127,7 @@ impl Backend for FakeBackend {
         batches: Vec<RoutedBatch>,
         _: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
+        self.batches_peak.set(self.batches_peak.get().max(batches.len()));
         futures_lite::future::yield_now().await;
         if let Some(error) = self.injected_error.borrow().clone() {
             return batches.iter().map(|_| Err(error.clone().into())).collect();
@@ -312,8 +315,12 @@ fn failed_group_creation_affects_only_its_points() {
 fn body_spanning_many_groups_is_fully_written() {
     let writer = Writer::new(fake_backend(0));
     let body: String = (0..3_000).map(|at| format!("cpu v={at}i {}\n", NOW - at * HOUR)).collect();
-    assert_eq!(write(&writer, &body), Ok(WriteSummary { points: 3_000 }));
-    assert_eq!(rows(&writer).len(), 3_000);
+    // The second write does not pause to create groups.
+    for round in 1..=2 {
+        assert_eq!(write(&writer, &body), Ok(WriteSummary { points: 3_000 }));
+        assert_eq!(rows(&writer).len(), round * 3_000);
+        assert_eq!(writer.backend().batches_peak.get(), router::BATCHES_MAX);
+    }
 }
 
 #[test]
@@ -489,4 +496,20 @@ fn observers_see_a_write_that_runs_during_a_rename() {
         let late = writer.late_tracker.replace_watches(vec![late_points::tests::watch(100)]);
         assert_eq!((receiver.drain().count(), late.len()), (expected, expected));
     }
+}
+
+#[test]
+fn lines_that_outgrow_a_step_are_written_once() {
+    let fields: Vec<_> = (0..40_000).map(|at| format!("f{at}=1")).collect();
+    let narrow: String = (0..10_000).map(|at| format!("m{at} f=1\n")).collect();
+    let wide = |hours: i64| format!("wide {} {}\n", fields.join(","), NOW + hours * HOUR);
+    let body = [wide(0), narrow, wide(1), wide(2)].concat();
+    let unlimited = Writer::new(fake_backend(0));
+    let expected = write(&unlimited, &body);
+    let [buffered, streamed] = [(); 2].map(|()| Writer::with_memory(fake_backend(0), Pool::new(16 << 20)));
+    assert_eq!(write(&buffered, &body), expected);
+    let mut stream = streamed.begin_streaming(request("")).expect("failed to start a streaming write");
+    body.as_bytes().chunks(100_000).for_each(|chunk| block_on(stream.push(chunk)));
+    assert_eq!(block_on(stream.finish()), expected);
+    assert!(rows(&buffered) == rows(&unlimited) && rows(&streamed) == rows(&unlimited));
 }

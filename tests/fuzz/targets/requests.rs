@@ -96,6 +96,8 @@ fn in_field_1(content: &[u8]) -> Vec<u8> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let seeds: &[&[u8]] = &[
         b"l9`m@ f@=1\n`",
+        b"l9`m@ f@=1\n@ f=1\n`",
+        b"l9`@ f=1\n`",
         b"l9`m,t=@ v=1 @\n`",
         b"l9m `f@=1,`v=1",
         b"l9m`,t=1` v=1",
@@ -127,5 +129,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"i6[`{\"metric\":\"m@\",\"timestamp\":1,\"value\":1,\"tags\":{\"a\":1}},`{}]",
         b"i6`\x00\x02\x00\x0a@\x00\x00\x06\x00\x0f\x00\x01\x0012345678`",
     ];
-    seeds.iter().map(|seed| seed.to_vec()).collect()
+    // A line that needs most of the allowance, after lines that have filled the caches.
+    let fields: Vec<_> = (0..=u16::MAX).map(|field| format!("{field:x}=1")).collect();
+    let wide_line = format!("l7`@ f=1\n`m {}", fields.join(","));
+    seeds.iter().map(|seed| seed.to_vec()).chain([wide_line.into_bytes()]).collect()
 }

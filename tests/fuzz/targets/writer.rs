@@ -1,5 +1,6 @@
 //! Runs the write path against a backend that discards the batches, and checks the heap at every wait.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark::write::{Backend, Consistency, RoutedBatch, WriteError, WriteRequest, Writer};
@@ -42,7 +43,7 @@ impl Backend for CheckingBackend {
 
     async fn yield_now(&self) {
         // The writer's own pool is a quarter of the allowance. Some small tables are not counted.
-        let limit = self.bodies.limit() / 4 + self.bodies.used() + (512 << 10);
+        let limit = self.bodies.allowance() / 4 + self.bodies.used() + (512 << 10);
         let held = live_bytes().saturating_sub(self.idle_bytes);
         assert!(held <= limit, "BUG: a write holds {held} bytes, but may hold {limit}");
     }
@@ -81,7 +82,10 @@ fn metadata() -> ClusterMeta {
 }
 
 pub fn write_lines(body: &[u8], allowance: u64) {
-    let (meta, bodies) = (Arc::new(metadata()), Pool::new(allowance));
+    // Like the server's pool, this one grants any claim while it is nearly empty.
+    let bodies =
+        Pool::for_requests(allowance / 4 * 3, allowance, Rc::new(|| Box::pin(std::future::pending())));
+    let meta = Arc::new(metadata());
     let backend = CheckingBackend { meta, bodies: bodies.clone(), idle_bytes: live_bytes() };
     let request = WriteRequest {
         database: "d",

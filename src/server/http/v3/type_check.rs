@@ -60,7 +60,7 @@ pub(super) async fn find_conflict(
     let base_bytes = memory.bytes().saturating_sub(check_bytes(body.len() as u64));
     loop {
         let start = parser.consumed();
-        // A budget of one byte parses exactly one line.
+        // A budget of one byte parses at most one line.
         let step = parser.step(body, &mut layouts, 1);
         let line = &body[start..parser.consumed().min(body.len())];
         for layout in layouts.unchecked.drain(..) {
