@@ -1,5 +1,8 @@
 //! Feeds mutated inputs to every parser: `scripts/checks/fuzz [--seconds N] [--seed N] [TARGET…]`.
 //!
+//! By default, each target gets a fixed number of inputs, so that a seed gives the same result on any
+//! machine. With `--seconds`, each runs for that long, and slow inputs also fail.
+//!
 //! Each target is a plain function that must return for any input. On a panic, a hook saves the input to a
 //! file and aborts, and `--replay FILE TARGET` runs it again. The mutator is deliberately small so that it
 //! needs no extra toolchain. Longer, coverage-guided runs call the same functions through cargo-fuzz.
@@ -11,13 +14,13 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use mutate::Mutator;
-use targets::TARGETS;
+use targets::{TARGETS, Target};
 use tidemark_runtime::heap::Counting;
 
 #[global_allocator]
 static ALLOCATOR: Counting<std::alloc::System> = Counting(std::alloc::System);
 
-/// An input that takes longer than this counts as a failure.
+/// In a timed run, an input that takes longer than this counts as a failure.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How many times a slow input is rerun. It fails only if the fastest rerun is also too slow.
@@ -25,7 +28,7 @@ const SLOW_INPUT_RERUNS: usize = 3;
 
 fn main() {
     tidemark_engine::checksum::disable_verification();
-    let mut seconds = 10;
+    let mut duration = None;
     let mut seed = 1;
     let mut names = Vec::new();
     let mut replay = None;
@@ -34,7 +37,7 @@ fn main() {
         let mut number =
             || arguments.next().and_then(|text| text.parse().ok()).expect("the option requires a number");
         match argument.as_str() {
-            "--seconds" => seconds = number(),
+            "--seconds" => duration = Some(Duration::from_secs(number())),
             "--seed" => seed = number(),
             "--replay" => replay = arguments.next(),
             name => names.push(name.to_owned()),
@@ -62,33 +65,40 @@ fn main() {
         std::process::abort();
     }));
     for target in selected_targets {
-        let started = Instant::now();
-        for input in (target.seeds)() {
-            CURRENT_INPUT.replace((target.name, input.clone()));
-            (target.run)(&input);
-        }
-        let mut mutator = Mutator::new(seed, (target.seeds)());
-        let mut inputs = 0u64;
-        while started.elapsed() < Duration::from_secs(seconds) {
-            CURRENT_INPUT.replace((target.name, mutator.next()));
-            let took = || {
-                let start = Instant::now();
-                CURRENT_INPUT.with_borrow(|(_, input)| (target.run)(input));
-                start.elapsed()
-            };
-            // A single timing is unreliable on a busy machine.
-            if took() > INPUT_TIME_MAX
-                && let Some(took) = (0..SLOW_INPUT_RERUNS).map(|_| took()).min()
-                && took > INPUT_TIME_MAX
-            {
-                println!("{}: input {inputs} of seed {seed} took {took:?}", target.name);
-                save_failing_input();
-                std::process::exit(1);
-            }
-            inputs += 1;
-        }
-        println!("{}: {inputs} inputs in {seconds} s, no failures", target.name);
+        fuzz(target, seed, duration);
     }
+}
+
+/// Runs a target's seed inputs and then their mutations. Prints a checksum of those, for comparing runs.
+fn fuzz(target: &Target, seed: u64, duration: Option<Duration>) {
+    let (started, corpus) = (Instant::now(), (target.seeds)());
+    for input in &corpus {
+        run_input(target, input);
+    }
+    let mut mutator = Mutator::new(seed, corpus);
+    let (mut inputs, mut checksum) = (0, 0);
+    while duration.map_or(inputs < target.inputs, |duration| started.elapsed() < duration) {
+        let input = mutator.next();
+        let is_slow = || run_input(target, &input) > INPUT_TIME_MAX;
+        // A single timing is unreliable on a busy machine.
+        if is_slow() && duration.is_some() && (0..SLOW_INPUT_RERUNS).all(|_| is_slow()) {
+            println!("{}: input {inputs} of seed {seed} took more than {INPUT_TIME_MAX:?}", target.name);
+            save_failing_input();
+            std::process::exit(1);
+        }
+        checksum = crc32c::crc32c_append(checksum, &input);
+        inputs += 1;
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    println!("{}: {inputs} inputs (checksum {checksum:08x}) in {seconds:.1} s, no failures", target.name);
+}
+
+/// Runs one input and returns how long it took.
+fn run_input(target: &Target, input: &[u8]) -> Duration {
+    CURRENT_INPUT.replace((target.name, input.to_vec()));
+    let started = Instant::now();
+    (target.run)(input);
+    started.elapsed()
 }
 
 thread_local! {
