@@ -56,6 +56,7 @@ pub(crate) async fn prepare<D: DataSource>(
     context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
     let bound = bind(Some(source), &compiled, &context.query, context.wants_advice).await?;
+    bound.type_error.map_or(Ok(()), Err)?;
     let support = ScanSupport {
         is_extended: source.supports_extended_scans(),
         has_exact_sums: source.has_exact_sums(),

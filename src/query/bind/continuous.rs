@@ -1,7 +1,8 @@
-//! Checks a continuous query when it is created, by binding it without a schema.
+//! Checks a continuous query when it is created.
 
 use futures_lite::future::block_on;
-use tidemark_influxql::ast::SelectStatement;
+use tidemark_influxql::ast::{BinaryOp, Expr, SelectStatement};
+use tidemark_influxql::duration::DAY;
 
 use super::select::bind;
 use crate::compile::compile;
@@ -9,6 +10,7 @@ use crate::compile::walk::statement_calls_any;
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
+use crate::source::DataSource;
 
 /// Fails if `CREATE CONTINUOUS QUERY` must reject a statement. Returns a warning if it cannot run but has
 /// only InfluxDB's syntax, because InfluxDB accepts such continuous queries.
@@ -32,4 +34,32 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
         Err(error) if is_new_syntax => Err(error),
         Err(error) => Ok(Some(format!("this query cannot run: {error}"))),
     }
+}
+
+/// Fails if a statement with `IN` has a type error on the last day's data. A continuous query is stored with
+/// `OR` in place of `IN`, so its runs would accept a list that can never match.
+pub async fn check_lists(
+    source: &impl DataSource,
+    statement: &SelectStatement,
+    now: i64,
+    limits: Limits,
+) -> Result<()> {
+    if !has_list(statement) {
+        return Ok(());
+    }
+    let recent = Expr::binary(BinaryOp::Greater, Expr::var("time"), Expr::Time(now.saturating_sub(DAY)));
+    let terms = statement.condition.as_deref().cloned().into_iter().chain([recent]);
+    let condition = Expr::chain(BinaryOp::And, terms.collect()).map(Into::into);
+    let Ok(select) = compile(&SelectStatement { condition, ..statement.clone() }, now) else { return Ok(()) };
+    // An unavailable shard is no reason to refuse the query.
+    let bound = bind(Some(source), &select, &QueryContext::new(limits), false).await;
+    bound.ok().and_then(|it| it.type_error).map_or(Ok(()), Err)
+}
+
+fn has_list(statement: &SelectStatement) -> bool {
+    let mut found = false;
+    if let Some(condition) = &statement.condition {
+        condition.walk(&mut |expr| found |= matches!(expr, Expr::Binary(it) if it.is_list_item()));
+    }
+    found || statement.subqueries().any(has_list)
 }

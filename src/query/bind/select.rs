@@ -22,10 +22,12 @@ pub(crate) struct BoundStatement {
     pub select: BoundSelect,
     /// The likely mistakes, if the client asked for them.
     pub advice: Vec<String>,
+    /// The first type error in an extension. The statement must not run if there is one.
+    pub type_error: Option<QueryError>,
     _memory: Reservation,
 }
 
-/// Binds a statement. Without a `source`, finds only the errors that do not depend on types.
+/// Binds a statement. Without a `source`, no measurement exists.
 pub(crate) async fn bind(
     source: Option<&dyn SchemaSource>,
     select: &CompiledSelect,
@@ -41,10 +43,7 @@ pub(crate) async fn bind(
     };
     let (select, _) = bind_level(&binder, select, None).await?;
     let (advice, _memory) = (binder.advice.unwrap_or_default().into_inner(), binder.memory.into_inner());
-    match binder.error.into_inner().filter(|_| source.is_some()) {
-        Some(error) => Err(error),
-        None => Ok(BoundStatement { select, advice, _memory }),
-    }
+    Ok(BoundStatement { select, advice, type_error: binder.error.into_inner(), _memory })
 }
 
 fn bind_level<'a>(
