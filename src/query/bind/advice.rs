@@ -9,7 +9,9 @@ use super::scope::{Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
 use crate::compile::condition::has_alternative_times;
+use crate::compile::walk::calls_any;
 use crate::error::Result;
+use crate::functions::table::Function;
 use crate::window::time_range;
 
 /// More messages would bury the first, which usually explains the rest.
@@ -48,17 +50,20 @@ impl Scope<'_> {
         };
         match role {
             _ if written.is_time() && stored.is_empty() => self.advise(
-                "time is not a field, so math and functions on it give no values; use date_part() or elapsed()".into(),
+                "time is not a field, so math and functions on it give no values; use date_part() or \
+                 elapsed()"
+                    .into(),
             ),
             _ if stored.is_empty() && name == written.name => _ = self.advise_on_absent(name, None).await,
             _ if stored.is_empty() => _ = self.advise_on_absent(name, member).await,
             Role::Argument(function) if !stored.has_field() && read == Type::Unknown => self.advise(format!(
-                "{name} is a tag, and {}() reads only fields; use GROUP BY {name}, SHOW TAG VALUES, or a subquery \
-                 that selects the tag beside a field",
+                "{name} is a tag, and {}() reads only fields; use GROUP BY {name}, SHOW TAG VALUES, or a \
+                 subquery that selects the tag beside a field",
                 function.name()
             )),
             _ if written.data_type.is_some() && !stored.iter().any(is_read) => self.advise(format!(
-                "{written} has no values, because {name} has the type {}; a cast converts only between numbers",
+                "{written} has no values, because {name} has the type {}; a cast converts only between \
+                 numbers",
                 stored.preferred().name()
             )),
             _ => {}
@@ -110,8 +115,9 @@ impl Scope<'_> {
         let select = self.select;
         if select.statement.condition.as_ref().is_some_and(|it| has_alternative_times(it, &mut Vec::new())) {
             self.advise(
-                "conditions on time are always combined with AND, even if they are joined by OR; use one statement \
-                 or subquery for each time range".into(),
+                "conditions on time are always combined with AND, even if they are joined by OR; use one \
+                 statement or subquery for each time range"
+                    .into(),
             );
         }
         if select.zone.is_none()
@@ -121,14 +127,18 @@ impl Scope<'_> {
         {
             self.advise("the windows of a subquery are in UTC; repeat tz() inside it".into());
         }
+        let is_held = |function| function == Function::TimeWeightedMean;
+        if select.start >= select.now && select.columns().any(|column| calls_any(column, is_held)) {
+            self.advise("time_weighted_mean() ends at now(); use mean() or integral() for the future".into());
+        }
         for VarRef { name, .. } in select.named_tags() {
             if !self.wants_advice() || self.consume(self.sources.len()).await.is_err() {
                 return;
             }
             match self.types(name, None) {
                 types if types.has_field() && !types.has_tag() => self.advise(format!(
-                    "{name} is a field, and GROUP BY accepts only tags, so all its values share one group; store it \
-                     as a tag, or use one CASE for each value"
+                    "{name} is a field, and GROUP BY accepts only tags, so all its values share one group; \
+                     store it as a tag, or use one CASE for each value"
                 )),
                 types if types.is_empty() => _ = self.advise_on_absent(name, None).await,
                 _ => {}

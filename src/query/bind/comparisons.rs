@@ -44,8 +44,8 @@ impl Scope<'_> {
                 let is_filled = matches!(self.select.fill, Fill::Integer(_) | Fill::Number(_))
                     || (self.select.fill == Fill::Null && self.select.interval.is_some());
                 let message = format!(
-                    "{expr} can never match a series without points in the time range, because it has no row; \
-                     to give it one, add fill(0) and select time_weighted_mean(field, maximum age)"
+                    "{expr} can never match a series without points in the time range, because it has no \
+                     row; to give it one, add fill(0) and select time_weighted_mean(field, maximum age)"
                 );
                 if !(is_filled && self.select.reads_earlier_points) {
                     self.report(message, !is_filled && bound.node != Node::Binary(BinaryOp::Or));

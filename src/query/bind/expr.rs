@@ -27,7 +27,8 @@ pub(super) struct Position {
     pub reads_earlier_points: bool,
     /// Whether it is inside a `CASE` at any depth.
     pub in_case: bool,
-    /// Whether it is inside a clause that InfluxDB lacks, where a comparison that can never match is an error.
+    /// Whether it is inside a clause that InfluxDB lacks, where a comparison that can never match is an
+    /// error.
     pub in_extension: bool,
     /// Whether it is only compared, so that its own type does not matter.
     pub is_compared: bool,
@@ -82,7 +83,8 @@ impl Scope<'_> {
         if at.in_case && role != Role::Where && self.is_never_returned(name, true) {
             bail!(
                 "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
-                 subquery, for a value, select it there and name it with AS, and for a string, use single quotes"
+                 subquery, for a value, select it there and name it with AS, and for a string, use single \
+                 quotes"
             );
         }
         let reference = Reference { written, name, member, role, reads_earlier_points };

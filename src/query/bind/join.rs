@@ -57,8 +57,8 @@ impl Scope<'_> {
         }
         if let Some(name) = self.incomplete_join(&columns) {
             bail!(
-                "cannot find {name}: the query needs a join, so list all measurements by name in FROM (at most \
-                 {MEMBERS_MAX}), and write every field as measurement.field"
+                "cannot find {name}: the query needs a join, so list all measurements by name in FROM (at \
+                 most {MEMBERS_MAX}), and write every field as measurement.field"
             );
         }
         self.joined.clear();
@@ -216,8 +216,8 @@ impl Scope<'_> {
                     bail!("WHERE {name}: a join has one time range; use time")
                 }
                 None if *data_type != Some(DataType::Tag) && self.is_unknown(name, None).await? => bail!(
-                    "cannot find {name}: it does not start with a measurement in FROM, and is not a stored tag \
-                     or field; for a tag that may be absent, add ::tag"
+                    "cannot find {name}: it does not start with a measurement in FROM, and is not a stored \
+                     tag or field; for a tag that may be absent, add ::tag"
                 ),
                 _ => {}
             }

@@ -160,12 +160,13 @@ impl CompiledSelect {
             match (expr, part_of(expr), Function::of(expr)) {
                 (Expr::Regex(_), ..) if !selects_regex(expr) => {}
                 (Expr::VarRef(_) | Expr::Wildcard(_) | Expr::Regex(_), ..) => bail!(
-                    "selecting {expr} outside a function is not supported with {feature}; aggregate a field, or \
-                     group by a tag"
+                    "selecting {expr} outside a function is not supported with {feature}; aggregate a \
+                     field, or group by a tag"
                 ),
                 (_, Some(part), _) if !self.date_parts.is_empty() && !self.date_parts.contains(&part) => {
                     bail!(
-                        "date_part: SELECT date_part('{0}', time) requires '{0}' to be a GROUP BY date_part dimension",
+                        "date_part: SELECT date_part('{0}', time) requires '{0}' to be a GROUP BY date_part \
+                         dimension",
                         part.name()
                     )
                 }

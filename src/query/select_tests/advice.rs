@@ -39,6 +39,7 @@ fn advice_names_the_fix_and_changes_no_result() {
         ("v FROM rollup", "other time ranges or retention policies"),
         ("text::float FROM http", "text has the type string"),
         ("time + 4w, millis FROM http", "time is not a field"),
+        ("time_weighted_mean(kwh) FROM meter WHERE time > now()", "ends at now()"),
         ("host FROM http", "tags alone select no points"),
         ("max(millis) AS worst FROM http WHERE worst > 1", "only HAVING and ORDER BY see an alias"),
         ("max(millis) FROM (SELECT mean(millis) FROM http)", "not a column or GROUP BY tag of the subquery"),
@@ -103,5 +104,17 @@ fn field_that_was_never_written_is_null_in_extensions() {
         ("count(millis) FROM http HAVING last(new) = 'x' OR count(millis) > 1", "[[0,2"),
     ] {
         assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
+    }
+}
+
+#[test]
+fn continuous_query_is_refused_if_its_list_can_never_match() {
+    for (condition, is_valid) in
+        [("code NOT IN (500)", false), ("code NOT IN ('500')", true), ("code != 500", true)]
+    {
+        let query = format!("SELECT max(millis) INTO o FROM http WHERE {condition} GROUP BY time(1m)");
+        let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
+        let checked = block_on(crate::check_lists(&sample(), &statement, 100 * SECOND, Limits::default()));
+        assert_eq!(checked.is_ok(), is_valid, "{condition}: {checked:?}");
     }
 }
