@@ -1,6 +1,8 @@
 //! Mistakes that would give a plausible wrong result get an error, or advice if the client asks for it.
 
-use crate::support::Node;
+use serde_json::Value;
+
+use crate::support::{Node, encode};
 
 fn node_with_points() -> Node {
     let node = Node::start("");
@@ -8,6 +10,37 @@ fn node_with_points() -> Node {
     let lines = "m,host=a,code=500 v=1,s=\"x\" 1\nm,host=b,code=200 v=2 2";
     assert_eq!(node.client().write("db=d", lines).status, 204);
     node
+}
+
+#[test]
+fn advice_is_added_only_on_request_and_changes_no_rows() {
+    let node = node_with_points();
+    for statement in [
+        r#"SELECT v FROM m WHERE host = "a""#,
+        r#"SELECT v FROM m WHERE host = "a" OR v > 0"#,
+        r#"SELECT v INTO n FROM m WHERE host = "a""#,
+    ] {
+        for chunking in ["", "&chunked=true&chunk_size=1"] {
+            let path = format!("/query?db=d&q={}{chunking}", encode(statement));
+            let responses = |format| {
+                [path.clone(), format!("{path}&advice=true")]
+                    .map(|path| node.client().request("POST", &path, &[("Accept", format)], b"").body)
+            };
+            let [plain, mut advised] = responses("application/json").map(|body| {
+                Vec::from_iter(body.lines().map(|line| serde_json::from_str::<Value>(line).expect(line)))
+            });
+            let last = advised.last_mut().and_then(|chunk| chunk["results"][0].as_object_mut());
+            let messages = last.and_then(|result| result.remove("messages")).expect(statement);
+            assert_eq!(messages[0]["level"], "advice");
+            assert!(messages[0]["text"].to_string().contains("single quotes"), "{messages}");
+            assert_eq!(advised, plain, "{path}");
+
+            let packed = responses("application/x-msgpack");
+            assert_eq!(packed.map(|body| body.contains("single quotes")), [false, true], "{path}");
+            let [plain, advised] = responses("text/csv");
+            assert_eq!(advised, plain, "{path}");
+        }
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ pub mod proxy;
 pub mod receiver;
 pub mod repository;
 pub mod seccomp;
+pub mod terminal;
 pub mod volume;
 
 use std::time::{Duration, Instant};

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::support::terminal::Terminal;
 use crate::support::{Node, wait_until};
 
 pub struct ShellOutput {
@@ -501,4 +502,31 @@ fn credential_flags_authenticate_the_user() {
     assert_eq!((run.status, run.err.as_str()), (1, "unable to parse authentication credentials\n"));
     let run = shell(&node, &["-username", "me", "-password", "it's", "-execute", "show users"]);
     assert_eq!((run.status, run.out.as_str()), (0, "user admin\n---- -----\nme   true\n"));
+}
+
+#[test]
+fn only_the_interactive_shell_shows_advice() {
+    let node = node_with_points();
+    let statement = r#"SELECT v FROM cpu WHERE host = "a" OR v = 20"#;
+    let (flags, rows) = (["-database", "d", "-format", "json"], ",20]]}]}]}");
+    let in_terminal = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+        Terminal::start(
+            command.env_clear().args(["-host", &node.client().address]).args(flags).args(arguments),
+        )
+    };
+
+    let mut terminal = in_terminal(&[]);
+    terminal.read_until("> ");
+    terminal.send(&format!("{statement}\r"));
+    terminal.read_until(rows);
+    terminal.read_until("Hint: ");
+    let hint = terminal.read_until("> ");
+    assert!(hint.contains("single quotes") && !hint.contains("ERR"), "{hint}");
+
+    let executed = in_terminal(&["-execute", &format!("{statement}\nuse d")]).read_until("Using database");
+    let piped = shell_with_input(&node, &flags, statement);
+    for output in [executed, piped.out + &piped.err] {
+        assert!(output.trim_end().ends_with(rows), "{output}");
+    }
 }

@@ -79,6 +79,21 @@ test(
 )
 
 test(
+  'a likely mistake gets a hint, which does not blame the time range',
+  withPage(async () => {
+    const hint = page.getByRole('note').filter({ hasText: 'single quotes' })
+    await page.goto(server.url + exploreUrl('SELECT usage_user FROM cpu WHERE hostname = "host_1"'))
+    await hint.waitFor()
+    assert.equal(await page.locator('.error, .empty').count(), 0)
+    assert.deepEqual(await accessibilityProblems(page), [])
+    await screenshot(page, 'advice')
+    await page.goto(server.url + exploreUrl("SELECT usage_user FROM cpu WHERE hostname = 'host_1'"))
+    await page.locator('.u-over').waitFor()
+    assert.equal(await hint.count(), 0)
+  }),
+)
+
+test(
   'dragging zooms and updates the URL, and Back undoes it',
   withPage(async () => {
     await page.goto(server.url + exploreUrl(BY_REGION))
