@@ -100,7 +100,7 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
         </p>
       ))}
       {!result.rows ? (
-        !result.advice.length && <EmptyResult run={run} />
+        <EmptyResult run={run} />
       ) : view === 'json' ? (
         <Json result={result} />
       ) : view === 'chart' && axis ? (
@@ -289,7 +289,7 @@ function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps)
 }
 
 /** Explains an empty result by looking up the measurement's newest point. */
-function EmptyResult({ run: { db, rp, parsed, expanded } }: { run: QueryRun }) {
+function EmptyResult({ run: { db, rp, parsed, expanded, result } }: { run: QueryRun }) {
   const [newest, setNewest] = useState<string | number | null | undefined>(undefined)
   const measurement = parsed.source
   useMemo(() => {
@@ -302,7 +302,7 @@ function EmptyResult({ run: { db, rp, parsed, expanded } }: { run: QueryRun }) {
   if (!measurement) return <p class="dim">Statement executed. No rows returned.</p>
   return (
     <div class="empty">
-      <h2>No data in this time range</h2>
+      <h2>{result.advice.length ? 'No rows' : 'No data in this time range'}</h2>
       {newest === null && (
         <>
           <p>{measurement} has no points in this retention policy.</p>
