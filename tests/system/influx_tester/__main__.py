@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections import Counter
+from decimal import Decimal
 from random import Random
 from typing import Any
 
@@ -16,6 +17,9 @@ from .predict import SCRATCH, Predictor, ask, series_key
 NESTED_QUERIES = 120
 # InfluxDB computes a mean from the means of the series. This is a relative error of about 1e-13.
 MEAN_ULPS = 512
+# A sum of inexact values can cancel, so its last bits are those of terms up to about 1,000.
+CANCELED_SUM = re.compile(r"SELECT (sum|mean)\(.* FROM \(SELECT (mean\(|.*fill\(linear\).*\) WHERE)")
+CANCELED_SUM_ERROR = 1e-12
 PLAIN = {"db": suite.DB, "epoch": "ns"}
 accepted: Counter[str] = Counter()
 
@@ -31,6 +35,16 @@ def identity(series: Series) -> tuple[str, object]:
 
 def first_column(server: Any, query: str) -> list[str]:
     return [row[0] for series in ask(server, query, PLAIN) for row in series.get("values", [])]
+
+
+def rounded_like(expected: Any, actual: Any) -> Any:
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        return {key: rounded_like(value, actual.get(key)) for key, value in expected.items()}
+    if isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
+        return [rounded_like(*pair) for pair in zip(expected, actual, strict=True)]
+    if isinstance(expected, suite.Num) and isinstance(actual, suite.Num):
+        return actual if abs(Decimal(expected) - Decimal(actual)) < CANCELED_SUM_ERROR else expected
+    return expected
 
 
 class Run(suite.Run):  # type: ignore[misc]
@@ -70,6 +84,8 @@ class Run(suite.Run):  # type: ignore[misc]
             return f"{why}; {error}"
 
     def compare(self, text: str, expected: object, actual: object) -> str | None:
+        if CANCELED_SUM.match(text):
+            expected = rounded_like(expected, actual)
         why: str | None = suite.diff(expected, actual, max(self.opt.ulp, MEAN_ULPS * ("mean(" in text)))
         return why
 

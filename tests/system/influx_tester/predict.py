@@ -1,7 +1,7 @@
 """Gets the right result from influxd for a query on which it loses or repeats rows.
 
 Each rule covers rows of "Lost and repeated rows" in docs/reference/compatibility.md. It checks that the bug
-applies, and asks an equivalent question that avoids it. Tidemark's result must then be equal.
+applies, and runs an equivalent query that avoids it. Tidemark's result must then be equal.
 """
 
 import itertools
@@ -114,7 +114,7 @@ class Predictor:
         field, (start, end) = outer["fields"][0], self.time_range(outer)
         windows = interval(inner) or interval(outer)
         fill = "none" if inner.get("fill") in (None, "null") else inner["fill"]
-        alone = inner | {
+        alone: Select = inner | {
             "where": [*inner["where"], f"time >= {start}", f"time < {end}"],
             "group": list(dict.fromkeys(windows + inner["group"])),
             "fill": fill,
