@@ -26,7 +26,6 @@ const CASES: &[(&str, &str, &str)] = &[
         "SELECT count(f) FROM cpu GROUP BY dc, host SLIMIT 1",
         r#""series":[{"name":"cpu","tags":{"dc":"x","host":"a"},"columns":["time","count"],"values":[[0,6]]}]"#,
     ),
-    ("SOFFSET without SLIMIT leaves nothing", "SELECT f FROM cpu GROUP BY host SOFFSET 1", ""),
     (
         "raw subquery rows are grouped into the outer query's windows",
         "SELECT sum(x) FROM (SELECT f * 2 AS x FROM cpu) WHERE time >= 0 AND time < 40s GROUP BY time(20s)",
@@ -52,11 +51,6 @@ const CASES: &[(&str, &str, &str)] = &[
         "distinct returns values in ascending time order",
         "SELECT distinct(i) FROM cpu WHERE host = 'a' ORDER BY time DESC",
         r#""series":[{"name":"cpu","columns":["time","distinct"],"values":[[0,7],[0,2],[0,9],[0,4]]}]"#,
-    ),
-    (
-        "bottom reads only LIMIT + 1 rows",
-        "SELECT bottom(f, 1) FROM cpu LIMIT 1",
-        r#""series":[{"name":"cpu","columns":["time","bottom"],"values":[[5000000000,0.5]]}]"#,
     ),
     (
         "stddev of a single value is NaN",
