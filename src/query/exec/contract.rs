@@ -2,7 +2,7 @@
 //!
 //! 1. A batch has at least one row, and a cell for each row and column.
 //! 2. Each series is complete before the next begins. Series are ordered by name and tags in the query's
-//!    direction, unless ORDER BY ranks them.
+//!    direction, unless the plan [ranks them](Plan::ranks_series).
 //! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`].
 //! 4. An aggregate has at most one row for each window.
 //!

@@ -162,12 +162,14 @@ impl WindowFiller {
             }
             let (expected, end) = (self.next_start, self.last_window_start);
             let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };
+            // A row of a subquery can precede the range. It neither adds nor replaces a window.
+            let is_due =
+                |time| if self.ascending { time <= expected } else { time >= expected || expected < end };
             match points.times.get(self.row) {
                 None if !inside => break,
-                Some(&time) if if self.ascending { time <= expected } else { time >= expected } => {
+                Some(&time) if is_due(time) => {
                     out.push_row(time, &points.values, &points.aux, self.row);
                     self.row += 1;
-                    // A row of a subquery can precede the range. It does not replace the first window.
                     if self.ascending && time < expected && time < self.windows.start_of(self.windows.start) {
                         continue;
                     }

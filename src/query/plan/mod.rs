@@ -22,7 +22,6 @@ pub(crate) mod subqueries;
 mod tree;
 
 pub(crate) use planner::plan;
-pub(crate) use row_order::RowOrder;
 pub(crate) use tree::{
-    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubquerySource,
+    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, RowOrder, SubquerySource,
 };

@@ -1,20 +1,8 @@
 //! The order in which a plan returns its rows, which is part of the [contract](crate::exec::contract).
 
 use super::operators::Operator;
-use super::tree::{CallInput, CallNode, Plan, PlannedSource, SubquerySource};
+use super::tree::{CallInput, CallNode, Plan, PlannedSource, RowOrder, SubquerySource};
 use crate::functions::reduce::Reduce;
-
-/// The order of the rows of one series, from the strongest guarantee to the weakest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RowOrder {
-    /// By time, in the query's direction.
-    Time,
-    /// One series of a subquery after the other, so only each batch is in time order.
-    BySeries,
-    /// An order for display, which no function reads: that of ORDER BY, or InfluxDB's order of selected
-    /// points, which is by window and then by the tags of a subquery.
-    Listed,
-}
 
 impl Plan {
     pub(crate) fn input_order(&self) -> RowOrder {
@@ -41,9 +29,12 @@ impl Plan {
         }
     }
 
-    /// Returns whether ORDER BY sorts the series by their values.
+    /// Returns whether the series are sorted again: by ORDER BY, or so that the outer query's tags, which
+    /// come first in `dimensions`, do not affect SLIMIT.
     pub(crate) fn ranks_series(&self) -> bool {
-        matches!(&self.operator, Operator::Arrange(steps) if !steps.series_order.is_empty())
+        let Operator::Arrange(steps) = &self.operator else { return false };
+        !steps.series_order.is_empty()
+            || ((self.slimit, self.soffset) != (0, 0) && !self.dimensions.is_sorted())
     }
 
     pub(crate) fn has_one_row_per_window(&self) -> bool {

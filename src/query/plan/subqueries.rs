@@ -13,8 +13,7 @@
 use tidemark_influxql::ast::Fill;
 
 use super::operators::Operator;
-use super::row_order::RowOrder;
-use super::tree::{CallInput, CallNode, Plan, PlannedSource, SubqueryRowLimit};
+use super::tree::{CallInput, CallNode, Plan, PlannedSource, RowOrder, SubqueryRowLimit};
 use crate::window::{MAX_TIME, MIN_TIME};
 
 /// The number of rows that a prefix has in addition to OFFSET + LIMIT. This covers a day of one-second

@@ -14,7 +14,6 @@ use super::eval::ColumnExpr;
 use super::inputs::Input;
 use super::operators::Operator;
 use super::pushdown::Pushdown;
-use super::row_order::RowOrder;
 use crate::bind::tree::StoredMeasurement;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
@@ -94,6 +93,18 @@ pub(crate) struct SubquerySource {
     /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
     /// more rows than that.
     pub prefix: Option<SubqueryRowLimit>,
+}
+
+/// The order of the rows of one series, from the strongest guarantee to the weakest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RowOrder {
+    /// By time, in the query's direction.
+    Time,
+    /// One series of a subquery after the other, so only each batch is in time order.
+    BySeries,
+    /// An order for display, which no function reads: that of ORDER BY, or InfluxDB's order of selected
+    /// points, which is by window and then by the tags of a subquery.
+    Listed,
 }
 
 /// The source of an output column's values.

@@ -93,6 +93,17 @@ fn no_rows_of_a_subquery_are_lost_or_repeated() {
         ),
         "[[0,9],[10,null],[20,8",
     );
+    let descending = "WHERE time >= 10s AND time < 20s GROUP BY time(5s) ORDER BY time DESC";
+    check(&format!("SELECT sum(x) FROM ({inner} time(20s)) {descending}"), "[[15,null],[10,null],[0,9");
+}
+
+#[test]
+fn outer_tags_do_not_change_the_page_of_a_subquery() {
+    let source = source("m,h=a,r=y v=1 1\nm,h=b,r=x v=2 1", "");
+    let query =
+        "SELECT sum(x) FROM (SELECT max(v) AS x FROM m GROUP BY h, r HAVING x > 0 SLIMIT 1) GROUP BY r";
+    assert_eq!(values(&source, query), "[[0,1");
+    assert_eq!(values(&source, &format!("{query} ORDER BY time DESC")), "[[0,2");
 }
 
 /// Returns hourly points of several hosts, with many equal values, for four days from `start` seconds on.

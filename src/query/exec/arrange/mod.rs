@@ -50,7 +50,7 @@ impl<'a> ArrangeStream<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
-        let next = if self.steps.row_order.is_empty() {
+        let next = if self.steps.row_order.is_empty() && !self.plan.ranks_series() {
             self.next_streamed().await
         } else {
             self.next_sorted().await
@@ -116,7 +116,7 @@ impl<'a> ArrangeStream<'a> {
                 }
             }
             while self.series_count < series_end
-                && (self.ranked.is_empty() || !self.steps.series_order.is_empty())
+                && (self.ranked.is_empty() || self.plan.ranks_series())
                 && let Some(series) = self.source.peek().await?
             {
                 self.rank(series).await?;
@@ -149,6 +149,9 @@ impl<'a> ArrangeStream<'a> {
             tags.extend(plan.dimensions.iter().zip(&series.tags));
             sort_key::push_text(&mut key, &series.name);
             tags.into_values().for_each(|text| sort_key::push_text(&mut key, text));
+            if self.steps.series_order.is_empty() && !plan.ascending {
+                key.iter_mut().for_each(|byte| *byte = !*byte);
+            }
             self.ranked.insert(key, rows);
         }
         Ok(())

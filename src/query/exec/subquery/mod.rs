@@ -1,6 +1,6 @@
 //! Turns the rows of a subquery into the input of its outer query.
 //!
-//! A subquery returns what it would return on its own. If it groups by more tags than the outer query,
+//! A subquery fills and limits each of its own series. If it groups by more tags than the outer query,
 //! several of its (inner) series make up one outer series. They are passed on one after the other if the
 //! [plan](crate::plan::subqueries) allows it, and otherwise buffered and merged.
 
