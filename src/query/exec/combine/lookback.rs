@@ -24,6 +24,8 @@ const BUDGET_DIVISOR: u64 = 8;
 const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
 /// Bounds the size of a filter, which is built and compiled without yielding.
 const TAG_VALUES_MAX: usize = 4_096;
+/// With this many runs on each level, an exact filter has three levels.
+const RUNS_MAX: usize = TAG_VALUES_MAX.isqrt();
 /// The memory of a batch without its rows, and of an earlier point.
 const BATCH_BYTES: usize = 512;
 /// A tag value is held by the series, its earlier point, the plan's filter and the request.
@@ -80,17 +82,24 @@ impl<'a, D: DataSource> Lookback<'a, D> {
                 missing.insert(series, slot);
             }
         }
-        for range in self.ranges() {
-            if missing.is_empty() {
-                break;
-            }
-            let mut plan = self.earlier.clone();
-            restrict(&mut plan, range, &Vec::from_iter(missing.keys().map(Rc::as_ref)));
+        let (mut ranges, mut is_exact) = (VecDeque::from(self.ranges()), false);
+        while let Some(range) = ranges.pop_front().filter(|_| !missing.is_empty()) {
+            let (mut plan, mut strays_left) = (self.earlier.clone(), missing.len());
+            restrict(&mut plan, range, &Vec::from_iter(missing.keys().map(Rc::as_ref)), is_exact);
             self.context.yield_if_due().await?;
             let mut points = plan.open(self.storage, &self.context, 0);
             while let Some(point) = points.next_boxed().await? {
-                if let Some(slot) = missing.remove(&point.series) {
-                    slots[slot] = Some(point);
+                match missing.remove(&point.series) {
+                    Some(slot) => slots[slot] = Some(point),
+                    None if is_exact => {}
+                    None if strays_left > 0 => strays_left -= 1,
+                    // Reading the series that the cheap filter admits costs more than the exact filter.
+                    None => {
+                        self.memory.grow(bytes)?;
+                        ranges.push_front(range);
+                        is_exact = true;
+                        break;
+                    }
                 }
             }
         }
@@ -127,26 +136,34 @@ impl<D: DataSource> RowStream for Lookback<'_, D> {
     }
 }
 
-/// Restricts a plan to a time range, and each tag to the values that it has in the sorted `series`. That can
-/// admit other combinations of those values, but the cores test it with one set lookup per tag.
-fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId]) {
+/// Restricts a plan to a time range and to the sorted `series`.
+fn restrict(plan: &mut Plan, range: (i64, i64), series: &[&SeriesId], is_exact: bool) {
     plan.read_range = range;
     plan.sources.retain_mut(|source| match source {
         PlannedSource::Subquery(subquery) => {
-            restrict(&mut subquery.plan, range, series);
+            restrict(&mut subquery.plan, range, series, is_exact);
             true
         }
         PlannedSource::Measurement(scan) => {
             let measurement = &scan.measurement.schema.measurement;
             let series = &series[series.partition_point(|it| it.name < *measurement)..];
             let series = &series[..series.partition_point(|it| it.name == *measurement)];
-            let tags = plan.dimensions.iter().map(String::as_bytes).enumerate();
-            let filters = tags.filter(|(_, name)| *name != TagFilter::MEASUREMENT).map(|(at, name)| {
-                let values = BTreeSet::from_iter(series.iter().map(|it| &it.tags[at])).into_iter().cloned();
-                TagFilter::Or(values.map(|value| TagFilter::Equal { name: name.to_vec(), value }).collect())
-            });
-            scan.series = Some(TagFilter::all(scan.series.take().into_iter().chain(filters)));
+            let filter = series_filter(&plan.dimensions, series, is_exact);
+            scan.series = Some(TagFilter::all(scan.series.take().into_iter().chain([filter])));
             !series.is_empty()
         }
     });
+}
+
+/// Restricts each tag to the values that it has in `series`, which the cores test with one set lookup per
+/// tag. That admits other combinations of the values, so an exact filter repeats it for ever smaller runs.
+fn series_filter(keys: &[String], series: &[&SeriesId], is_exact: bool) -> TagFilter {
+    let tags = keys.iter().map(String::as_bytes).enumerate();
+    let sets = tags.filter(|(_, name)| *name != TagFilter::MEASUREMENT).map(|(at, name)| {
+        let values = BTreeSet::from_iter(series.iter().map(|it| &it.tags[at])).into_iter().cloned();
+        TagFilter::Or(values.map(|value| TagFilter::Equal { name: name.to_vec(), value }).collect())
+    });
+    let runs = (is_exact && series.len() > 1).then(|| series.chunks(series.len().div_ceil(RUNS_MAX)));
+    let runs = runs.map(|runs| TagFilter::Or(runs.map(|run| series_filter(keys, run, true)).collect()));
+    TagFilter::all(sets.chain(runs))
 }
