@@ -2,10 +2,12 @@
 //! they only get advice there.
 
 use hashbrown::HashSet;
+use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill, VarRef};
+use tidemark_influxql::duration::DAY;
 use tidemark_influxql::quote_string;
 
-use super::scope::Scope;
+use super::scope::{Scope, Source};
 use super::tree::{Node, Typed};
 use super::types::{Type, Types};
 use crate::compile::walk::operands;
@@ -70,6 +72,26 @@ impl Scope<'_> {
             self.report(message, in_extension);
         }
         Ok(())
+    }
+
+    pub(super) fn counter_span(&self) -> i64 {
+        let span = |it: &Source| if let Source::Subquery(_, exports) = it { exports.counter_span } else { 0 };
+        self.sources.iter().map(span).max().unwrap_or(0)
+    }
+
+    /// Rejects a date part that is meant to tell rows apart, but is the same for all results of a counter
+    /// function in a subquery. One tariff would get the whole consumption.
+    pub(super) fn check_date_part(&self, part: DatePart) {
+        let span = self.counter_span();
+        if span == i64::MAX
+            || (span > 0 && span % DAY == 0 && part.resolution() < DAY && part != DatePart::Epoch)
+        {
+            self.reject(format!(
+                "date_part('{}', time) cannot divide the results of increase, rate or time_weighted_mean; \
+                 move it to the WHERE of the subquery, or give that shorter windows",
+                part.name()
+            ));
+        }
     }
 
     /// Returns whether a comparison in HAVING is true only if a count is 0.

@@ -88,6 +88,8 @@ pub(super) struct Exports {
     pub always_null: HashSet<usize>,
     /// Whether other data could add columns or tags.
     pub has_wildcard: bool,
+    /// The longest time that one result of a counter function covers at any depth, in nanoseconds.
+    pub counter_span: i64,
 }
 
 impl Source {

@@ -83,6 +83,7 @@ fn bind_level<'a>(
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
         }
+        select.date_parts.iter().for_each(|part| scope.check_date_part(*part));
         if scope.wants_advice() {
             Box::pin(scope.advise_on_clauses()).await;
         }
@@ -203,7 +204,12 @@ impl Scope<'_> {
     }
 
     async fn exports(&self, fields: &[Field]) -> Result<Exports> {
-        let mut exports = Exports { has_wildcard: self.select.has_wildcard(), ..Exports::default() };
+        let mut counter_span = self.counter_span();
+        if self.select.is_combined && fields.iter().any(|it| calls_any(&it.expr, Function::is_counter)) {
+            counter_span = self.select.interval.map_or(i64::MAX, |it| it.every.max(counter_span));
+        }
+        let mut exports =
+            Exports { has_wildcard: self.select.has_wildcard(), counter_span, ..Exports::default() };
         for (at, (field, bound)) in fields.iter().zip(&self.fields).enumerate() {
             self.consume(self.select.sources.len()).await?;
             let (_, kind) = exports.columns.entry(field_name(field)).or_insert((at, bound.kind));

@@ -179,3 +179,24 @@ fn lookback_memory_does_not_grow_with_the_series() {
         assert_eq!(values_within_a_mebibyte(&source, &query), Ok(vec![Cell::Float(19_000.0)]));
     }
 }
+
+#[test]
+fn outer_date_condition_needs_windows_that_it_can_select() {
+    let query = |inner: &str| {
+        format!("sum(i) FROM (SELECT increase(v) AS i FROM m {inner}) WHERE time < 3d AND {HOUR} = 1")
+    };
+    check(&mut meter(), &query("GROUP BY time(1h)"), "12");
+    for inner in ["GROUP BY h", "GROUP BY time(1d)"] {
+        assert!(values(&meter(), &format!("SELECT {}", query(inner))).contains("cannot divide"), "{inner}");
+    }
+}
+
+#[test]
+fn lookback_skips_retired_combinations_of_live_tag_values() {
+    let earlier = (0..4_900).map(|at| format!("m,a={},b={} v=1 10\n", at / 70, at % 70));
+    let source =
+        source(&String::from_iter(earlier.chain((0..70).map(|at| format!("m,a={at},b={at} v=3 70\n")))), "");
+    let (chunks, points) = query_chunks(&source, "SELECT increase(v) FROM m WHERE time >= 1m AND time < 2m");
+    assert_eq!(chunks[0].2, ["140"]);
+    assert!(points < 500, "read {points} points");
+}
