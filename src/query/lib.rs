@@ -33,7 +33,7 @@ pub mod tag_filter;
 pub mod window;
 pub mod window_history;
 
-pub use bind::{check_continuous_query, check_lists};
+pub use bind::{check_continuous_query, check_stored_types};
 pub use context::{CancelReason, Limits, QueryContext};
 pub use error::QueryError;
 pub use reject::Reject;

@@ -1,7 +1,7 @@
 //! Explains likely mistakes that InfluxDB answers with an empty or surprising result. Advice never changes a
 //! result, and is omitted if its lookup fails.
 
-use tidemark_influxql::ast::{MeasurementName, VarRef};
+use tidemark_influxql::ast::{Expr, MeasurementName};
 use tidemark_influxql::truncate_for_error;
 
 use super::names::{Reference, Role};
@@ -9,7 +9,7 @@ use super::scope::{Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
 use crate::compile::condition::has_alternative_times;
-use crate::compile::walk::calls_any;
+use crate::compile::walk::{as_name, calls_any};
 use crate::error::Result;
 use crate::functions::table::Function;
 use crate::window::time_range;
@@ -123,7 +123,9 @@ impl Scope<'_> {
         if select.zone.is_none()
             && select.interval.is_some()
             && !select.is_raw
-            && self.levels().any(|it| it.select.zone.is_some())
+            && self
+                .levels()
+                .any(|it| it.select.statement.time_zone.as_ref().is_some_and(|zone| zone != "UTC"))
         {
             self.advise("the windows of a subquery are in UTC; repeat tz() inside it".into());
         }
@@ -131,7 +133,36 @@ impl Scope<'_> {
         if select.start >= select.now && select.columns().any(|column| calls_any(column, is_held)) {
             self.advise("time_weighted_mean() ends at now(); use mean() or integral() for the future".into());
         }
-        for VarRef { name, .. } in select.named_tags() {
+        let mut quoted = None;
+        select.statement.condition.iter().for_each(|condition| {
+            condition.walk(&mut |expr| {
+                if let Expr::Binary(it) = expr
+                    && let (Expr::String(text), None) = (&it.left, as_name(&it.right))
+                {
+                    quoted.get_or_insert(text);
+                }
+            })
+        });
+        if let Some(name) = quoted.filter(|name| !self.types(name, None).is_empty()) {
+            self.advise(format!("'{name}' in WHERE is a string; a name needs double quotes or none"));
+        }
+        self.advise_on_groups().await;
+        if select.start > select.end {
+            self.advise("the time range is empty, because it ends before it starts".into());
+        } else {
+            _ = self.advise_on_measurements().await;
+        }
+    }
+
+    async fn advise_on_groups(&mut self) {
+        // The innermost query does the grouping for its outer ones.
+        let levels = self.levels().take(if self.reads_subquery() { 1 } else { usize::MAX });
+        for (depth, name) in Vec::from_iter(
+            levels
+                .enumerate()
+                .flat_map(|(depth, it)| it.select.named_tags().map(move |tag| (depth, tag.name.clone()))),
+        ) {
+            let name = name.as_str();
             if !self.wants_advice() || self.consume(self.sources.len()).await.is_err() {
                 return;
             }
@@ -140,20 +171,19 @@ impl Scope<'_> {
                     "{name} is a field, and GROUP BY accepts only tags, so all its values share one group; \
                      store it as a tag, or use one CASE for each value"
                 )),
+                // Another source of an outer query may have the name.
+                _ if self.levels().skip(1).take(depth).any(|it| it.select.sources.len() > 1) => {}
                 types if types.is_empty() => _ = self.advise_on_absent(name, None).await,
                 _ => {}
             }
         }
-        _ = self.advise_on_measurements().await;
     }
 
     async fn advise_on_measurements(&mut self) -> Result<()> {
         let Some(catalog) = self.binder.catalog else { return Ok(()) };
-        for at in 0..self.listed.len() {
+        let absent = (0..self.listed.len()).filter(|at| self.listed[*at].is_absent);
+        for at in Vec::from_iter(absent.take(MESSAGES_MAX)) {
             let MeasurementName::Name(name) = self.listed[at].name else { continue };
-            if !self.listed[at].is_absent || !self.wants_advice() {
-                continue;
-            }
             if self.listed[at].look_elsewhere(catalog).await?.is_empty() {
                 let time = time_range(self.select.start, self.select.end);
                 let known = catalog.measurements(&self.listed[at].policy, time).await?;

@@ -1,17 +1,16 @@
 //! Finds conditions that can never match. In an extension, they are errors. InfluxDB's WHERE accepts them, so
 //! they only get advice there.
 
-use hashbrown::HashSet;
 use tidemark_calendar::date_part::DatePart;
-use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill, VarRef};
+use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill};
 use tidemark_influxql::duration::DAY;
 use tidemark_influxql::quote_string;
 
 use super::scope::{Scope, Source};
 use super::tree::{Node, Typed};
 use super::types::{Type, Types};
-use crate::compile::walk::operands;
-use crate::error::Result;
+use crate::compile::date_part::part_of;
+use crate::compile::walk::{as_name, references};
 use crate::functions::table::Function;
 
 impl Scope<'_> {
@@ -19,59 +18,86 @@ impl Scope<'_> {
         if in_extension { self.reject(message) } else { self.advise(message) }
     }
 
-    /// Checks a condition, or the operands of a chain of `OR`.
-    pub(super) async fn check_alternatives(
+    /// Checks a comparison, `AND` or `OR`. A lookup that fails counts as one that finds nothing new.
+    pub(super) async fn check_condition(
         &mut self,
-        expr: &Expr,
+        written: &Binary,
         bound: &Typed,
         member: Option<usize>,
         in_extension: bool,
-    ) -> Result<()> {
-        let (mut mismatches, mut matched) = (Vec::new(), HashSet::new());
-        for (expr, alternative) in operands(expr, BinaryOp::Or).zip(bound.operands(BinaryOp::Or)) {
-            let (Expr::Binary(written), [left, right]) = (expr, alternative.args.as_slice()) else {
-                continue;
-            };
-            let in_extension = in_extension || is_extension(written);
-            if !written.op.is_condition() || !(in_extension || self.wants_advice()) {
-                continue;
+    ) {
+        let mut compared = [0, 1].map(|at| compared_types(&bound.args[at]));
+        let names = [&written.left, &written.right].map(|side| {
+            let var = as_name(side).filter(|_| bound.columns().next().is_some())?;
+            Some((self.unqualified(&var.name), Type::of_cast(var.data_type)))
+        });
+        let read = names.map(|name| name.map_or_else(Types::default, |it| self.types(it.0, member)));
+        // A cast does not turn a tag into a number.
+        for at in
+            (0..2).filter(|at| read[*at] == Type::Tag.into() && names[*at].is_some_and(|it| it.1.is_some()))
+        {
+            compared[at] = read[at];
+        }
+        let Some(problem) = mismatch(written, compared) else {
+            return self.check_quotes(written, bound, member).await;
+        };
+        let shown = format!("{} {} {}", shown(&written.left), written.op.symbol(), shown(&written.right));
+        let is_cast = names.iter().flatten().any(|it| it.1.is_some());
+        if !is_cast && mismatch(written, [compared[0] | read[0], compared[1] | read[1]]).is_none() {
+            let fix = "the name has several types, so add a cast such as ::string or ::tag";
+            return self.report(format!("{shown} can never match: {fix}"), in_extension);
+        }
+        // A condition may be meant for a type that the name has at other times.
+        for (types, name) in compared.iter_mut().zip(names) {
+            if let Some((name, _)) = name.filter(|it| it.1 != Some(Type::Tag)) {
+                *types = *types | self.types_elsewhere(name, member).await.unwrap_or_default();
             }
-            self.consume(2).await?;
-            if let Some(problem) = mismatch(written, left, right) {
-                mismatches.push((left, format!("{expr} can never match: {problem}"), in_extension));
-                continue;
-            }
-            matched.extend(written.op.is_comparison().then_some(left));
-            if self.asks_for_zero_count(written.op, left, right) {
-                let is_filled = matches!(self.select.fill, Fill::Integer(_) | Fill::Number(_))
-                    || (self.select.fill == Fill::Null && self.select.interval.is_some());
-                let message = format!(
-                    "{expr} can never match a series without points in the time range, because it has no \
-                     row; to give it one, add fill(0) and select time_weighted_mean(field, maximum age)"
-                );
-                if !(is_filled && self.select.reads_earlier_points) {
-                    self.report(message, !is_filled && bound.node != Node::Binary(BinaryOp::Or));
-                }
-            } else if let Expr::VarRef(VarRef { name, data_type: None }) = &written.right
-                && let Some(column) =
-                    right.as_column().filter(|_| written.is_list_item() || self.wants_advice())
-                && compared_types(left).preferred().is_text()
-                && self.is_unknown(&column.name, member).await == Ok(true)
+        }
+        match mismatch(written, compared) {
+            Some(_) => self.report(format!("{shown} can never match: {problem}"), in_extension),
+            None => self.advise(format!("{shown} matches only a type that the name has at other times")),
+        }
+    }
+
+    /// Checks for text that is compared with an unknown name. That may be a field which has not been written
+    /// yet, so it is an error only in a list of tag values.
+    async fn check_quotes(&mut self, written: &Binary, bound: &Typed, member: Option<usize>) {
+        let left = compared_types(&bound.args[0]).preferred();
+        let is_error = written.is_list_item() && left == Type::Tag;
+        if !left.is_text() || !(is_error || self.wants_advice()) || bound.args[1].kind != Type::Unknown {
+            return;
+        }
+        let names = references(&written.right);
+        for var in &names {
+            if var.data_type.is_some()
+                || self.is_unknown(self.unqualified(&var.name), member).await != Ok(true)
             {
-                let fix = format!("a string needs single quotes, as in {}", quote_string(name));
-                self.retract_advice_on(name);
-                // Outside a list, it may be a field that has not been written yet.
-                self.report(
-                    format!("{name} is not a tag or field, so it can never match; {fix}"),
-                    written.is_list_item(),
-                );
+                return;
             }
         }
-        // A condition such as `state IN (1, 'on')` is meant to survive a change of type.
-        for (_, message, in_extension) in mismatches.into_iter().filter(|it| !matched.contains(it.0)) {
-            self.report(message, in_extension);
+        let Some(first) = bound.args[1].columns().next() else { return };
+        let fix = match first.name.eq_ignore_ascii_case("null") {
+            true => "a missing tag equals ''".to_owned(),
+            false if names.len() > 1 => "a string needs single quotes".to_owned(),
+            false => format!("a string needs single quotes, as in {}", quote_string(&first.name)),
+        };
+        names.iter().for_each(|var| self.retract_advice_on(&var.name));
+        self.report(format!("{} is not a tag or field; {fix}", first.name), is_error);
+    }
+
+    /// Checks for a HAVING that keeps only groups without points, which normally have no row.
+    pub(super) fn check_zero_count(&self, having: &Typed) {
+        let is_filled = matches!(self.select.fill, Fill::Integer(_) | Fill::Number(_))
+            || (self.select.fill == Fill::Null && self.select.interval.is_some());
+        let has_silent_series = is_filled && self.select.reads_earlier_points;
+        if !has_silent_series && having.operands(BinaryOp::And).any(|term| self.asks_for_zero_count(term)) {
+            let effect = if is_filled { "does not find" } else { "can never match" };
+            let message = format!(
+                "a count of 0 in HAVING {effect} a series without points in the time range, because it has \
+                 no row; to give it one, add fill(0) and select time_weighted_mean(field, maximum age)"
+            );
+            self.report(message, !is_filled);
         }
-        Ok(())
     }
 
     pub(super) fn counter_span(&self) -> i64 {
@@ -95,8 +121,9 @@ impl Scope<'_> {
     }
 
     /// Returns whether a comparison in HAVING is true only if a count is 0.
-    fn asks_for_zero_count(&self, op: BinaryOp, left: &Typed, right: &Typed) -> bool {
+    fn asks_for_zero_count(&self, term: &Typed) -> bool {
         use BinaryOp::{Equal, Greater, GreaterEqual, Less, LessEqual};
+        let (Node::Binary(op), [left, right]) = (&term.node, term.args.as_slice()) else { return false };
         match (&left.node, op, &right.node) {
             (Node::Output(at), Equal | LessEqual, Node::Integer(0))
             | (Node::Output(at), Less, Node::Integer(1))
@@ -109,16 +136,21 @@ impl Scope<'_> {
     }
 }
 
+/// Formats an operand as it was written.
+fn shown(expr: &Expr) -> String {
+    part_of(expr).map_or_else(|| expr.to_string(), |part| format!("date_part('{}', time)", part.name()))
+}
+
 fn compared_types(operand: &Typed) -> Types {
     operand.as_column().map_or(operand.kind.into(), |column| column.compared)
 }
 
 /// Explains why the types of two operands rule out a match. An operand without values may get any type.
-fn mismatch(written: &Binary, left: &Typed, right: &Typed) -> Option<String> {
-    let sides = [(&written.left, compared_types(left)), (&written.right, compared_types(right))];
+fn mismatch(written: &Binary, [left, right]: [Types; 2]) -> Option<String> {
+    let sides = [(&written.left, left), (&written.right, right)];
     let describe = |(expr, types): (&Expr, Types)| match types.preferred() {
-        kind if kind.is_number() => format!("{expr} is a number"),
-        kind => format!("{expr} is a {}", kind.name()),
+        kind if kind.is_number() => format!("{} is a number", shown(expr)),
+        kind => format!("{} is a {}", shown(expr), kind.name()),
     };
     let lacking = |is_suitable: fn(Type) -> bool| {
         sides.into_iter().find(|it| !it.1.is_empty() && !it.1.iter().any(is_suitable)).map(describe)
@@ -129,7 +161,6 @@ fn mismatch(written: &Binary, left: &Typed, right: &Typed) -> Option<String> {
             Some(lacking(Type::is_text)? + ", and a regex matches only text")
         }
         BinaryOp::Equal | BinaryOp::NotEqual => {
-            let [(_, left), (_, right)] = sides;
             let is_comparable =
                 |a: Type| right.iter().any(|b| a.is_convertible(b) || (a.is_text() && b.is_text()));
             (!left.is_empty() && !right.is_empty() && !left.iter().any(is_comparable)).then(|| {
@@ -138,6 +169,9 @@ fn mismatch(written: &Binary, left: &Typed, right: &Typed) -> Option<String> {
                     "{left}, and {right}; put single quotes around strings and tag values, and nothing else"
                 )
             })
+        }
+        _ if written.left.mentions_time() => {
+            Some(lacking(Type::is_number)? + "; compare time itself, and move the duration to the other side")
         }
         _ => Some(lacking(Type::is_number)? + ", and only numbers have an order; for text, use = or a regex"),
     }

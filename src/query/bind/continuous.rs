@@ -22,8 +22,7 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
              use top() or bottom() over a subquery"
         );
     }
-    let is_new_syntax =
-        statement.has_extended_clauses() || statement_calls_any(statement, |it| it == Function::Case);
+    let is_new_syntax = has_new_syntax(statement);
     if !is_new_syntax && !statement_calls_any(statement, Function::is_extension) {
         return Ok(None);
     }
@@ -36,15 +35,15 @@ pub fn check_continuous_query(statement: &SelectStatement, now: i64) -> Result<O
     }
 }
 
-/// Fails if a statement with `IN` has a type error on the last day's data. A continuous query is stored with
-/// `OR` in place of `IN`, so its runs would accept a list that can never match.
-pub async fn check_lists(
+/// Fails if a statement that InfluxDB cannot parse has a type error on the last day's data. Its runs would
+/// only log that, or miss it, because the stored text has `OR` in place of `IN`.
+pub async fn check_stored_types(
     source: &impl DataSource,
     statement: &SelectStatement,
     now: i64,
     limits: Limits,
 ) -> Result<()> {
-    if !has_list(statement) {
+    if !has_list(statement) && !has_new_syntax(statement) {
         return Ok(());
     }
     let recent = Expr::binary(BinaryOp::Greater, Expr::var("time"), Expr::Time(now.saturating_sub(DAY)));
@@ -62,4 +61,8 @@ fn has_list(statement: &SelectStatement) -> bool {
         condition.walk(&mut |expr| found |= matches!(expr, Expr::Binary(it) if it.is_list_item()));
     }
     found || statement.subqueries().any(has_list)
+}
+
+fn has_new_syntax(statement: &SelectStatement) -> bool {
+    statement.has_extended_clauses() || statement_calls_any(statement, |it| it == Function::Case)
 }

@@ -32,8 +32,6 @@ pub(super) struct Position {
     pub in_extension: bool,
     /// Whether it is only compared, so that its own type does not matter.
     pub is_compared: bool,
-    /// Whether it is an operand of `OR`. The alternatives are checked together.
-    pub is_alternative: bool,
 }
 
 impl Position {
@@ -46,7 +44,6 @@ impl Position {
             in_case: false,
             in_extension,
             is_compared: false,
-            is_alternative: false,
         }
     }
 }
@@ -79,7 +76,7 @@ impl Scope<'_> {
         if role == Role::Having {
             return self.bind_result(written);
         }
-        let name = self.split_qualified(&written.name).map_or(written.name.as_str(), |it| it.1);
+        let name = self.unqualified(&written.name);
         if at.in_case && role != Role::Where && self.is_never_returned(name, true) {
             bail!(
                 "{name} in CASE is not returned by a subquery; for a tag, add it to the GROUP BY of each \
@@ -103,13 +100,12 @@ impl Scope<'_> {
     async fn bind_binary(&mut self, expr: &Expr, binary: &Binary, mut at: Position) -> Result<Typed> {
         at.in_extension |= is_extension(binary);
         at.is_compared |= binary.op.is_condition();
-        let is_alternative = std::mem::replace(&mut at.is_alternative, binary.op == BinaryOp::Or);
         let (left, right) =
             (self.bind_expr(&binary.left, at).await?, self.bind_expr(&binary.right, at).await?);
         let mut bound = Typed::binary(binary.op, left, right);
         if binary.op.is_condition() {
-            if !is_alternative && (at.in_extension || binary.op == BinaryOp::Or || self.wants_advice()) {
-                Box::pin(self.check_alternatives(expr, &bound, at.member, at.in_extension)).await?;
+            if at.in_extension || self.wants_advice() {
+                Box::pin(self.check_condition(binary, &bound, at.member, at.in_extension)).await;
             }
             return Ok(bound);
         }
@@ -129,7 +125,6 @@ impl Scope<'_> {
 
     async fn bind_call(&mut self, expr: &Expr, mut at: Position) -> Result<Typed> {
         let Some((function, written)) = Function::of(expr) else { bail!("unsupported expression: {expr}") };
-        at.is_alternative = false;
         if at.role == Role::Having && (!function.is_scalar() || function == Function::DatePart) {
             let hidden = self.bind_expr(expr, Position { role: Role::Selected, ..at }).await?;
             return Ok(self.hidden_output(hidden));

@@ -131,6 +131,10 @@ impl Scope<'_> {
         splits.min_by_key(|(_, rest)| rest.len()).filter(|_| self.types(name, None).is_empty())
     }
 
+    pub(super) fn unqualified<'n>(&self, name: &'n str) -> &'n str {
+        self.split_qualified(name).map_or(name, |it| it.1)
+    }
+
     fn members_in(&self, expr: &Expr) -> BTreeSet<usize> {
         references(expr).iter().filter_map(|var| Some(self.split_qualified(&var.name)?.0)).collect()
     }

@@ -24,5 +24,5 @@ pub(crate) mod tree;
 pub(crate) mod types;
 mod wildcards;
 
-pub use continuous::{check_continuous_query, check_lists};
+pub use continuous::{check_continuous_query, check_stored_types};
 pub(crate) use select::bind;

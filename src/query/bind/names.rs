@@ -150,12 +150,13 @@ impl Scope<'_> {
         let is_open = written.data_type.is_none() && !kind.is_field();
         let is_field = !is_open && kind != Type::Tag;
         let is_absent = |it: &Source| matches!(it, Source::Measurement { .. }) && it.types(name).is_empty();
-        let looks_elsewhere = is_open
-            && !self.wildcard_tags.contains(name)
-            && self.sources_of(member).any(|(_, source)| is_absent(source))
-            && Box::pin(self.types_elsewhere(name, member)).await?.has_field();
+        let mut elsewhere = Types::default();
+        if is_open && !self.wildcard_tags.contains(name) && self.sources_of(member).any(|it| is_absent(it.1))
+        {
+            elsewhere = Box::pin(self.types_elsewhere(name, member)).await?;
+        }
         let mut column = self.column(reference, kind, |source| match is_open {
-            true if looks_elsewhere && is_absent(source) => self.has_field_elsewhere(source, name),
+            true if elsewhere.has_field() && is_absent(source) => self.has_field_elsewhere(source, name),
             true => reference.reads_earlier_points && source.types(name).has_field(),
             false => is_field,
         })?;
@@ -163,6 +164,9 @@ impl Scope<'_> {
             column.compared = self.types(name, member);
         } else if is_field {
             column.compared = self.types(name, member).filter(Type::is_field);
+        }
+        if column.compared.is_empty() && (elsewhere == Type::Tag.into() || self.is_inherited_tag(name)) {
+            column.compared = Type::Tag.into();
         }
         Ok(column)
     }
@@ -196,7 +200,7 @@ impl Scope<'_> {
     /// Returns the type of a name in a `CASE` that no shard of the query has. Only a tag has a value there.
     async fn absent_operand_type(&mut self, reference: Reference<'_>) -> Result<Type> {
         let name = reference.name;
-        if self.reads_subquery() && self.is_grouped(name) && !self.is_subquery_column(name) {
+        if self.is_inherited_tag(name) {
             return Ok(Type::Tag);
         }
         let elsewhere = self.types_elsewhere(name, reference.member).await?;

@@ -255,8 +255,13 @@ impl<'a> Scope<'a> {
     pub(super) async fn is_unknown(&mut self, name: &str, member: Option<usize>) -> Result<bool> {
         Ok(self.types(name, member).is_empty()
             && !self.is_subquery_column(name)
-            && !(self.reads_subquery() && self.is_grouped(name))
+            && !self.is_inherited_tag(name)
             && self.types_elsewhere(name, member).await?.is_empty())
+    }
+
+    /// Returns whether the subqueries supply a name only because an outer query groups by it.
+    pub(super) fn is_inherited_tag(&self, name: &str) -> bool {
+        self.reads_subquery() && self.is_grouped(name) && !self.is_subquery_column(name)
     }
 
     pub(super) fn is_subquery_column(&self, name: &str) -> bool {

@@ -77,6 +77,7 @@ fn bind_level<'a>(
         if let Some(condition) = &statement.having {
             having = Some(scope.bind_expr(condition, Position::new(Role::Having)).await?);
         }
+        having.iter().for_each(|having| scope.check_zero_count(having));
         if statement.sorts_by_values() {
             order = Box::pin(scope.bind_order()).await?;
         }

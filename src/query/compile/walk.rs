@@ -34,7 +34,7 @@ pub(crate) fn references(expr: &Expr) -> Vec<&VarRef> {
     found
 }
 
-pub(super) fn as_name(expr: &Expr) -> Option<&VarRef> {
+pub(crate) fn as_name(expr: &Expr) -> Option<&VarRef> {
     if let Expr::VarRef(var) = expr { Some(var) } else { None }
 }
 

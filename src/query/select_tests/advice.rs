@@ -33,13 +33,20 @@ fn advice_names_the_fix_and_changes_no_result() {
         ("count(distinct(host)) FROM http", "host is a tag, and distinct() reads only fields"),
         ("count(millis) FROM http GROUP BY ok", "ok is a field"),
         ("count(millis) FROM http GROUP BY hots", "did you mean host?"),
-        ("millis FROM http WHERE time < 15s OR time > 18s", "joined by OR"),
+        ("millis FROM http WHERE time < 15s OR time < 18s", "joined by OR"),
         ("mean(Milis) FROM http", "did you mean millis?"),
         ("millis FROM htp", "did you mean http?"),
         ("v FROM rollup", "other time ranges or retention policies"),
         ("text::float FROM http", "text has the type string"),
         ("time + 4w, millis FROM http", "time is not a field"),
         ("time_weighted_mean(kwh) FROM meter WHERE time > now()", "ends at now()"),
+        ("millis FROM http WHERE code = '200' OR code = 500", "code is a tag"),
+        ("millis FROM http WHERE 'host' = 'h0'", "a name needs double quotes"),
+        ("millis FROM http WHERE host != null", "a missing tag equals ''"),
+        ("millis FROM http WHERE time + 4w > '1970-01-02'", "move the duration"),
+        ("millis FROM http WHERE time > 2s AND time < 1s", "the time range is empty"),
+        ("sum(x) FROM (SELECT millis AS x FROM http) GROUP BY hots", "did you mean host?"),
+        ("sum(x) FROM (SELECT millis AS x FROM http) GROUP BY text", "text is a field"),
         ("host FROM http", "tags alone select no points"),
         ("max(millis) AS worst FROM http WHERE worst > 1", "only HAVING and ORDER BY see an alias"),
         ("max(millis) FROM (SELECT mean(millis) FROM http)", "not a column or GROUP BY tag of the subquery"),
@@ -61,7 +68,7 @@ fn correct_queries_get_no_advice() {
         "mean(*), max(millis::integer) FROM /./ GROUP BY *, time(1m)",
         "count(host) FROM (SELECT millis, host FROM http) GROUP BY code",
         "millis FROM http WHERE (host = 'h0' AND time > 0) OR (host = 'h1' AND time > 0)",
-        "millis FROM http WHERE code IN (500, '500') ORDER BY host",
+        "count(millis) AS n FROM http HAVING CASE WHEN n = 0 THEN 0 ELSE 1 / n END > 0",
         "sum(meter.kwh) * last(price.eur) FROM meter, price WHERE meter.id = 'main'",
         "sum(meter.kwh) * last(price.eur) FROM meter, price WHERE id != 'spare'",
         "top(millis, host, 1) FROM http",
@@ -78,6 +85,10 @@ fn extensions_reject_what_can_never_match() {
         ("sum(CASE WHEN code >= 500 THEN millis END) FROM http", "500 can never match: code is a tag"),
         ("sum(CASE WHEN code = 500 OR ok THEN millis END) FROM http", "code = 500 can never match"),
         ("sum(CASE WHEN code + 1 = 501 THEN millis END) FROM http", "incompatible types"),
+        ("count(millis) FROM http WHERE code IN ('200', 500)", "code is a tag"),
+        ("count(millis) FROM http WHERE host IN (web-prod)", "single quotes"),
+        ("sum(CASE WHEN code::integer = 500 THEN millis END) FROM http", "is a tag"),
+        ("sum(x) FROM (SELECT millis AS x FROM http) WHERE code IN (500) GROUP BY code", "code is a tag"),
         ("count(millis) FROM http WHERE code NOT IN (500)", "code is a tag"),
         ("count(millis) FROM http WHERE code IN (200, 500) OR ok = true", "code is a tag"),
         ("count(millis) FROM http WHERE host IN (h0, h1)", "single quotes"),
@@ -100,7 +111,7 @@ fn field_that_was_never_written_is_null_in_extensions() {
     for (query, expected) in [
         ("sum(CASE WHEN new > 1 OR new = 'x' OR text = new THEN 0 ELSE millis END) FROM http", "[[0,105"),
         ("sum(new) AS new, sum(CASE WHEN new > 1 THEN 0 ELSE millis END) FROM http", "[[0,null,105"),
-        ("count(millis) FROM http WHERE millis IN (new, 10) OR new IN (1, 2)", "[[0,1"),
+        ("count(millis) FROM http WHERE millis IN (new, 10) OR new IN (1, 2) OR text IN (new)", "[[0,1"),
         ("count(millis) FROM http HAVING last(new) = 'x' OR count(millis) > 1", "[[0,2"),
     ] {
         assert_eq!(values(&source, &format!("SELECT {query}")), expected, "{query}");
@@ -114,7 +125,24 @@ fn continuous_query_is_refused_if_its_list_can_never_match() {
     {
         let query = format!("SELECT max(millis) INTO o FROM http WHERE {condition} GROUP BY time(1m)");
         let Statement::Select(statement) = parse_and_resolve(&query) else { panic!("{query}") };
-        let checked = block_on(crate::check_lists(&sample(), &statement, 100 * SECOND, Limits::default()));
+        let checked =
+            block_on(crate::check_stored_types(&sample(), &statement, 100 * SECOND, Limits::default()));
         assert_eq!(checked.is_ok(), is_valid, "{condition}: {checked:?}");
+    }
+}
+
+#[test]
+fn comparison_may_be_meant_for_a_type_of_other_times() {
+    let source = source("m,t=a s=\"on\" 10\nm s=1i 2592000", "");
+    let case = "CASE WHEN s = 1 THEN 1 WHEN s = 'on' THEN 1 ELSE 0 END FROM m";
+    for (query, expected) in [
+        (&*format!("{case} WHERE time >= 30d"), "[[2592000,1"),
+        (&*format!("{case} WHERE time < 1d"), "[[10,1"),
+        (case, "add a cast"),
+        ("s FROM m WHERE time >= 30d AND (s::string IN ('on') OR s IN (1, 'on'))", "[[2592000,1"),
+        ("s FROM m WHERE time >= 30d AND t IN (5)", "t is a tag"),
+    ] {
+        let response = values(&source, &format!("SELECT {query}"));
+        assert!(response.contains(expected), "{query}: {response}");
     }
 }
