@@ -145,24 +145,13 @@ mod tests {
         character.is_ascii_alphanumeric() || character == '_'
     }
 
-    /// Returns the string patterns in Rust source, from the marker `begin` to the marker `end`.
-    fn string_patterns<'a>(source: &'a str, begin: &str, end: &str) -> Vec<&'a str> {
-        let body = source.split_once(begin).and_then(|(_, rest)| rest.split_once(end));
-        let (body, _) = body.unwrap_or_else(|| panic!("the planner no longer has `{begin}`"));
-        body.lines()
-            .filter(|line| line.trim_start().starts_with(['"', '|']))
-            .flat_map(|line| line.split('"').skip(1).step_by(2))
-            .filter(|text| text.chars().all(is_identifier_character))
-            .collect()
-    }
-
-    /// Reads the planner's source, because it lists its functions only in `match` patterns.
+    /// Reads the source of the table of functions, which is private to its crate.
     #[test]
     fn every_function_of_the_planner_is_called() {
-        let compile = include_str!("../../src/query/compile/calls.rs");
-        let types = include_str!("../../src/query/plan/types.rs");
-        let mut known = string_patterns(compile, "fn check_call(", "undefined function");
-        known.extend(string_patterns(types, "fn is_math_function(", "\n}"));
+        let source = include_str!("../../src/query/functions/table.rs");
+        let table = source.lines().skip_while(|line| *line != "functions! {").take_while(|line| *line != "}");
+        let names = table.filter_map(|line| line.split('"').nth(1));
+        let mut known = Vec::from_iter(names.filter(|name| !name.contains(char::is_uppercase)));
         assert!(known.len() >= 52, "failed to find all of the planner's functions: {known:?}");
         let templates = templates();
         let called: BTreeSet<_> = templates
@@ -171,7 +160,8 @@ mod tests {
             .filter_map(|token| token.strip_suffix('('))
             .collect();
         // The reference InfluxDB lacks these, so it could not run their queries.
-        let newer = ["count_hll", "merge_hll", "sum_hll", "increase", "rate", "time_weighted_mean"];
+        let newer =
+            ["count_hll", "merge_hll", "sum_hll", "date_part", "increase", "rate", "time_weighted_mean"];
         known.retain(|name| !called.contains(name) && !newer.contains(name));
         assert!(known.is_empty(), "add queries for {known:?} to bench/functions/");
     }
