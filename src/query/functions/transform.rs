@@ -117,8 +117,10 @@ pub(crate) struct Transformer {
     sum: u64,
     /// The exact sum of `buffer`, if it holds integers.
     integer_sum: i128,
-    /// The bounds of `integral`'s current window, in the query's direction.
+    /// The bounds of `integral`'s current window.
     window: (i64, i64),
+    /// The latest time in `integral`'s input. A window that starts there is omitted if it has no area.
+    newest: i64,
     pub out: Points,
 }
 
@@ -137,6 +139,7 @@ impl Transformer {
             sum: 0,
             integer_sum: 0,
             window: (start, 0),
+            newest: i64::MIN,
             out,
         }
     }
@@ -223,55 +226,54 @@ impl Transformer {
         (self.previous, self.sum) = (previous.map(|(time, value)| (time, value.to_bits())), sum.to_bits());
     }
 
-    /// Returns the bounds of the window that contains `time`, in the query's direction.
-    fn directed_window(&self, time: i64) -> (i64, i64) {
-        let (start, end) = self.windows.bounds(time);
-        if self.ascending { (start, end) } else { (end, start) }
-    }
-
     /// Adds the trapezoids between consecutive points, and emits a result at each window boundary.
     fn integrate(&mut self, points: impl Iterator<Item = (i64, f64)>, unit: f64) {
         let is_windowed = self.windows.interval.is_some();
         let mut last = self.previous.map(|(time, bits)| (time, f64::from_bits(bits)));
         let mut sum = f64::from_bits(self.sum);
-        for (time, value) in points {
-            let Some((mut previous_time, mut previous)) = last.replace((time, value)) else {
+        let area = |from: (i64, f64), to: (i64, f64)| {
+            0.5 * (to.1 + from.1) * (to.0.wrapping_sub(from.0) as f64 / unit)
+        };
+        for point @ (time, _) in points {
+            self.newest = self.newest.max(time);
+            let Some(previous) = last.replace(point) else {
                 if is_windowed {
-                    self.window = self.directed_window(time);
+                    self.window = self.windows.bounds(time);
                 }
                 continue;
             };
-            if previous_time == time {
+            if previous.0 == time {
                 continue;
             }
-            let (start, end) = self.window;
-            if is_windowed && (if self.ascending { time >= end } else { time <= end }) {
-                // The area up to the boundary belongs to the previous window.
-                if previous_time != end {
-                    let to_boundary = end.wrapping_sub(previous_time) as f64;
-                    let boundary_value = previous
-                        + (value - previous) * (to_boundary / time.wrapping_sub(previous_time) as f64);
-                    sum += 0.5 * (boundary_value + previous) * (to_boundary / unit);
-                    (previous_time, previous) = (end, boundary_value);
-                }
-                self.out.push(start, Some(Value::Float(sum)));
-                // Windows can overlap at a clock change, but the results must stay in order.
-                let (next, end) = self.directed_window(time);
-                self.window = (if self.ascending { next.max(start) } else { next.min(start) }, end);
-                sum = 0.0;
+            let (from, to) = if self.ascending { (previous, point) } else { (point, previous) };
+            let is_outside = is_windowed && !(self.window.0..self.window.1).contains(&time);
+            let next = if is_outside { self.windows.bounds(time) } else { self.window };
+            let (earlier, later) = if self.ascending { (self.window, next) } else { (next, self.window) };
+            // Windows can overlap at a clock change, but the results must stay in order.
+            if earlier.0 >= later.0 {
+                sum += area(from, to);
+                continue;
             }
-            sum += 0.5 * (value + previous) * (time.wrapping_sub(previous_time) as f64 / unit);
+            let end = earlier.1.max(from.0).min(to.0);
+            let share = end.wrapping_sub(from.0) as f64 / to.0.wrapping_sub(from.0) as f64;
+            let boundary = (end, from.1 + (to.1 - from.1) * share);
+            let (before, after) = (area(from, boundary), area(boundary, to));
+            self.emit_area(sum + if self.ascending { before } else { after });
+            (self.window, sum) = (next, 0.0 + if self.ascending { after } else { before });
         }
         (self.previous, self.sum) = (last.map(|(time, value)| (time, value.to_bits())), sum.to_bits());
     }
 
     /// Emits the last window of an integral at the end of the series.
     pub(crate) fn finish(&mut self) {
-        let (start, _) = self.window;
-        if matches!(self.transform, Transform::Integral { .. })
-            && self.previous.is_some_and(|(time, _)| time != start)
-        {
-            self.out.push(start, Some(Value::Float(f64::from_bits(self.sum))));
+        if matches!(self.transform, Transform::Integral { .. }) && self.previous.is_some() {
+            self.emit_area(f64::from_bits(self.sum));
+        }
+    }
+
+    fn emit_area(&mut self, area: f64) {
+        if self.window.0 != self.newest || area != 0.0 {
+            self.out.push(self.window.0, Some(Value::Float(area)));
         }
     }
 }

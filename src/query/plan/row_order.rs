@@ -3,6 +3,7 @@
 use super::operators::Operator;
 use super::tree::{CallInput, CallNode, Plan, PlannedSource, RowOrder, SubquerySource};
 use crate::functions::reduce::Reduce;
+use crate::functions::transform::Transform;
 
 impl Plan {
     pub(crate) fn input_order(&self) -> RowOrder {
@@ -44,6 +45,7 @@ impl Plan {
                 (CallNode::Reduce { function, .. }, _) => {
                     !matches!(function, Distinct | Sample(_) | Top(_) | Bottom(_))
                 }
+                (CallNode::Transform { transform: Transform::Integral { .. }, .. }, _) => true,
                 (_, CallInput::Call(inner)) => has_one_row(&inner.node),
                 (_, CallInput::Column(_)) => false,
             }
