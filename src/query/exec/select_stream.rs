@@ -1,6 +1,9 @@
 //! [`SelectStream`], which evaluates the calls of each series, applies fill and limits, and emits chunks.
 //!
 //! A call is a function call in the select list.
+//!
+//! Input in the order [`RowOrder::BySeries`] is buffered until it is larger than a state for each of its
+//! windows. From then on, the calls fold it. If the series ends first, they get the rows merged by time.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -13,6 +16,7 @@ use super::call_streams::CallStreams;
 use super::calls::{CallState, join};
 use super::input_batch::InputBatch;
 use super::output_queue::OutputQueue;
+use super::subquery::SeriesMerge;
 use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
@@ -39,7 +43,7 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     spare_calls: Vec<CallState<'a>>,
     spare_results: Vec<Points>,
     output: OutputQueue,
-    input_order: RowOrder,
+    may_fold: bool,
     ended: bool,
 }
 
@@ -53,12 +57,76 @@ struct SeriesState<'a> {
     tracked_bytes: i64,
     /// If the input was truncated, its first incomplete window and the number of windows of the subquery.
     truncation: Option<(i64, u64)>,
+    /// The input, until the calls begin to fold it.
+    buffered: Option<Box<SeriesMerge>>,
     /// Rows that OFFSET must still skip.
     offset_left: u64,
     /// Rows still allowed by LIMIT, starting at `u64::MAX` if there is no limit.
     limit_left: u64,
     /// The last value of each column, for `fill(previous)`.
     previous_values: Vec<Option<Value>>,
+}
+
+impl SeriesState<'_> {
+    /// Passes rows to the listed calls.
+    async fn push(
+        &mut self,
+        plan: &Plan,
+        calls: &[usize],
+        batch: &RowBatch,
+        context: &QueryContext,
+    ) -> Result<()> {
+        context.consume_cpu_budget(CALL_SETUP_NS * calls.len() as u64).await?;
+        for &at in calls {
+            if !self.calls[at].has_enough_results(plan) {
+                self.calls[at].push(plan, &batch.times, &batch.columns, context).await?;
+            }
+        }
+        let used_bytes = self.calls.iter().map(CallState::bytes).sum::<u64>() as i64;
+        context.track_memory(used_bytes - std::mem::replace(&mut self.tracked_bytes, used_bytes))
+    }
+
+    /// Buffers rows, and begins to fold if that takes less memory or if the calls read separate streams.
+    async fn buffer(
+        &mut self,
+        plan: &Plan,
+        calls: &[usize],
+        batch: RowBatch,
+        context: &QueryContext,
+    ) -> Result<()> {
+        let Some(buffered) = &mut self.buffered else { return Ok(()) };
+        buffered.push(batch, 0, None, context).await?;
+        let reducers: Vec<_> = self.calls.iter_mut().filter_map(CallState::reducer).collect();
+        let window_bytes: u64 = reducers.iter().map(|reducer| reducer.window_bytes()).sum();
+        let fold_bytes = plan.windows.distance(buffered.span.0, buffered.span.1) * i128::from(window_bytes);
+        if fold_bytes < buffered.bytes.into() || calls.len() < plan.calls.len() {
+            reducers.into_iter().for_each(|reducer| reducer.keep_windows_open(plan.ascending));
+            self.flush(plan, calls, context).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes the buffered rows to the listed calls, and ends the buffering.
+    async fn flush(&mut self, plan: &Plan, calls: &[usize], context: &QueryContext) -> Result<()> {
+        while let Some(buffered) = &mut self.buffered {
+            if let Some(batch) = buffered.pop(&self.series, context).await? {
+                self.push(plan, calls, &batch, context).await?;
+            } else if let Some(buffered) = self.buffered.take() {
+                buffered.close(context).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the state in steps, after an error.
+    async fn discard(&mut self, context: &QueryContext) {
+        if let Some(buffered) = self.buffered.take() {
+            buffered.close(context).await;
+        }
+        for reducer in self.calls.iter_mut().filter_map(CallState::reducer) {
+            reducer.discard(context).await;
+        }
+    }
 }
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
@@ -74,7 +142,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             spare_calls: Vec::new(),
             spare_results: Vec::new(),
             output: OutputQueue::default(),
-            input_order: plan.input_order(),
+            may_fold: !plan.calls.is_empty() && plan.input_order() == RowOrder::BySeries,
             ended: false,
         }
     }
@@ -89,8 +157,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             // Dropping thousands of open scans at once would stall the core.
             let _cleanup = context.begin_cleanup();
             Box::pin(self.streams.close()).await;
-            for call in self.current_series.take().into_iter().flat_map(|state| state.calls) {
-                Box::pin(call.discard(&context)).await;
+            if let Some(state) = &mut self.current_series {
+                Box::pin(state.discard(&context)).await;
             }
         }
         next
@@ -156,16 +224,10 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     // The inputs are exactly the auxiliary columns.
                     return self.emit(batch.times, batch.columns).await;
                 }
-                self.context.consume_cpu_budget(CALL_SETUP_NS * call_indexes.len() as u64).await?;
-                for &at in call_indexes {
-                    if !state.calls[at].has_enough_results(plan) {
-                        state.calls[at].push(plan, &batch.times, &batch.columns, &self.context).await?;
-                    }
+                if state.buffered.is_some() {
+                    return Box::pin(state.buffer(plan, call_indexes, batch, &self.context)).await;
                 }
-                let used_bytes: u64 = state.calls.iter().map(CallState::bytes).sum();
-                let change = used_bytes as i64 - state.tracked_bytes;
-                state.tracked_bytes = used_bytes as i64;
-                self.context.track_memory(change)?;
+                state.push(plan, call_indexes, &batch, &self.context).await?;
                 if let [call] = state.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
@@ -192,17 +254,16 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 
     fn begin_series(&mut self, series: Rc<SeriesId>) {
-        let (plan, folds) = (self.plan, self.input_order == RowOrder::BySeries);
+        let plan = self.plan;
         let mut calls = std::mem::take(&mut self.spare_calls);
-        calls.extend(
-            plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed, folds)),
-        );
+        calls.extend(plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed)));
         self.current_series = Some(SeriesState {
             series,
             is_limit_reached: false,
             calls,
             tracked_bytes: 0,
             truncation: None,
+            buffered: self.may_fold.then(|| Box::new(SeriesMerge::new(plan, RowOrder::Time, &self.context))),
             offset_left: plan.offset,
             limit_left: if plan.limit == 0 { u64::MAX } else { plan.limit },
             previous_values: vec![
@@ -219,6 +280,10 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Computes and emits the remaining results of the current series, if there is one.
     async fn finish_series(&mut self) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
+        if state.buffered.is_some() {
+            Box::pin(state.flush(self.plan, &Vec::from_iter(0..self.plan.calls.len()), &self.context))
+                .await?;
+        }
         let mut calls = std::mem::take(&mut state.calls);
         let tracked_bytes = std::mem::take(&mut state.tracked_bytes);
         if calls.is_empty() {

@@ -142,6 +142,11 @@ impl Reducer {
         self.fold_ascending = Some(ascending);
     }
 
+    /// Returns the least memory of an open window. Call it before the first row.
+    pub(crate) fn window_bytes(&self) -> u64 {
+        self.state.bytes()
+    }
+
     /// Consumes `rows`, skipping nulls.
     pub(crate) async fn push(
         &mut self,
@@ -213,8 +218,8 @@ impl Reducer {
     }
 
     /// Frees the open windows in steps, even if the query is canceled.
-    pub(crate) async fn discard(self, context: &QueryContext) {
-        for _window in self.open {
+    pub(crate) async fn discard(&mut self, context: &QueryContext) {
+        for _window in std::mem::take(&mut self.open) {
             let _ = context.consume_cpu_budget(RUN_NS).await;
         }
     }
@@ -288,7 +293,10 @@ impl State {
             Self::Extremes(_) | Self::Segment(_) => size_of::<[Value; 2]>() as u64,
             Self::Sketch(sketch) => size_of::<Sketch>() as u64 + sketch.bytes(),
             Self::Rows(buffer) => {
-                (size_of::<Buffer>() + size_of_val(&*buffer.rows.aux)) as u64 + buffer.rows.bytes()
+                let Points { times, aux, .. } = &buffer.rows;
+                // Spare capacity matters only in small buffers, whose pages are all in use.
+                let spare = 8 * (2 + aux.len()) * (times.capacity() - times.len()).clamp(4, 64);
+                (size_of::<Buffer>() + size_of_val(&**aux) + spare) as u64 + buffer.rows.bytes()
             }
         };
         2 * size_of::<Self>() as u64 + boxed

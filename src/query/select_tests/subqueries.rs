@@ -191,3 +191,20 @@ fn memory_follows_the_result_instead_of_the_inner_rows() {
     let query = "SELECT x FROM (SELECT cumulative_sum(v) AS x FROM m GROUP BY h) WHERE x = 3";
     assert_eq!(values_within_a_mebibyte(&source, query), Ok(vec![Cell::Float(3.0); 200]));
 }
+
+#[test]
+fn few_long_series_need_no_state_for_each_window() {
+    let source =
+        source(&(1..=5_000).map(|at| format!("m,h=a v=1 -{at}\nm,h=b v=2 -{at}\n")).collect::<String>(), "");
+    let query = "SELECT min(x), max(x), stddev(x) FROM (SELECT mean(v) AS x FROM m GROUP BY time(1s), h) \
+                 WHERE time >= -5000s AND time < 0 GROUP BY time(1s)";
+    assert_eq!(values_within_a_mebibyte(&source, query), Ok(vec![Cell::Float(1.0); 5_000]));
+}
+
+#[test]
+fn integral_has_the_same_windows_in_both_directions() {
+    let source = source("m v=0 0\nm v=10 10\nm v=15 15\nm v=25 25\nm v=30 30", "");
+    let query = "SELECT integral(v) FROM m WHERE time >= 0 AND time < 40s GROUP BY time(10s)";
+    assert_eq!(values(&source, query), "[[0,50],[10,150],[20,250");
+    assert_eq!(values(&source, &format!("{query} ORDER BY time DESC")), "[[20,250],[10,150],[0,50");
+}

@@ -53,25 +53,15 @@ enum Stage<'a> {
 }
 
 impl<'a> CallState<'a> {
-    /// `folds` indicates that the rows arrive one series of a subquery after the other.
-    pub(crate) fn new(
-        call: &'a CallPlan,
-        plan: &Plan,
-        aux_types: &[FieldType],
-        seed: u64,
-        folds: bool,
-    ) -> Self {
+    pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
         let (input, aux, own_seed) = match call.node.input() {
             CallInput::Column(column) => (plan.input_type(*column), aux_types, seed),
             CallInput::Call(inner) => (inner.output, &[][..], 1),
         };
         let stage = match &call.node {
             CallNode::Reduce { function, windows, uses_window_time, group_by, .. } => {
-                let mut reducer =
+                let reducer =
                     Reducer::new(function.clone(), *windows, *uses_window_time, input, aux, own_seed);
-                if matches!(call.node.input(), CallInput::Column(_)) && folds {
-                    reducer.keep_windows_open(plan.ascending);
-                }
                 let best_per_tags = (!group_by.is_empty())
                     .then(|| Box::new(BestPerTags::new(function, group_by, *windows, input, aux)));
                 Stage::Reduce { reducer, best_per_tags }
@@ -84,7 +74,7 @@ impl<'a> CallState<'a> {
         let stage = match call.node.input() {
             CallInput::Column(_) => stage,
             CallInput::Call(inner) => {
-                Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed, folds)), Box::new(stage))
+                Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
             }
         };
         Self { call, ascending: plan.ascending, stage }
@@ -129,13 +119,12 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Frees the state in steps, after an error.
-    pub(crate) async fn discard(mut self, context: &QueryContext) {
-        while let Stage::Nested(inner, _) = self.stage {
-            self = *inner;
-        }
-        if let Stage::Reduce { reducer, .. } = self.stage {
-            reducer.discard(context).await;
+    /// Returns the aggregate or selector that reads the rows, if one does.
+    pub(crate) fn reducer(&mut self) -> Option<&mut Reducer> {
+        match &mut self.stage {
+            Stage::Nested(inner, _) => inner.reducer(),
+            Stage::Reduce { reducer, .. } => Some(reducer),
+            _ => None,
         }
     }
 

@@ -8,8 +8,9 @@ use tidemark_engine::scan::merge_queue::MergeQueue;
 use crate::context::{QueryContext, Reservation};
 use crate::error::Result;
 use crate::functions::steps::STEP_ROWS;
-use crate::plan::{Output, RowOrder, SubquerySource};
+use crate::plan::{Plan, RowOrder};
 use crate::rows::{self, RowBatch, SeriesId, column_bytes};
+use crate::window::Windows;
 
 /// Estimated cost of sorting a row, copying a cell or freeing a column, in nanoseconds.
 const CELL_NS: u64 = 30;
@@ -21,30 +22,45 @@ const BATCH_BYTES: u64 = 512 << 10;
 /// The next row of a run: its sort key, the rank of its inner series, its batch and its index there.
 type Head = (i64, i64, usize, usize);
 
-pub(super) struct SeriesMerge<'a> {
-    subquery: &'a SubquerySource,
-    /// Times and columns. The column of a GROUP BY tag has only one row.
+pub(crate) struct SeriesMerge {
+    ascending: bool,
+    /// Set to sort by window instead of time.
+    windows: Option<Windows>,
+    /// Times and columns. A column that repeats one string, such as a tag, has only one row.
     batches: Vec<(Vec<i64>, Vec<Column>)>,
     heads: MergeQueue<Head>,
     /// The sort key, rank and time of the first row after which an inner series was truncated.
     end: Option<((i64, i64), i64)>,
     memory: Reservation,
+    pub bytes: u64,
+    /// The earliest and the latest time, if each batch is sorted.
+    pub span: (i64, i64),
 }
 
-impl<'a> SeriesMerge<'a> {
-    pub(super) fn new(subquery: &'a SubquerySource, context: &QueryContext) -> Self {
-        let (batches, heads, end) = Default::default();
-        Self { subquery, batches, heads, end, memory: Reservation::new(context) }
+impl SeriesMerge {
+    pub(crate) fn new(plan: &Plan, order: RowOrder, context: &QueryContext) -> Self {
+        let (batches, heads, end, bytes) = Default::default();
+        let (windows, memory) =
+            ((order == RowOrder::Listed).then_some(plan.windows), Reservation::new(context));
+        Self {
+            ascending: plan.ascending,
+            windows,
+            batches,
+            heads,
+            end,
+            memory,
+            bytes,
+            span: (i64::MAX, i64::MIN),
+        }
     }
 
     /// Returns a key that ascends in the order of the output.
     fn key(&self, time: i64) -> i64 {
-        let SubquerySource { plan, order, .. } = self.subquery;
-        let key = if *order == RowOrder::Listed { plan.windows.start_of(time) } else { time };
-        if plan.ascending { key } else { !key }
+        let key = self.windows.as_ref().map_or(time, |windows| windows.start_of(time));
+        if self.ascending { key } else { !key }
     }
 
-    pub(super) async fn push(
+    pub(crate) async fn push(
         &mut self,
         RowBatch { times, mut columns, .. }: RowBatch,
         rank: i64,
@@ -52,12 +68,12 @@ impl<'a> SeriesMerge<'a> {
         context: &QueryContext,
     ) -> Result<()> {
         self.end = self.end.into_iter().chain(truncated_at.map(|time| ((self.key(time), rank), time))).min();
-        if times.is_empty() {
-            return Ok(());
-        }
+        let (Some(&first), Some(&last)) = (times.first(), times.last()) else { return Ok(()) };
+        self.span = (self.span.0.min(first).min(last), self.span.1.max(first).max(last));
         let mut bytes = COLUMN_BYTES + 8 * times.capacity() as u64;
-        for (column, position) in columns.iter_mut().zip(&self.subquery.positions) {
-            if let Some(Output::Dimension(_)) = position.and_then(|at| self.subquery.plan.outputs.get(at)) {
+        for column in &mut columns {
+            let text = rows::text(column, 0);
+            if text.is_some() && (1..times.len()).all(|row| rows::text(column, row) == text) {
                 *column = rows::slice(column, 0..1);
             }
             bytes += COLUMN_BYTES + column_bytes(column);
@@ -70,11 +86,12 @@ impl<'a> SeriesMerge<'a> {
         }
         context.consume_cpu_budget(CELL_NS * times.len() as u64).await?;
         self.batches.push((times, columns));
+        self.bytes += bytes;
         self.memory.grow(bytes)
     }
 
     /// Returns the next rows. Call it after the last [`push`](Self::push).
-    pub(super) async fn pop(
+    pub(crate) async fn pop(
         &mut self,
         series: &Rc<SeriesId>,
         context: &QueryContext,
@@ -102,7 +119,7 @@ impl<'a> SeriesMerge<'a> {
     }
 
     /// Frees the rows, even if the query is canceled. Returns the time at which they were truncated.
-    pub(super) async fn close(self, context: &QueryContext) -> Option<i64> {
+    pub(crate) async fn close(self, context: &QueryContext) -> Option<i64> {
         for (_, columns) in self.batches {
             let _ = context.consume_cpu_budget(CELL_NS * (2 + columns.len() as u64)).await;
         }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use tidemark_engine::scan::filter::selected_rows;
 
-use self::merge::SeriesMerge;
+pub(super) use self::merge::SeriesMerge;
 use super::input_batch::{InputBatch, cast};
 use super::row_stream::RowStream;
 use crate::context::QueryContext;
@@ -28,7 +28,7 @@ pub(super) struct SubqueryReader<'a> {
     inner_rows: u64,
     /// The position of the current inner series among rows with equal timestamps.
     rank: i64,
-    merges: BTreeMap<Rc<SeriesId>, SeriesMerge<'a>>,
+    merges: BTreeMap<Rc<SeriesId>, SeriesMerge>,
     /// Follows the last batch of a series that is not merged.
     truncation: Option<InputBatch>,
 }
@@ -54,8 +54,10 @@ impl<'a> SubqueryReader<'a> {
                 let batch = self.to_input(batch);
                 let series = batch.series.clone();
                 if is_merged {
-                    let merge =
-                        self.merges.entry(series).or_insert_with(|| SeriesMerge::new(subquery, context));
+                    let merge = self
+                        .merges
+                        .entry(series)
+                        .or_insert_with(|| SeriesMerge::new(&subquery.plan, subquery.order, context));
                     merge.push(batch, self.rank, truncated_at, context).await?;
                     continue;
                 }
