@@ -4,10 +4,8 @@ The input has a row per point, and is not yet limited to the time range. The out
 (the name), the grouped tags, `t`, `pN` for each grouped date part, and `aN` for each call.
 """
 
-from .calls import COUNTERS
-from .data import TAGS
-from .model import DAY, Call, Query
-from .oracle import Oracle, part_sql
+from .model import COUNTERS, DAY, Call, Expr, Query
+from .oracle import Oracle, part_sql, resolution
 
 RANK = "[floor(count({v}) * {p} / 100 + 0.5)::BIGINT]"
 # Each is null for a group without values. `arg_min` and `arg_max` skip null values.
@@ -17,6 +15,8 @@ FUNCTIONS = {
     "min": "min({v})", "max": "max({v})", "first": "arg_min({v}, t)", "last": "arg_max({v}, t)",
     "percentile": "list({v} ORDER BY {v})" + RANK,
 }
+# As in InfluxDB, a sum of integers wraps.
+WRAPPED_SUM = f"(sum({{v}}) + {2**63}) % {2**64} - {2**63}"
 SELECTOR_TIMES = {
     "min": "first(t ORDER BY {v}, t)", "max": "first(t ORDER BY {v} DESC, t)",
     "first": "min(t)", "last": "max(t)", "percentile": "list(t ORDER BY {v})" + RANK,
@@ -24,47 +24,60 @@ SELECTOR_TIMES = {
 TRANSFORMATIONS = {
     "difference": "a0 - lag(a0) OVER w",
     "derivative": f"(a0 - lag(a0) OVER w) / (abs(t - lag(t) OVER w) / {DAY})",
-    "moving_average": "(a0 + lag(a0) OVER w) / 2",
+    "moving_average": "(a0::DOUBLE + lag(a0) OVER w) / 2",
     "cumulative_sum": "sum(a0) OVER w",
 }
 
 
+def conjunction(terms: list[Expr]) -> str:
+    return " AND ".join(term.sql for term in terms) or "true"
+
+
+def selected(query: Query) -> str:
+    """Returns the condition on a row's time. A subquery's window counts even if it starts too early."""
+    start, end = query.read_range
+    return conjunction(query.schedule) + ("" if query.subquery else f" AND t >= {start} AND t < {end}")
+
+
 class Aggregation:
-    def __init__(self, oracle: Oracle, query: Query, source: str) -> None:
+    def __init__(self, oracle: Oracle, query: Query, source: str, now: int) -> None:
         self.query = query
         self.source = source
+        self.now = now
         self.keys = ", ".join(["series", *query.tags])
         self.direction = "DESC" if query.descending else "ASC"
-        self.start, self.end = query.time_range or (0, 2**62)
-        self.windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
+        self.start, self.end = query.read_range
+        self.windows = self.all_windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
+        self.in_window = f"CROSS JOIN {self.windows}"
         if query.window:
-            table = oracle.windows(query.window, query.zone)
-            if query.transformation not in ("", "cumulative_sum"):
-                # The range grows by the whole window that is read first.
-                if query.descending:
-                    self.end = oracle.run(f"SELECT min(hi) FROM {table} WHERE lo >= {self.end}")[0][0]
-                else:
-                    self.start = oracle.run(f"SELECT max(lo) FROM {table} WHERE hi <= {self.start}")[0][0]
+            table = self.all_windows = oracle.windows(query.window, query.zone)
             self.windows = f"(FROM {table} WHERE hi > {self.start} AND lo < {self.end})"
-        self.in_window = f"{self.windows} ON t >= lo AND t < hi WHERE t >= {self.start} AND t < {self.end}"
+            self.in_window = f"JOIN {table if query.subquery else self.windows} ON t >= lo AND t < hi"
+        self.in_window += f" WHERE {selected(query)}"
 
     def sql(self) -> str:
         query = self.query
+        if not query.aggregated:
+            argument = query.calls[0].argument.sql
+            return self.transformed(f"SELECT *, {argument} a0 FROM ({self.source}) WHERE {selected(query)}")
         sql = self.groups()
-        unfilled = query.fill == "none" or (query.fill == "null" and (query.nested or query.into))
+        unfilled = query.fill == "none" or (query.fill == "null" and (query.outer or query.into))
         if query.window and not query.parts and not unfilled:
             values = ", ".join(f"{self.filled(n, call)} AS a{n}" for n, call in enumerate(query.calls))
             sql = f"""
                 WITH grouped AS MATERIALIZED ({sql}) SELECT {self.keys}, t, {values}
-                FROM (SELECT *, lo AS t FROM (SELECT DISTINCT {self.keys} FROM grouped), {self.windows})
-                LEFT JOIN grouped USING ({self.keys}, t)"""
-        if query.transformation:
-            sql = f"""
-                FROM (SELECT {self.keys}, t, {TRANSFORMATIONS[query.transformation]} AS a0
-                    FROM ({sql}) WHERE a0 IS NOT NULL
-                    WINDOW w AS (PARTITION BY {self.keys} ORDER BY t {self.direction}))
-                WHERE a0 IS NOT NULL"""
-        return sql
+                FROM (SELECT DISTINCT {self.keys} FROM grouped) CROSS JOIN (SELECT lo t FROM {self.windows})
+                FULL JOIN grouped USING ({self.keys}, t)"""
+            if query.fill == "linear":
+                sql += f" JOIN {self.all_windows} ON lo = t"
+        return self.transformed(sql) if query.transformation else sql
+
+    def transformed(self, sql: str) -> str:
+        name = self.query.transformation.removeprefix("non_negative_")
+        return f"""
+            FROM (SELECT {self.keys}, t, {TRANSFORMATIONS[name]} AS a0 FROM ({sql}) WHERE a0 IS NOT NULL
+                WINDOW w AS (PARTITION BY {self.keys} ORDER BY t {self.direction}))
+            WHERE a0 {'IS NOT NULL' if name == self.query.transformation else '>= 0'}"""
 
     def groups(self) -> str:
         """Returns a row for each group in which any call has a value."""
@@ -73,9 +86,9 @@ class Aggregation:
         selects = [self.classic(classic)] if classic else []
         selects += [self.counter(n, call) for n, call in calls.items() if n not in classic]
         columns = [f"a{n}" for n in calls]
-        if self.query.fill == "carry":
-            selects.append(self.carried())
-            columns += [f"carried{n}" for n in calls]
+        if self.query.fill == "carry" and classic:
+            selects.append(self.carried(classic))
+            columns += [f"carried{n}" for n in classic]
         if len(selects) == 1:
             return selects[0]
         values = ", ".join(f"max({column}) {column}" for column in columns)
@@ -86,46 +99,68 @@ class Aggregation:
         time = "lo"
         if len(query.calls) == 1 and not query.window and not query.parts:
             time = SELECTOR_TIMES.get(calls[0].function, "lo").format(v="arg0", p=calls[0].parameter)
-        values = [
-            FUNCTIONS[c.function].format(v=f"arg{n}", p=c.parameter) + f" a{n}" for n, c in calls.items()
-        ]
+        values = []
+        for n, call in calls.items():
+            wraps = call.function == "sum" and call.argument.huge and call.argument.kind == "integer"
+            template = WRAPPED_SUM if wraps else FUNCTIONS[call.function]
+            values.append(template.format(v=f"arg{n}", p=call.parameter) + f" a{n}")
         values += [f"{part_sql(part, query.zone)} p{n}" for n, part in enumerate(query.parts)]
         arguments = ", ".join(f"{call.argument.sql} AS arg{n}" for n, call in calls.items())
         present = " OR ".join(f"arg{n} IS NOT NULL" for n in calls)
+        # A group with too few points for a percentile is empty.
+        results = [f"a{n}" if c.function == "percentile" else f"max(arg{n})" for n, c in calls.items()]
+        having = " OR ".join(f"{result} IS NOT NULL" for result in results)
+        groups = ", ".join([self.keys, "lo", *(f"p{n}" for n in range(len(query.parts)))])
         return f"""
             SELECT {self.keys}, {', '.join(values)}, {time} AS t
-            FROM (SELECT {self.keys}, t, {arguments} FROM ({self.source}))
-            JOIN {self.in_window} AND ({present}) GROUP BY ALL"""
+            FROM (SELECT {self.keys}, t, {arguments} FROM ({self.source})) {self.in_window} AND ({present})
+            GROUP BY {groups} {f'HAVING {having}' if query.calls_any(['percentile']) else ''}"""
 
     def counter(self, number: int, call: Call) -> str:
-        stored = f"{self.keys}, stored_tags" if self.query.subquery else ", ".join(["series", *TAGS])
+        stored = f"{self.keys}, stored_tags"
         points = f"""
-            (SELECT {stored}, t, ({call.argument.sql})::DOUBLE v FROM ({self.source})) WHERE v IS NOT NULL
+            (SELECT {stored}, t, {call.argument.sql} AS v FROM ({self.source})) WHERE v IS NOT NULL
             WINDOW w AS (PARTITION BY {stored} ORDER BY t)"""
         if call.function == "time_weighted_mean":
-            inner = self.query.subquery
-            end = min(self.end, inner.time_range[1]) if inner and inner.time_range else self.end
-            return f"""
-                SELECT {self.keys}, lo AS t, sum(v * held) / sum(held) a{number} FROM (
-                    SELECT *, least(next_t, hi, {end}) - greatest(t, lo, {self.start}) held
-                    FROM (SELECT *, lead(t) OVER w next_t FROM {points}), {self.windows})
-                WHERE held > 0 GROUP BY ALL"""
+            return self.time_weighted_mean(number, call, points)
         divisor = f"(sum(t - old_t) / {call.parameter}e9)" if call.function == "rate" else "1"
         return f"""
             SELECT {self.keys}, lo AS t, sum(total) a{number} FROM (
                 SELECT {stored}, lo, sum(CASE WHEN v < old_v THEN v ELSE v - old_v END) / {divisor} total
                 FROM (SELECT *, lag(v) OVER w old_v, lag(t) OVER w old_t FROM {points})
-                JOIN {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
+                {self.in_window} AND old_t IS NOT NULL GROUP BY ALL)
             GROUP BY ALL"""
 
-    def carried(self) -> str:
-        """Returns the last raw value of each call's argument before each window."""
-        arguments = [call.argument.sql for call in self.query.calls]
-        values = ", ".join(f"arg_max({argument}, t) carried{n}" for n, argument in enumerate(arguments))
-        present = " OR ".join(f"{argument} IS NOT NULL" for argument in arguments)
+    def time_weighted_mean(self, number: int, call: Call, points: str) -> str:
+        query = self.query
+        end = min(self.now, *(level.read_range[1] for level in query.levels))
+        ends = ["lead(t) OVER w", *(f"t + {age}" for age in (call.age, query.carry_age) if age)]
+        slots = f"SELECT {self.start} slot_lo, {end} slot_hi"
+        if query.schedule:
+            step = resolution(query.schedule)
+            slots = f"""
+                SELECT t slot_lo, t + {step} slot_hi
+                FROM range({self.start // step * step}, {self.end}, {step}) r(t)
+                WHERE {conjunction(query.schedule)}"""
         return f"""
-            SELECT {self.keys}, {values}, lo AS t FROM ({self.source})
-            JOIN {self.windows} ON t < greatest(lo, {self.start}) WHERE {present} GROUP BY ALL"""
+            SELECT {self.keys}, lo AS t, sum(v::DOUBLE * held) / sum(held) a{number} FROM (
+                SELECT *, least(held_hi, slot_hi) - greatest(held_lo, slot_lo) held FROM (
+                    SELECT *, greatest(t, lo, {self.start}) held_lo, least(expiry, hi, {end}) held_hi
+                    FROM (SELECT *, least({', '.join(ends)}) expiry FROM {points}), {self.windows}
+                    WHERE held_lo < held_hi)
+                JOIN ({slots}) ON slot_lo < held_hi AND slot_hi > held_lo)
+            GROUP BY ALL"""
+
+    def carried(self, calls: dict[int, Call]) -> str:
+        """Returns the last raw value of each call's argument before each window, if it still holds."""
+        values = ", ".join(f"arg_max({call.argument.sql}, t) carried{n}" for n, call in calls.items())
+        present = " OR ".join(f"{call.argument.sql} IS NOT NULL" for call in calls.values())
+        start = f"greatest(lo, {self.start})"
+        recent = f"{start} < t + {self.query.carry_age}" if self.query.carry_age else "true"
+        return f"""
+            SELECT {self.keys}, {values}, lo AS t FROM ({self.source}) JOIN {self.windows} ON t < {start}
+            WHERE ({present}) AND {conjunction(self.query.schedule)} AND {recent} AND {start} <= {self.now}
+            GROUP BY ALL"""
 
     def filled(self, number: int, call: Call) -> str:
         value = f"grouped.a{number}"
@@ -142,7 +177,7 @@ class Aggregation:
             case "previous":
                 return nearest(value, self.direction)
             case "carry":
-                return f"coalesce({value}, carried{number})"
+                return value if call.function in COUNTERS else f"coalesce({value}, carried{number})"
             case "linear":
                 position = f"CASE WHEN {value} IS NOT NULL THEN n END"
                 x0, x1 = nearest(position, "ASC"), nearest(position, "DESC")

@@ -2,40 +2,70 @@
 
 from random import Random
 
-from .data import TAGS
-from .model import Call, Expr, Kind, Precision, Query
+from .influxql import render
+from .model import COUNTERS, DAY, HOUR, Call, Expr, Kind, Precision, Query
+from .oracle import PARTS, resolution
 
 CARRIED = ["mean", "median", "min", "max", "first", "last"]
-COUNTERS = ["increase", "rate", "time_weighted_mean"]
 FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
+AGES = [1, HOUR // 2, 7 * HOUR, DAY, 7 * DAY, 10 * DAY + 1, 31 * DAY, 400 * DAY]
+# The oracle tests a schedule once for each slot of the time range. This allows two years of quarter hours.
+SLOTS_MAX = 100_000
+
+
+def date_parts(query: Query) -> list[str]:
+    """Returns the date parts that a query accepts. They must not divide the result of a counter function."""
+    windows = [inner.window for inner in query.levels[1:] if inner.calls_any(COUNTERS)]
+    if None in windows:
+        return []
+    if any(window and window.hours % 24 == 0 for window in windows):
+        return [part for part in PARTS if not part.endswith(("hour", "minute", "second"))]
+    return list(PARTS)
+
+
+def counter_functions(query: Query) -> list[str]:
+    """Returns the counter functions that a query accepts."""
+    if query.parts or query.transformation or any("date_part" in term.influxql for term in query.where):
+        return []
+    if query.subquery and "date_part" in render(query.subquery):
+        return []
+    for inner in query.levels[1:]:
+        if inner.calls:
+            break
+        if (inner.row_limit or inner.series_limit) and not inner.groups_by_wildcard:
+            return []
+    start, end = query.bounds
+    if query.schedule and (end - start) // resolution(query.schedule) > SLOTS_MAX:
+        return ["increase", "rate"]
+    return COUNTERS
 
 
 def functions(query: Query, argument: Expr) -> list[str]:
     """Returns the functions that have a specified result for an argument."""
     names = [*CARRIED, "count", "sum", "sum", "spread"] if argument.numeric else ["count", "first", "last"]
-    if argument.fields == ("k",) and "CASE" not in argument.influxql:
+    plain = "CASE" not in argument.influxql
+    # Otherwise, a selector returns the time of its point, for which ties matter.
+    grouped = query.window or query.parts
+    if plain and argument.fields == ("k",):
         names += ["mode"] * 4
-    if argument.fields == ("f",) and "CASE" not in argument.influxql:
-        names += ["percentile"] * 3
-    regrouped = query.subquery and (query.subquery.tags != query.tags or query.subquery.parts)
-    if regrouped:
-        # The rows of a group can share a timestamp.
-        names = [name for name in names if name not in ("first", "last")]
-    inner = query.subquery
-    has_parts = query.parts or (inner and inner.parts)
-    # Counter functions reject such a subquery.
-    mixed = inner and not inner.calls and (inner.row_limit or inner.series_limit) and inner.tags != list(TAGS)
+    if (plain and argument.fields == ("f",)) or (grouped and argument.numeric):
+        names.append("percentile")
+    excluded = ["first", "last"] if query.reads_ties else []
     if argument.precision == Precision.APPROXIMATE:
-        names = [name for name in names if name not in ("min", "max")]
-    elif argument.numeric and not (has_parts or mixed or query.transformation):
-        # Without a time range, a time-weighted mean depends on now().
-        names += COUNTERS if query.time_range or inner else COUNTERS[:2]
+        excluded += [] if grouped else ["min", "max"]
+    elif argument.numeric and "date_part" not in argument.influxql:
+        names += counter_functions(query) * (3 if query.schedule or query.fill == "carry" else 1)
+    if argument.huge and argument.kind == "float":
+        excluded.append("spread")
+    elif argument.huge and (query.outer or query.transformation):
+        # The sum wraps, and huge values of both signs would then cancel or overflow.
+        excluded.append("sum")
     if query.fill == "carry":
         names = [name for name in names if name in (*CARRIED, "mode", "time_weighted_mean")]
     if query.fill == "linear":
         # Interpolated integers are truncated, which magnifies rounding errors.
         names = [name for name in names if result_kind(name, argument) == "float"]
-    return names
+    return [name for name in names if name not in excluded]
 
 
 def result_kind(function: str, argument: Expr) -> Kind:
@@ -49,28 +79,47 @@ def result_precision(query: Query, function: str, argument: Expr) -> Precision:
         return Precision.APPROXIMATE
     if function == "count":
         return Precision.EXACT
-    if argument.precision != Precision.EXACT:
+    if argument.precision != Precision.EXACT or (argument.huge and function in FLOAT_RESULTS):
         return Precision.APPROXIMATE
     return Precision.ROUNDED if function == "mean" else Precision.EXACT
 
 
 def add_call(random: Random, query: Query, function: str, argument: Expr) -> Expr:
     """Adds a call to a query, and returns an expression for its result."""
-    parameter, suffix = 1, ""
+    parameter, age, suffix = 1, 0, ""
     if function == "percentile":
-        # From the median up, even a single point has a percentile.
-        parameter = random.choice([50, 75, 100])
+        parameter = random.choice([5, 10, 25, 50, 75, 100])
         suffix = f", {parameter}"
     elif function == "rate":
         parameter, suffix = random.choice([(1, ""), (3600, ", 1h"), (86400, ", 1d")])
-    call = Call(function, argument, parameter)
+    elif function == "time_weighted_mean" and random.random() < 0.4:
+        age = random.choice(AGES)
+        suffix = f", {age}ns"
+    call = Call(function, argument, parameter, age)
     if call not in query.calls:
         query.calls.append(call)
-    text = f"{function}({argument.influxql}{suffix})"
+    text = f"{function}({argument.influxql}{suffix})" if function else argument.influxql
     kind, precision = result_kind(function, argument), result_precision(query, function, argument)
-    if query.transformation:
-        suffix = {"derivative": ", 1d", "moving_average": ", 2"}.get(query.transformation, "")
-        text = f"{query.transformation}({text}{suffix})"
-        if suffix or precision != Precision.EXACT:
-            kind, precision = "float", Precision.APPROXIMATE
-    return Expr(text, f"a{query.calls.index(call)}", kind, precision)
+    # Points can be a nanosecond apart, so rates, like the derivatives of raw values, can be huge.
+    huge = (argument.huge and function != "count") or (function == "rate" and query.outer is not None)
+    return Expr(text, f"a{query.calls.index(call)}", kind, precision, huge=huge)
+
+
+def transform(random: Random, query: Query, value: Expr) -> Expr:
+    """Replaces the query's transformation with one that suits `value`, and applies it."""
+    # As in InfluxDB, a moving average keeps a running sum, in which a huge float leaves its rounding error.
+    names = ["cumulative_sum" if value.huge and value.kind == "float" else "moving_average"]
+    if value.precision != Precision.APPROXIMATE:
+        # Otherwise, rounding would decide whether a difference of zero is negative.
+        names += ["non_negative_difference", "non_negative_derivative"] * 2
+    if not value.huge:
+        names += ["difference", "cumulative_sum"]
+        if query.window or not (query.outer or value.precision == Precision.APPROXIMATE):
+            names.append("derivative")
+    name = query.transformation = random.choice(names)
+    suffix = ", 1d" if "derivative" in name else ", 2" if name == "moving_average" else ""
+    text = f"{name}({value.influxql}{suffix})"
+    huge = value.huge or ("derivative" in name and not query.window)
+    if suffix or value.precision != Precision.EXACT:
+        return Expr(text, value.sql, "float", Precision.APPROXIMATE, huge=huge)
+    return Expr(text, value.sql, value.kind, huge=huge)

@@ -9,8 +9,10 @@ from .model import Precision, Query, Row
 TOLERANCE = 1e-9
 
 
-def same_value(expected: Any, actual: Any, approximate: bool) -> bool:
+def same_value(expected: Any, later: Any, actual: Any, approximate: bool) -> bool:
     if approximate and isinstance(expected, float) and type(actual) in (int, float):
+        if isinstance(later, float):
+            expected = sorted([expected, actual, later])[1]
         return math.isclose(expected, actual, rel_tol=TOLERANCE, abs_tol=TOLERANCE / 100)
     if isinstance(expected, float) and type(actual) is int:
         # JSON has only the shortest digits of a large float.
@@ -18,7 +20,11 @@ def same_value(expected: Any, actual: Any, approximate: bool) -> bool:
     return bool(expected == actual) and isinstance(expected, bool) == isinstance(actual, bool)
 
 
-def difference(query: Query, rows: list[Row], result: dict[str, Any]) -> str | None:
+def difference(query: Query, rows: list[Row], later_rows: list[Row], result: dict[str, Any]) -> str | None:
+    """`later_rows` is the result for a later `now()`. A float may lie anywhere between the two results."""
+    if query.error:
+        matches = query.error in result.get("error", "")
+        return None if matches else f"expected an error with '{query.error}', got {str(result)[:200]}"
     if "error" in result:
         return f"error: {result['error']}"
     tags = sorted(query.tags + query.parts) if query.into else query.tags
@@ -26,6 +32,7 @@ def difference(query: Query, rows: list[Row], result: dict[str, Any]) -> str | N
     approximate = [n in query.columns and query.columns[n].precision != Precision.EXACT for n in columns]
     width = 1 + len(tags)
     actual_series = iter(result.get("series", []))
+    later = iter(later_rows if len(later_rows) == len(rows) else rows)
     for key, group in groupby(rows, lambda row: row[:width]):
         header = (key[0], dict(zip(tags, key[1:], strict=True)), columns)
         series = next(actual_series, None)
@@ -35,7 +42,7 @@ def difference(query: Query, rows: list[Row], result: dict[str, Any]) -> str | N
         pairs = zip_longest((list(row[width:]) for row in group), series.get("values", []))
         for number, (expected, actual) in enumerate(pairs):
             same_width = expected and actual and len(expected) == len(actual)
-            if not same_width or not all(map(same_value, expected, actual, approximate)):
+            if not same_width or not all(map(same_value, expected, next(later)[width:], actual, approximate)):
                 return f"series {key}, row {number}: expected {expected}, got {actual}"
     if extra := next(actual_series, None):
         return f"unexpected series {extra.get('name')} {extra.get('tags', {})}: {extra.get('values', [])[:1]}"

@@ -1,31 +1,65 @@
-"""Generates the points of a seed.
+"""Generates the points of a seed: two years in the past, and a few points in the future.
 
 Timestamps and the values of `f` are unique in a measurement, so no result depends on how ties are broken.
 For the same reason, `mode` only reads the constant field `k`. Floats are multiples of 1/4, so sums are exact.
+
+Some names are absent from most time ranges. Only the first pod has the tags `rack` and `state`, only early
+points have the field `old`, and only late ones have the field `state`. `never` is not stored at all.
 """
 
+from collections import Counter
 from random import Random
 
 from .model import DAY, HOUR, Kind
 
 START = 1_656_633_600 * 10**9  # 2022-07-01
 END = START + 731 * DAY
+EARLY, LATE = START + 200 * DAY, END - 200 * DAY
+FUTURE = 3_155_760_000 * 10**9  # 2070-01-01
+FUTURE_END = FUTURE + 100 * DAY
+# The weeks around 2023-03-29 and 2023-11-01 have clock changes, and enough points for daily windows.
+BUSY = [START + 271 * DAY, START + 488 * DAY]
 MEASUREMENTS = ["power", "flow", "net"]
 TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
-# `c` and `d` are counters.
+# Hosts that replace each other.
+PODS = [f"pod{number}" for number in range(8)]
+FIRST_POD_TAGS = {"rack": "ok", "state": "busy"}
+# `c`, `d` and `huge` are counters.
 FIELDS: dict[str, Kind] = {
     "f": "float", "i": "integer", "c": "integer", "d": "float", "k": "integer", "s": "string", "b": "boolean",
+    "huge": "integer", "old": "float", "state": "string", "never": "float",
 }
+# The sum of two such values overflows, and a float cannot tell their neighbors apart.
+HUGE = 3 * 2**61
 STRINGS = ["ok", "busy", "Down", "été"]
 SQL_TYPES = {"float": "DOUBLE", "integer": "BIGINT", "string": "VARCHAR", "boolean": "BOOLEAN"}
+COLUMNS = dict.fromkeys(["m", *TAGS, "rack", "state_tag", "stored_tags"], "VARCHAR") | {"t": "BIGINT"}
+COLUMNS |= {field: SQL_TYPES[kind] for field, kind in FIELDS.items()}
 LINE_FORMATS = {"float": "{}", "integer": "{}i", "string": '"{}"', "boolean": "{}"}
-POINTS_PER_MEASUREMENT = 250
+# For each measurement.
+PAST_POINTS, FUTURE_POINTS = 350, 12
 
 
 def timestamp(random: Random, boundaries: list[int]) -> int:
-    if random.random() < 0.4:
+    draw = random.random()
+    if draw < 0.35:
         return random.randrange(START, END)
+    if draw < 0.6:
+        return random.choice(BUSY) + random.randrange(-7 * 48, 7 * 48) * HOUR // 2
     return random.choice(boundaries) + random.choice([0, 0, 0, -1, -1, 1, HOUR // 2, -HOUR // 2, HOUR])
+
+
+def choose_series(random: Random, series: list[tuple[str, str]], time: int) -> tuple[str, str]:
+    if START <= time < END and random.random() < 0.2:
+        return PODS[(time - START) * len(PODS) // (END - START)], "east"
+    # One series pauses for more than a shard group, one ends early, one starts late, and one is sparse.
+    paused = START + 60 * DAY < time < LATE
+    return random.choices(series, [8, 8, 4 * (not paused), 4 * (time < EARLY), 4 * (time >= EARLY), 1])[0]
+
+
+def choose_fields(random: Random, time: int) -> list[str]:
+    stored = {"old": time < EARLY, "state": LATE <= time < END, "never": False}
+    return [field for field in FIELDS if stored.get(field, True) and random.random() < 0.65] or ["f"]
 
 
 def generate(random: Random, boundaries: list[int]) -> tuple[str, str]:
@@ -33,25 +67,25 @@ def generate(random: Random, boundaries: list[int]) -> tuple[str, str]:
     lines, rows = [], []
     for name in MEASUREMENTS:
         series = random.sample([(host, site) for host in TAGS["host"] for site in TAGS["site"]], 6)
-        counters = dict.fromkeys(series, 0)
-        times = sorted({timestamp(random, boundaries) for _ in range(POINTS_PER_MEASUREMENT)})
+        counters: Counter[tuple[str, str]] = Counter()
+        times = sorted({timestamp(random, boundaries) for _ in range(PAST_POINTS)})
+        times += sorted(random.sample(range(FUTURE, FUTURE_END, HOUR), FUTURE_POINTS))
         for time, quarters in zip(times, random.sample(range(-100, 400), len(times)), strict=True):
-            # One series ends early, one starts late, and one is sparse.
-            early = time < START + 200 * DAY
-            key = random.choices(series, [8, 8, 4, 4 * early, 4 * (not early), 1])[0]
+            key = (PODS[0], "east") if time == times[0] else choose_series(random, series, time)
             counter = counters[key] = random.randrange(20) + (counters[key] if random.random() < 0.85 else 0)
             values = {
                 "f": quarters / 4, "i": random.randint(-3, 9), "c": counter, "d": counter / 4,
                 "k": len(name), "s": random.choice(STRINGS), "b": random.random() < 0.5,
+                "huge": HUGE + counter, "old": counter / 2, "state": random.choice(STRINGS),
             }
-            present = [field for field in FIELDS if random.random() < 0.65] or ["f"]
-            tags = "".join(f",{tag}={value}" for tag, value in zip(TAGS, key, strict=True) if value)
+            present = choose_fields(random, time)
+            tags = dict(zip(TAGS, key, strict=True))
+            tags |= FIRST_POD_TAGS if key[0] == PODS[0] else dict.fromkeys(FIRST_POD_TAGS, "")
+            tag_set = "".join(f",{tag}={value}" for tag, value in tags.items() if value)
             fields = ",".join(f"{f}={LINE_FORMATS[FIELDS[f]].format(values[f])}" for f in present)
-            lines.append(f"{name}{tags} {fields} {time}")
+            lines.append(f"{name}{tag_set} {fields} {time}")
             cells = [str(values[field]) if field in present else "null" for field in FIELDS]
-            rows.append(",".join([name, *key, str(time), *cells]))
-    types = {"m": "VARCHAR", **dict.fromkeys(TAGS, "VARCHAR"), "t": "BIGINT"}
-    types |= {field: SQL_TYPES[kind] for field, kind in FIELDS.items()}
-    columns = ", ".join(f"nullif(r[{n}], 'null')::{types[name]} AS {name}" for n, name in enumerate(types, 1))
+            rows.append(",".join([name, *tags.values(), "/".join(key), str(time), *cells]))
+    casts = ", ".join(f"nullif(r[{n}], 'null')::{COLUMNS[c]} AS {c}" for n, c in enumerate(COLUMNS, 1))
     source = f"SELECT split(unnest(split('{';'.join(rows)}', ';')), ',') r"
-    return "\n".join(lines), f"CREATE OR REPLACE TABLE points AS SELECT {columns} FROM ({source})"
+    return "\n".join(lines), f"CREATE OR REPLACE TABLE points AS SELECT {casts} FROM ({source})"

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from random import Random
 
-from .data import SQL_TYPES, STRINGS, TAGS
+from .data import HUGE, PODS, SQL_TYPES, STRINGS, TAGS
 from .model import Expr, Kind, Precision
 from .oracle import PARTS, part_sql
 
@@ -44,9 +44,11 @@ class Expressions:
 
     def likely_value(self, operand: Expr) -> str:
         if operand.influxql in TAGS:
-            return repr(self.random.choice([*TAGS[operand.influxql], "unknown"]))
+            return repr(self.random.choice([*TAGS[operand.influxql], self.random.choice(PODS)]))
         if operand.influxql.startswith("date_part"):
             return str(self.random.randint(*PARTS[operand.influxql.split("'")[1]]))
+        if operand.huge:
+            return str(HUGE + self.random.randrange(60))
         return self.literal(operand.kind).influxql
 
     def comparison(self, operand: Expr) -> Expr:
@@ -77,7 +79,9 @@ class Expressions:
         random = self.random
         families: list[list[Kind]] = [["integer"], ["integer", "float"], ["string"], ["boolean"]]
         kinds = random.choice(families[:2] if numeric else families)
-        choices = [self.literal(kind) for kind in kinds * 3] + [v for v in values if v.kind in kinds]
+        choices = [self.literal(kind) for kind in kinds * 3]
+        # An absent field has no type, so the type of the result would depend on the time range.
+        choices += [v for v in values if v.kind in kinds and not v.huge and v.sql not in ("old", "never")]
         template = "CASE WHEN {} THEN {}"
         operands = [self.condition(required, values + others), random.choice(choices)]
         choices.append(Expr("NULL", "NULL"))

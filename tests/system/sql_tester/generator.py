@@ -1,14 +1,15 @@
 """Generates queries, avoiding those whose result is unspecified or depends on a complex InfluxDB quirk."""
 
+import re
 from dataclasses import replace
 from random import Random
 
 from . import data
-from .aggregates import TRANSFORMATIONS
-from .calls import add_call, functions
-from .expressions import Expressions, date_part, tag
-from .model import DAY, HOUR, Expr, Precision, Query, Window
-from .oracle import PARTS, ZONES
+from .calls import AGES, add_call, date_parts, functions, transform
+from .expressions import Expressions, combine, date_part, tag
+from .influxql import uses
+from .model import ALL_TIME, COUNTERS, DAY, Expr, Precision, Query, Window
+from .oracle import ZONES
 
 CALENDAR_WINDOWS = [
     *[Window("1mo", 1)] * 5, Window("3mo", 3), Window("5mo", 5), Window("1y", 12), Window("2y", 24),
@@ -22,18 +23,62 @@ CALENDAR_WINDOWS = [
     Window("1mo, 4d1h30m", 1, sql_offset="4 days 90 minutes"),
     Window("1mo, 1d1h45m", 1, sql_offset="1 day 105 minutes"),
 ]
-FIXED_WINDOWS = [Window("12h", hours=12), Window("1w", hours=168), Window("30d", hours=720)]
-ZONES_WITHOUT_CHANGES = ["UTC", "Asia/Kathmandu"]
+SHORT_WINDOWS = [Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168)]
+LONG_WINDOWS = [Window("1w", hours=168), Window("30d", hours=720)]
+SHORT_RANGE = 20 * DAY
+# Its clock changes skip midnight, where InfluxDB's fixed windows overlap.
+CALENDAR_ONLY_ZONE = "America/Asuncion"
+# The chance that a query reads a subquery, by its own depth.
+NESTING = [0.33, 0.25, 0]
+NUMBERS = ["0", "-7"]
+
+
+def stored_field(name: str) -> Expr:
+    text = "state::field" if name == "state" else name
+    return Expr(text, name, data.FIELDS[name], fields=(name,), huge=name == "huge")
+
+
+RARE_FIELDS = [stored_field(name) for name in ("old", "state", "never")]
+COMMON_FIELDS = [field for field in map(stored_field, data.FIELDS) if field not in RARE_FIELDS]
+RARE_TAGS = [tag("rack"), Expr("state::tag", "state_tag", "string")]
 
 
 def source_fields(query: Query) -> list[Expr]:
     if not query.subquery:
-        return [Expr(name, name, kind, fields=(name,)) for name, kind in data.FIELDS.items()]
-    return [Expr(n, n, c.kind, c.precision, (n,)) for n, c in query.subquery.columns.items()]
+        # As in InfluxDB, a field that the shards lack has no type, so it gives a raw outer query no rows,
+        # and is not filled with a number. The oracle does not know about shards.
+        needs_type = query.fill in NUMBERS or not all(level.aggregated for level in outer_queries(query))
+        return COMMON_FIELDS if query.join or needs_type else COMMON_FIELDS * 3 + RARE_FIELDS
+    return [replace(c, influxql=n, sql=n, fields=(n,)) for n, c in query.subquery.columns.items()]
 
 
 def source_tags(query: Query) -> list[Expr]:
-    return [tag(name) for name in (query.subquery.tags if query.subquery else data.TAGS)]
+    if query.subquery:
+        return [tag(name) for name in query.subquery.tags]
+    return [tag(name) for name in data.TAGS] * 3 + RARE_TAGS
+
+
+def outer_queries(query: Query) -> list[Query]:
+    """Returns the queries around a query, from the inside out."""
+    return [query.outer, *outer_queries(query.outer)] if query.outer else []
+
+
+def windows(query: Query) -> list[Window]:
+    """Returns the windows that divide the widest time range around a query into few enough rows."""
+    ranges = [level.time_range for level in [query, *outer_queries(query)] if level.time_range]
+    start, end = ranges[-1]
+    if end > data.FUTURE:
+        return [window for window in CALENDAR_WINDOWS if window.months >= 12 or start >= data.FUTURE]
+    if end - start <= SHORT_RANGE:
+        return CALENDAR_WINDOWS[:1] + ([] if query.zone == CALENDAR_ONLY_ZONE else SHORT_WINDOWS * 2)
+    return CALENDAR_WINDOWS + ([] if query.zone == CALENDAR_ONLY_ZONE else LONG_WINDOWS)
+
+
+def may_be_refused(query: Query, having: Expr) -> bool:
+    """Returns whether HAVING may ask for a count of 0 in a query that cannot have one."""
+    fills_counts = query.window and query.fill == "null" and not (query.outer or query.into or query.parts)
+    asks_for_zero = query.calls_any(["count"]) and re.search(r"( <?= 0| < 1| IN \(0)\b", having.influxql)
+    return bool(asks_for_zero) and not fills_counts and query.fill not in NUMBERS
 
 
 def qualify(field: Expr, measurement: str) -> Expr:
@@ -50,25 +95,34 @@ class Generator:
     def chance(self, probability: float) -> bool:
         return self.random.random() < probability
 
-    def any_part(self, query: Query) -> Expr:
-        return date_part(self.random.choice(list(PARTS)), query.zone)
+    def some_parts(self, query: Query, count: int = 1) -> list[Expr]:
+        """Returns `count` date parts, or none if the query accepts none."""
+        names = date_parts(query)
+        names += [name for name in names if name in ("hour", "dow")] * 3
+        return [date_part(self.random.choice(names), query.zone) for _ in range(count) if names]
 
-    def query(self, target: str = "", nested: bool = False) -> Query:
+    def query(self, target: str = "", outer: Query | None = None) -> Query:
         """Returns a random query. If it has an INTO clause, it writes to the measurement `target`."""
-        tags = [name for name in data.TAGS if self.chance(0.45)]
-        query = Query(self.random.choice(ZONES), [self.random.choice(data.MEASUREMENTS)], tags, nested)
-        aggregated = self.chance(0.78)
-        self.choose_source(query, aggregated)
+        tags = [name for name in data.TAGS if self.chance(0.65 if outer else 0.45)]
+        measurements = [self.random.choice(data.MEASUREMENTS)]
+        aggregated = self.chance(0.62 if outer else 0.8)
+        query = Query(self.random.choice(ZONES), measurements, tags, aggregated, outer)
+        if outer and (self.chance(0.7) or query.zone == CALENDAR_ONLY_ZONE):
+            query.zone, query.omits_zone = outer.zone, self.chance(0.7)
+        windowed = aggregated and self.chance(0.65)
+        self.choose_time_range(query, required=windowed or (aggregated and outer is not None))
+        if windowed:
+            query.window = self.random.choice(windows(query))
+        elif aggregated:
+            query.window = next((level.window for level in outer_queries(query) if level.window), None)
+            query.inherits_window = query.window is not None
+        self.choose_source(query)
         if (query.join or len(query.measurements) == 1) and self.chance(0.04):
             query.into = target
         if aggregated:
             self.choose_grouping(query)
-        self.choose_time_range(query)
         self.choose_where(query)
-        if aggregated:
-            self.choose_aggregates(query)
-        else:
-            self.choose_raw_columns(query)
+        self.choose_columns(query)
         if query.join:
             # A condition on a measurement that no function reads is an error.
             text = " ".join(column.influxql for column in query.columns.values())
@@ -80,64 +134,66 @@ class Generator:
         self.choose_limits(query)
         return query
 
-    def choose_source(self, query: Query, aggregated: bool) -> None:
-        if not query.nested and self.chance(0.16):
-            inner = self.query(nested=True)
-            # Rows that are grouped by date parts share timestamps, so their order is unspecified.
-            while inner.parts and not aggregated:
-                inner = self.query(nested=True)
-            query.subquery, query.tags = inner, inner.tags
-            if aggregated and inner.fill in ("null", "none") and (inner.order or not inner.row_limit):
-                query.tags = [name for name in inner.tags if self.chance(0.5)]
-            if inner.parts or (inner.window and inner.window.months):
-                inner.inherits_zone = self.chance(0.5)
-            if inner.inherits_zone:
-                query.zone = inner.zone
+    def choose_source(self, query: Query) -> None:
+        if self.chance(NESTING[len(outer_queries(query))]):
+            # Only an aggregate can read rows whose order is unspecified.
+            allows_ties = any(level.aggregated for level in [query, *outer_queries(query)])
+            while not query.subquery or (query.reads_ties and not allows_ties):
+                query.subquery = self.query(outer=query)
+                query.tags = [name for name in query.subquery.tags if self.chance(0.5)]
         elif self.chance(0.25):
-            query.join = aggregated and self.chance(0.7)
-            if query.join or not query.nested:
+            query.join = query.aggregated and self.chance(0.7)
+            if query.join or not query.outer:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
 
     def choose_grouping(self, query: Query) -> None:
-        inner = query.subquery
-        # An aggregating subquery without windows would inherit those of the outer query.
-        if self.chance(0.65) and not (inner and inner.calls and not inner.window):
-            fixed = query.zone in ZONES_WITHOUT_CHANGES and not inner and self.chance(0.5)
-            query.window = self.random.choice(FIXED_WINDOWS if fixed else CALENDAR_WINDOWS)
-        if self.chance(0.15):
-            query.parts = self.random.sample(list(PARTS), self.random.randint(1, 2))
+        if date_parts(query) and self.chance(0.12):
+            query.parts = self.random.sample(date_parts(query), self.random.randint(1, 2))
             query.fill = self.random.choice(["null", "none"]) if query.window else "null"
-        elif query.window and any(field.numeric for field in source_fields(query)):
-            fills = ["null", "null", "none", "none", "0", "-7", "previous", "linear"]
-            query.fill = self.random.choice(fills if inner else [*fills, "carry", "carry"])
-            if query.window.months and query.fill != "carry" and not query.join and self.chance(0.15):
-                query.transformation = self.random.choice(list(TRANSFORMATIONS))
+        elif query.window and not query.inherits_window and any(f.numeric for f in source_fields(query)):
+            fills = ["null", "null", "none", "none", "previous", "linear"]
+            if not uses(query.levels[-1], "old|never|::field"):
+                fills += NUMBERS
+            query.fill = self.random.choice(fills if query.subquery else [*fills, "carry", "carry"])
+            if query.fill == "carry" and self.chance(0.5):
+                query.carry_age = self.random.choice(AGES)
 
-    def choose_time_range(self, query: Query) -> None:
-        if query.subquery:
-            # Covers the start of every window of the subquery.
-            if query.window:
-                query.time_range = (data.START - 1300 * DAY, data.END + 30 * DAY)
-        elif query.window or query.nested or self.chance(0.7):
-            start, end = sorted(data.timestamp(self.random, self.boundaries[query.zone]) for _ in range(2))
-            if query.window and query.window.hours:
-                end = min(end, start + 40 * query.window.hours * HOUR)
+    def choose_time_range(self, query: Query, required: bool) -> None:
+        random = self.random
+        start, end = sorted(data.timestamp(random, self.boundaries[query.zone]) for _ in range(2))
+        if query.bounds != ALL_TIME:
+            first, last = query.bounds
+            narrower = (max(first, start), min(last, end))
+            if self.chance(0.5):
+                overlaps = narrower[0] < narrower[1]
+                query.time_range = narrower if overlaps and self.chance(0.5) else query.bounds
+        elif required or self.chance(0.7):
+            if self.chance(0.1):
+                end = random.randrange(data.FUTURE + 50 * DAY, data.FUTURE_END)
+                start = data.FUTURE + random.randrange(20 * DAY) if self.chance(0.2) else start
+            elif self.chance(0.25):
+                start = random.choice(data.BUSY) - random.randrange(8 * DAY)
+                end = start + random.randrange(SHORT_RANGE)
             query.time_range = (start, max(end, start + DAY))
 
     def choose_where(self, query: Query) -> None:
         fields = source_fields(query)
-        operands = [*fields, *source_tags(query) * 2, self.any_part(query), self.any_part(query)]
-        for _ in range(self.random.choice([0, 0, 0, 1, 1, 2])):
+        operands = [*fields, *source_tags(query) * 2]
+        parts = self.some_parts(query, 2)
+        if parts and self.chance(0.06 if query.outer else 0.15):
+            query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
+        for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
                 name = self.random.choice(query.measurements)
                 term = self.expressions.comparison(qualify(self.random.choice(fields), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             else:
-                query.where.append(self.expressions.condition(self.random.choice(operands), operands))
+                others = parts if parts and self.chance(0.2) else operands
+                query.where.append(self.expressions.condition(self.random.choice(operands), others))
 
     def add_column(self, query: Query, column: Expr) -> None:
-        name = f"{'x' if query.nested else 'v'}{len(query.columns)}"
-        if column.influxql.startswith("CASE") and not query.nested and "case" not in query.columns:
+        name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
+        if column.influxql.startswith("CASE") and not query.outer and "case" not in query.columns:
             name = "case"
         query.columns[name] = column
 
@@ -145,17 +201,39 @@ class Generator:
         """Returns `value`, or an expression that uses it."""
         if self.chance(0.18):
             return self.expressions.case(value, values, others)
-        if value.numeric and self.chance(0.6 if query.join else 0.15):
-            right = self.random.choice([other for other in values if other.numeric])
-            return self.expressions.arithmetic(value, right, query.nested)
+        if value.numeric and not value.huge and self.chance(0.6 if query.join else 0.15):
+            right = self.random.choice([other for other in values if other.numeric and not other.huge])
+            return self.expressions.arithmetic(value, right, query.outer is not None)
         return value
+
+    def choose_columns(self, query: Query) -> None:
+        numbers = [field for field in source_fields(query) if field.numeric]
+        if query.aggregated:
+            transformable = query.window and query.fill != "carry" and not (query.parts or query.join)
+        else:
+            transformable = not query.reads_ties
+        if numbers and transformable and self.chance(0.4 if query.outer else 0.15):
+            # Stands in until the argument is known.
+            query.transformation = "difference"
+        if query.aggregated:
+            self.choose_aggregates(query)
+        elif query.transformation:
+            value = add_call(self.random, query, "", self.random.choice(numbers))
+            self.add_column(query, transform(self.random, query, value))
+        else:
+            self.choose_raw_columns(query)
 
     def choose_raw_columns(self, query: Query) -> None:
         fields, tags = source_fields(query), source_tags(query)
         for field in self.random.choices(fields, k=self.random.randint(1, 3)):
-            self.add_column(query, self.derive(query, field, fields, [*tags, self.any_part(query)]))
-        if self.chance(0.3):
-            self.add_column(query, self.any_part(query))
+            self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
+        if date_parts(query) and self.chance(0.3):
+            self.add_column(query, self.some_parts(query)[0])
+        start, end = query.bounds
+        if start < data.LATE < end - 30 * DAY and not (query.subquery or query.outer) and self.chance(0.3):
+            # The time range has the field, which takes precedence over the tag.
+            state = replace(stored_field("state"), influxql="state")
+            self.add_column(query, self.expressions.case(state, fields, tags))
 
     def call(self, query: Query) -> Expr:
         fields = source_fields(query)
@@ -169,12 +247,13 @@ class Generator:
         elif same_points and query.calls:
             argument = query.calls[0].argument
         elif query.fill != "carry" and self.chance(0.12):
-            others = [*source_tags(query), self.any_part(query)]
+            others = source_tags(query) + self.some_parts(query)
             case = self.expressions.case(argument, fields, others, numeric=True)
             present = " OR ".join(f"{name} IS NOT NULL" for name in case.fields)
             argument = replace(case, sql=f"CASE WHEN {present} THEN {case.sql} END")
         function = self.random.choice(functions(query, argument))
-        return add_call(self.random, query, function, argument)
+        result = add_call(self.random, query, function, argument)
+        return transform(self.random, query, result) if query.transformation else result
 
     def choose_aggregates(self, query: Query) -> None:
         count = 1 if query.transformation else self.random.choice([2, 2, 3] if query.join else [1, 1, 2, 3])
@@ -185,43 +264,51 @@ class Generator:
         if not query.join and self.chance(0.15):
             if query.parts:
                 self.add_column(query, replace(date_part(query.parts[0], query.zone), sql="p0"))
-            elif query.time_range:
-                self.add_column(query, self.any_part(query))
-        if self.chance(0.25):
+            elif query.time_range and date_parts(query):
+                self.add_column(query, self.some_parts(query)[0])
+        if self.chance(0.1 if query.outer or query.subquery else 0.25):
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags
             hidden = not query.transformation and self.chance(0.35)
             first = self.call(query) if hidden else self.random.choice(operands + results)
             query.having = self.expressions.condition(first, operands)
+            if may_be_refused(query, query.having):
+                query.having = combine("({} OR {})", [query.having, self.expressions.comparison(first)])
         # The stddev of one point is NaN, which only looks like null, so nothing else may use it.
-        plain = query.fill in ("null", "none") and not (query.nested or query.into or query.transformation)
-        if plain and query.calls[0].argument.numeric and self.chance(0.08):
-            self.add_column(query, add_call(self.random, query, "stddev", query.calls[0].argument))
+        plain = query.fill in ("null", "none") and not (query.outer or query.into or query.transformation)
+        argument = query.calls[0].argument
+        if plain and argument.numeric and not argument.huge and self.chance(0.08):
+            self.add_column(query, add_call(self.random, query, "stddev", argument))
 
     def choose_order(self, query: Query) -> None:
         keys = [replace(column, influxql=f'"{name}"') for name, column in query.columns.items()]
         keys += [tag(name) for name in query.tags]
         keys += [Expr(f'"{part}"', f"p{n}") for n, part in enumerate(query.parts)]
         if not query.calls and not query.subquery:
-            keys += [Expr(name, f"nullif({name}, '')") for name in data.TAGS if name not in query.tags]
+            ungrouped = [name for name in [*data.TAGS, "rack"] if name not in query.tags]
+            keys += [Expr(name, f"nullif({name}, '')") for name in ungrouped]
         keys = [key for key in keys if key.precision != Precision.APPROXIMATE]
-        if keys and self.chance(0.35):
+        if keys and self.chance(0.2 if query.outer else 0.35):
             keys = self.random.sample(keys, self.random.randint(1, min(3, len(keys))))
             if self.chance(0.2):
                 keys.insert(self.random.randint(0, len(keys)), Expr("time", "t"))
             query.order = [(key, self.random.choice(["", " ASC", " DESC", " DESC"])) for key in keys]
-        elif not query.nested:
-            # A subquery inherits the direction, which would change these results.
-            inner = query.subquery
-            directional = inner and (inner.row_limit or inner.transformation or inner.fill == "previous")
-            query.descending = not directional and self.chance(0.25)
+        elif not query.outer:
+            query.descending = self.chance(0.25)
 
     def choose_limits(self, query: Query) -> None:
-        # Classic LIMIT counts the rows of each call separately, and classic SLIMIT applies to each shard.
-        filled = query.fill != "none" and not (query.nested or query.into)
+        if query.reads_ties and not query.aggregated:
+            return
+        # As in InfluxDB, a plain LIMIT counts the rows of each call separately.
+        filled = query.fill != "none" and not (query.outer or query.into or query.subquery)
         aligned = len(query.calls) < 2 or filled or query.order or query.having or query.parts
-        if aligned and self.chance(0.5 if query.order else 0.2):
-            offsets = [0] if query.calls and not (query.window or query.parts) else [0, 0, 1, 3]
+        if aligned and self.chance(0.5 if query.order else 0.15):
+            offsets = [0] if query.aggregated and not (query.window or query.parts) else [0, 0, 1, 3]
             query.row_limit = (self.random.randint(1, 8), self.random.choice(offsets))
-        if query.order and self.chance(0.4):
+        # In other queries, SLIMIT also counts the series that have no rows, as in InfluxDB.
+        extended = query.having or query.join or query.parts or query.fill == "carry"
+        if self.chance(0.4 if query.order else 0.1 if extended or query.calls_any(COUNTERS) else 0):
             offsets = [0, 0, 1, 2] if query.tags else [0]
             query.series_limit = (self.random.randint(1, 4), self.random.choice(offsets))
+        if query.outer and query.tags == list(data.TAGS) and not (query.subquery or query.order):
+            # The host determines the rare tags, so they add no groups.
+            query.groups_by_wildcard = self.chance(0.5)

@@ -1,23 +1,17 @@
-"""Formats a query as InfluxQL, and lists the features that it uses."""
+"""Formats a query as InfluxQL."""
 
 import re
+from dataclasses import replace
 
 from .model import Query
 
-FEATURES = {
-    "calendar window": r"time\(\d+(mo|y)", "calendar offset": r"time\(\w+,", "date_part": "date_part",
-    "GROUP BY date_part": r"GROUP BY (time\([^)]*\), )?date_part", "HAVING": "HAVING",
-    "ORDER BY": r"ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
-    "IN": "(?<!NOT) IN ", "NOT IN": "NOT IN", "CASE": "CASE", "CASE argument": r"\w\(CASE",
-    "increase": "increase", "rate": "rate", "time_weighted_mean": "time_weighted_mean",
-    "fill(carry)": "carry", "fill(linear)": "linear", "fill(previous)": "previous",
-    "transformation": "difference|derivative|cumulative_sum|moving_average",
-    "LIMIT": " LIMIT", "SLIMIT": "SLIMIT", "subquery": r"FROM \(", "INTO": "INTO",
-}
+CALENDAR = r"date_part|time\(\d+(mo|y)"
+EXTENSION = CALENDAR + r"|HAVING|ORDER BY|CASE|increase|rate|time_weighted_mean|carry|\([a-z]+\.[a-z]"
 
 
-def features(statement: str) -> list[str]:
-    return [name for name, pattern in FEATURES.items() if re.search(pattern, statement + " ")]
+def uses(query: Query, pattern: str) -> bool:
+    """Returns whether a query matches a pattern outside its subquery."""
+    return bool(re.search(pattern, render(replace(query, subquery=None))))
 
 
 def clause(keyword: str, items: list[str], separator: str = ", ") -> str:
@@ -28,22 +22,23 @@ def render(query: Query) -> str:
     columns = [c.influxql + ("" if name == "case" else f" AS {name}") for name, c in query.columns.items()]
     text = f"SELECT {', '.join(columns)}" + (f" INTO {query.into}" if query.into else "")
     text += clause("FROM", [f"({render(query.subquery)})"] if query.subquery else query.measurements)
-    terms = [term.influxql for term in query.where]
+    terms = [term.influxql for term in query.where + query.schedule]
     if query.time_range:
         terms += [f"time >= {query.time_range[0]}", f"time < {query.time_range[1]}"]
     text += clause("WHERE", terms, " AND ")
-    groups = [f"time({query.window.influxql})"] if query.window else []
-    text += clause("GROUP BY", groups + [f"date_part('{part}', time)" for part in query.parts] + query.tags)
+    groups = [f"time({query.window.influxql})"] if query.window and not query.inherits_window else []
+    groups += [f"date_part('{part}', time)" for part in query.parts]
+    text += clause("GROUP BY", groups + (["*"] if query.groups_by_wildcard else query.tags))
     if query.fill != "null":
-        text += f" fill({query.fill})"
+        text += f" fill({query.fill}, {query.carry_age}ns)" if query.carry_age else f" fill({query.fill})"
     if query.having:
         text += f" HAVING {query.having.influxql}"
     keys = [key.influxql + direction for key, direction in query.order]
-    text += clause("ORDER BY", ["time DESC"] if query.descending else keys)
+    text += clause("ORDER BY", ["time DESC"] if query.descending and not query.outer else keys)
     for prefix, limit in (("", query.row_limit), ("S", query.series_limit)):
         if limit:
             text += f" {prefix}LIMIT {limit[0]}" + (f" {prefix}OFFSET {limit[1]}" if limit[1] else "")
-    if not query.inherits_zone and (query.nested or query.zone != "UTC"):
+    if not query.omits_zone and (query.outer or query.zone != "UTC"):
         text += f" tz('{query.zone}')"
     return text
 

@@ -8,6 +8,10 @@ HOUR = 3600 * 10**9
 DAY = 24 * HOUR
 Kind = Literal["float", "integer", "string", "boolean"]
 Row = tuple[Any, ...]
+# Includes the start and excludes the end.
+Range = tuple[int, int]
+ALL_TIME = (0, 2**62)
+COUNTERS = ["increase", "rate", "time_weighted_mean"]
 
 
 class Precision(IntEnum):
@@ -25,6 +29,8 @@ class Expr:
     kind: Kind = "boolean"
     precision: Precision = Precision.EXACT
     fields: tuple[str, ...] = ()
+    # Whether the values are so large that arithmetic could overflow, or leave only a rounding error.
+    huge: bool = False
 
     @property
     def numeric(self) -> bool:
@@ -33,10 +39,13 @@ class Expr:
 
 @dataclass(frozen=True)
 class Call:
+    # Empty for the raw values below a transformation.
     function: str
     argument: Expr
     # The percentile, or the unit of a rate in seconds.
     parameter: int = 1
+    # The maximum age of a held value, or 0.
+    age: int = 0
 
 
 @dataclass(frozen=True)
@@ -49,22 +58,29 @@ class Window:
     sql_offset: str = "0 days"
 
 
-@dataclass
+@dataclass(eq=False)
 class Query:
     zone: str
     measurements: list[str]
     tags: list[str]
-    nested: bool = False
-    inherits_zone: bool = False
+    aggregated: bool
+    outer: "Query | None" = None
     subquery: "Query | None" = None
+    omits_zone: bool = False
+    inherits_window: bool = False
+    groups_by_wildcard: bool = False
     join: bool = False
     into: str = ""
-    # Includes the start and excludes the end.
-    time_range: tuple[int, int] | None = None
+    time_range: Range | None = None
+    # Set by `inheritance.resolve`.
+    read_range: Range = ALL_TIME
+    # The AND terms of WHERE. Those that test only date parts form the schedule.
     where: list[Expr] = field(default_factory=list)
+    schedule: list[Expr] = field(default_factory=list)
     window: Window | None = None
     parts: list[str] = field(default_factory=list)
     fill: str = "null"
+    carry_age: int = 0
     # In SQL, the result of call N is the column `aN`.
     calls: list[Call] = field(default_factory=list)
     # Applies to the only call.
@@ -77,3 +93,24 @@ class Query:
     # Each is a limit and an offset.
     row_limit: tuple[int, int] | None = None
     series_limit: tuple[int, int] | None = None
+    # A part of the expected error message.
+    error: str = ""
+
+    @property
+    def levels(self) -> list["Query"]:
+        """This query and its subqueries, from the outside in."""
+        return [self, *(self.subquery.levels if self.subquery else [])]
+
+    @property
+    def bounds(self) -> Range:
+        """The time range, which the generator keeps within those of the outer queries."""
+        return self.time_range or (self.outer.bounds if self.outer else ALL_TIME)
+
+    @property
+    def reads_ties(self) -> bool:
+        """Whether the input rows of one group can share a timestamp, so that their order is unspecified."""
+        inner = next((level for level in self.levels[1:] if level.aggregated), None)
+        return bool(inner and (inner.parts or inner.tags != self.tags))
+
+    def calls_any(self, functions: list[str]) -> bool:
+        return any(call.function in functions for call in self.calls)

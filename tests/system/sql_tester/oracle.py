@@ -1,8 +1,10 @@
 """The DuckDB connection and its calendar arithmetic."""
 
+import re
+
 import duckdb  # type: ignore[import-not-found]
 
-from .model import Row, Window
+from .model import HOUR, Expr, Row, Window
 
 ZONES = [
     "UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Lord_Howe", "America/Asuncion",
@@ -12,6 +14,11 @@ PARTS = {
     "minute": (0, 59), "second": (0, 59), "dow": (0, 6), "isodow": (1, 7), "doy": (1, 366), "week": (1, 53),
     "millisecond": (0, 6 * 10**4), "microsecond": (0, 6 * 10**7), "nanosecond": (0, 6 * 10**10),
     "epoch": (1_660_000_000, 1_720_000_000),
+}
+# How long these parts stay the same. The others change on quarter hours, as all UTC offsets are such.
+RESOLUTIONS = {
+    "minute": 60 * 10**9, "second": 10**9, "epoch": 10**9, "millisecond": 10**6, "microsecond": 1000,
+    "nanosecond": 1,
 }
 
 # `instant` does not use DuckDB's conversion, because the first occurrence of a repeated time must win.
@@ -36,6 +43,12 @@ def part_sql(part: str, zone: str) -> str:
     return f"date_part('{part}', wall(t, '{zone}'))"
 
 
+def resolution(schedule: list[Expr]) -> int:
+    """Returns the length of the time slots within which a schedule cannot change."""
+    parts = [part for term in schedule for part in re.findall(r"date_part\('(\w+)'", term.influxql)]
+    return min(RESOLUTIONS.get(part, HOUR // 4) for part in parts)
+
+
 class Oracle:
     def __init__(self) -> None:
         self.connection = duckdb.connect(config={"autoinstall_known_extensions": False})
@@ -57,12 +70,13 @@ class Oracle:
                 step, per_year = f"to_months(n::INT * {window.months})", 12 / window.months
             else:
                 step, per_year = f"to_hours(n * {window.hours})", 8766 / window.hours
-            first_year = 48 if window.months else 52
+            # In years since 1970. Only long windows are used with time ranges that reach the future.
+            first, last = (51, 56) if 0 < window.hours <= 24 else (42, 62 if window.hours else 110)
             self.run(f"""
                 CREATE TABLE {name} AS SELECT n, lo, lead(lo) OVER (ORDER BY n) hi FROM (
                     SELECT n, instant(clock, '{zone}') lo FROM (
                         SELECT n, TIMESTAMP '1970-01-01' + {step} + INTERVAL '{window.sql_offset}' AS clock
-                        FROM range({int(first_year * per_year) - 2}, {int(55 * per_year) + 4}) r(n)))""")
+                        FROM range({int(first * per_year) - 2}, {int(last * per_year) + 4}) r(n)))""")
         return self.window_tables[window, zone]
 
     def boundaries(self, zone: str, start: int, end: int) -> list[int]:

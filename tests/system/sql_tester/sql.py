@@ -1,31 +1,36 @@
 """Translates a query to SQL that returns the series name, the tags, the time and the columns, in order."""
 
-from .aggregates import Aggregation
-from .data import TAGS
+import re
+
+from .aggregates import Aggregation, conjunction, selected
+from .data import COLUMNS
 from .model import Query
 from .oracle import Oracle
 
 
-def source(oracle: Oracle, query: Query) -> str:
-    """Returns the points that satisfy WHERE, apart from its time range."""
-    terms = " AND ".join(term.sql for term in query.where) or "true"
+def source(oracle: Oracle, query: Query, now: int) -> str:
+    """Returns the points that satisfy WHERE, apart from its time range and schedule."""
+    terms = conjunction(query.where)
     if query.subquery:
-        return f"FROM ({translate(oracle, query.subquery)}) WHERE {terms}"
+        return f"FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
     name = repr("_".join(query.measurements)) if query.join else "m"
     measurements = ", ".join(map(repr, query.measurements))
-    return f"SELECT *, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+    # DuckDB spends most of its time planning, and that time grows with the number of columns.
+    expressions = [*query.columns.values(), *(call.argument for call in query.calls), *dict(query.order)]
+    used = {"t", "stored_tags", *query.tags, *re.findall(r"\w+", " ".join(e.sql for e in expressions))}
+    columns = ", ".join(column for column in COLUMNS if column in used)
+    return f"SELECT {columns}, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
 
 
-def unordered_rows(oracle: Oracle, query: Query) -> str:
-    sql = source(oracle, query)
+def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
+    sql = source(oracle, query, now)
     if query.calls:
-        sql = Aggregation(oracle, query, sql).sql()
+        sql = Aggregation(oracle, query, sql, now).sql()
         return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
+    sql += f" AND {selected(query)}"
     if query.subquery:
         # Every row of a subquery is returned, even if the selected columns are null.
         return sql
-    if query.time_range:
-        sql += f" AND t >= {query.time_range[0]} AND t < {query.time_range[1]}"
     present = [f"{field} IS NOT NULL" for column in query.columns.values() for field in column.fields]
     return f"{sql} AND ({' OR '.join(present)})"
 
@@ -37,8 +42,8 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
     return f"FROM ({sql}) QUALIFY {rank} BETWEEN {offset + 1} AND {offset + count}"
 
 
-def translate(oracle: Oracle, query: Query) -> str:
-    sql = unordered_rows(oracle, query)
+def translate(oracle: Oracle, query: Query, now: int) -> str:
+    sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
     # As in InfluxDB, ORDER BY time DESC also reverses the series.
@@ -57,14 +62,14 @@ def translate(oracle: Oracle, query: Query) -> str:
         sql = f"SELECT *, {firsts} FROM ({sql})"
     sql = keep(sql, f"dense_rank() OVER (ORDER BY {series_order})", query.series_limit)
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
-    if query.nested:
+    if query.outer:
         # The tags that tell series apart for a counter function.
-        tags = query.tags if query.calls else list(TAGS)
-        columns.append(f"concat_ws(',', {', '.join(['series', *tags])}) AS stored_tags")
+        stored = f"concat_ws(',', {', '.join(identity)})" if query.calls else "stored_tags"
+        columns.append(f"{stored} AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:
         return written_points(query, sql)
-    return sql if query.nested else f"{sql} ORDER BY {series_order}, {row_order}"
+    return sql if query.outer else f"{sql} ORDER BY {series_order}, {row_order}"
 
 
 def written_points(query: Query, sql: str) -> str:

@@ -1,0 +1,52 @@
+"""Lists the features that a query uses, for the report."""
+
+import re
+from collections.abc import Callable
+
+from . import data
+from .model import COUNTERS, HOUR, Query, Row
+
+PATTERNS = {
+    "calendar window": r"time\(\d+(mo|y)", "calendar offset": r"time\(\w+,", "date_part": "date_part",
+    "GROUP BY date_part": r"GROUP BY (time\([^)]*\), )?date_part", "HAVING": "HAVING",
+    "ORDER BY": r"ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
+    "IN": "(?<!NOT) IN ", "NOT IN": "NOT IN", "CASE": "CASE", "CASE argument": r"\w\(CASE",
+    "increase": "increase", "rate": "rate", "time_weighted_mean": "time_weighted_mean",
+    "fill(carry)": "carry", "fill(linear)": "linear", "fill(previous)": "previous",
+    "percentile": "percentile", "transformation": "difference|derivative|cumulative_sum|moving_average",
+    "LIMIT": " LIMIT", "SLIMIT": "SLIMIT", "INTO": "INTO",
+    "huge integer": "huge", "absent name": r"\b(old|rack|never)\b", "ambiguous name": "state",
+    "subquery": r"FROM \(", "nested subquery": r"FROM \(.*FROM \(",
+    "subquery with tz()": r"FROM \(.*tz\('(?!UTC)",
+}
+
+
+def is_regrouped(level: Query) -> bool:
+    return bool(level.outer and level.outer.aggregated and level.outer.tags != level.tags)
+
+
+# A query has one of these features if any of its levels does.
+PROPERTIES: dict[str, Callable[[Query], object]] = {
+    "inherited zone": lambda level: level.omits_zone and level.zone != "UTC",
+    "inherited window": lambda level: level.inherits_window,
+    "regrouped subquery": is_regrouped,
+    "  raw transformation": lambda level: is_regrouped(level) and level.transformation and not level.window,
+    "  windowed transformation": lambda level: is_regrouped(level) and level.transformation and level.window,
+    "fixed window with tz()": lambda level: level.window and level.window.hours and level.zone != "UTC",
+    # Every window starts on a quarter of an hour, so this is a lower bound.
+    "start inside a window": lambda level: level.window and level.bounds[0] % (HOUR // 4),
+    "end in the future": lambda level: level.time_range and level.time_range[1] > data.FUTURE,
+    "counter with date_part": lambda level: level.schedule and level.calls_any(COUNTERS),
+    "maximum age": lambda level: level.carry_age or any(call.age for call in level.calls),
+}
+FEATURES = [*PATTERNS, *PROPERTIES, "short-lived series", "expected error", "all"]
+
+
+def features(query: Query, statement: str, rows: list[Row]) -> list[str]:
+    if query.error:
+        return ["expected error", "all"]
+    names = [name for name, pattern in PATTERNS.items() if re.search(pattern, statement + " ")]
+    names += [name for name, applies in PROPERTIES.items() if any(map(applies, query.levels))]
+    if any(row[1] in data.PODS for row in rows):
+        names.append("short-lived series")
+    return [*names, "all"]

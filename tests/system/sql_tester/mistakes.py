@@ -1,0 +1,89 @@
+"""Adds one mistake to a valid query, so that it must fail with a documented error."""
+
+from collections.abc import Iterator
+from random import Random
+from typing import Literal
+
+from . import data
+from .calls import date_parts
+from .influxql import uses
+from .model import COUNTERS, Expr, Query
+
+# Where to add which text, and a part of the error message.
+Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "inner WHERE", "HAVING", "ORDER BY"], str, str]
+MISMATCH = "can never match"
+UNKNOWN = "neither an output column nor a GROUP BY tag"
+AMBIGUOUS = "several types"
+MORNING = "date_part('hour', time) < 7"
+
+
+def name_mistakes(query: Query) -> Iterator[Mistake]:
+    if query.aggregated:
+        yield "HAVING", "misspelled > 1", UNKNOWN
+        yield "ORDER BY", "misspelled", UNKNOWN
+    if query.subquery and not any(level.groups_by_wildcard for level in query.levels):
+        yield "CASE", "x0 = x0 OR misspelled > 1", "not returned by a subquery"
+
+
+def type_mistakes(random: Random, query: Query) -> Iterator[Mistake]:
+    """Yields the mistakes that depend on what is stored in the time range."""
+    start, end = query.bounds
+    if start >= data.FUTURE:
+        yield "CASE", "f > 0 OR state = 'ok'", AMBIGUOUS
+    if start < data.LATE and end > data.EARLY:
+        comparison = random.choice(["host = 5", "host > 'a'", "s = 1", "d = 'ok'", "i =~ /1/", "b != 1"])
+        yield "CASE", f"f > 0 OR {comparison}", MISMATCH
+        yield "WHERE", random.choice(["host IN (1, 2)", "f NOT IN ('ok')"]), MISMATCH
+        yield "WHERE", "host IN (unquoted)", "single quotes"
+        if not query.calls and "v0" in query.columns:
+            yield "CASE", "f > 0 OR v0 = 1", "is an alias"
+        if query.aggregated and query.fill != "carry" and not query.transformation:
+            yield "HAVING", "count(f) = 'ok'", MISMATCH
+            if query.fill == "none" or not query.window:
+                yield "HAVING", "count(f) = 0", MISMATCH
+    if start > data.START and end > data.END and (query.fill == "carry" or query.calls_any(COUNTERS)):
+        yield "WHERE", "state = 'ok'", AMBIGUOUS
+
+
+def schedule_mistakes(query: Query) -> Iterator[Mistake]:
+    if query.subquery:
+        yield "inner WHERE", MORNING, "date_part"
+    else:
+        yield "WHERE", f"({MORNING} OR host = 'a')", "date_part"
+        yield "SELECT", f"time_weighted_mean(CASE WHEN {MORNING} THEN f END)", "date_part"
+    if query.calls_any(["time_weighted_mean"]):
+        yield "WHERE", "date_part('millisecond', time) < 500", "date_part"
+
+
+def add_mistake(random: Random, query: Query) -> None:
+    """Changes one level of the query and sets `error`, unless no mistake applies to that level."""
+    level = random.choice(query.levels)
+    mistakes = list(name_mistakes(level))
+    if not level.join:
+        if not level.subquery:
+            mistakes += type_mistakes(random, level)
+        # A function of a field without values has no result that could be wrong.
+        if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
+            mistakes += schedule_mistakes(level)
+        if "hour" not in date_parts(level):
+            mistakes.append(("WHERE", MORNING, "cannot divide"))
+    if level.transformation:
+        mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
+    if not mistakes:
+        return
+    place, text, query.error = random.choice(mistakes)
+    if place == "CASE":
+        text = f"CASE WHEN {text} THEN 1 ELSE 0 END"
+        text = f"max({text})" if level.aggregated else text
+    mistake = Expr(text, "")
+    match place:
+        case "CASE" | "SELECT":
+            level.columns["mistake"] = mistake
+        case "WHERE":
+            level.where.append(mistake)
+        case "inner WHERE":
+            level.levels[-1].where.append(mistake)
+        case "HAVING":
+            level.having = mistake
+        case "ORDER BY":
+            level.order, level.descending = [(mistake, "")], False
