@@ -3,7 +3,7 @@
 
 use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill};
-use tidemark_influxql::duration::DAY;
+use tidemark_influxql::duration::{DAY, MONTH_MAX};
 use tidemark_influxql::quote_string;
 
 use super::scope::{Scope, Source};
@@ -12,6 +12,7 @@ use super::types::{Type, Types};
 use crate::compile::date_part::part_of;
 use crate::compile::walk::{as_name, references};
 use crate::functions::table::Function;
+use crate::window::Windows;
 
 impl Scope<'_> {
     pub(super) fn report(&self, message: String, in_extension: bool) {
@@ -27,36 +28,53 @@ impl Scope<'_> {
         in_extension: bool,
     ) {
         let mut compared = [0, 1].map(|at| compared_types(&bound.args[at]));
-        let names = [&written.left, &written.right].map(|side| {
-            let var = as_name(side).filter(|_| bound.columns().next().is_some())?;
-            Some((self.unqualified(&var.name), Type::of_cast(var.data_type)))
-        });
-        let read = names.map(|name| name.map_or_else(Types::default, |it| self.types(it.0, member)));
-        // A cast does not turn a tag into a number.
-        for at in
-            (0..2).filter(|at| read[*at] == Type::Tag.into() && names[*at].is_some_and(|it| it.1.is_some()))
-        {
-            compared[at] = read[at];
+        let (mut stored, problem) = (compared, mismatch(written, compared));
+        for (at, side) in [&written.left, &written.right].into_iter().enumerate() {
+            let Some(var) = as_name(side).filter(|_| bound.args[at].columns().next().is_some()) else {
+                continue;
+            };
+            let (name, cast) = (self.unqualified(&var.name), Type::of_cast(var.data_type));
+            let read = self.types(name, member);
+            if read == Type::Tag.into() && cast.is_some_and(Type::is_field) && !self.reads_subquery() {
+                if !self.types_elsewhere(name, member).await.is_ok_and(Types::has_field) {
+                    return self.report(
+                        format!("{var} can never match: {name} is a tag, which no cast converts"),
+                        in_extension,
+                    );
+                }
+            } else if problem.is_some() && compared[at].has_field() {
+                let elsewhere = self.types_elsewhere(name, member).await.unwrap_or_default();
+                compared[at] =
+                    compared[at] | elsewhere.filter(|it| cast.is_none_or(|cast| cast.is_convertible(it)));
+                stored[at] = if cast.is_none() { stored[at] | read } else { stored[at] };
+            }
         }
-        let Some(problem) = mismatch(written, compared) else {
+        let field = bound.args.iter().find(|it| it.kind.is_field() && it.find(reads_values).next().is_some());
+        let Some(problem) = problem else {
+            self.matched_fields.extend(field.filter(|_| in_extension && written.op.is_comparison()).cloned());
             return self.check_quotes(written, bound, member).await;
         };
         let shown = format!("{} {} {}", shown(&written.left), written.op.symbol(), shown(&written.right));
-        let is_cast = names.iter().flatten().any(|it| it.1.is_some());
-        if !is_cast && mismatch(written, [compared[0] | read[0], compared[1] | read[1]]).is_none() {
+        let message = format!("{shown} can never match: {problem}");
+        if mismatch(written, stored).is_none() {
             let fix = "the name has several types, so add a cast such as ::string or ::tag";
-            return self.report(format!("{shown} can never match: {fix}"), in_extension);
+            self.report(format!("{shown} can never match: {fix}"), in_extension);
+        } else if mismatch(written, compared).is_none() {
+            self.advise(format!("{shown} matches only a type that the name has at other times"));
+        } else if let Some(field) = field.filter(|_| in_extension) {
+            self.mismatched_fields.push((field.clone(), message));
+        } else {
+            self.report(message, in_extension);
         }
-        // A condition may be meant for a type that the name has at other times.
-        for (types, name) in compared.iter_mut().zip(names) {
-            if let Some((name, _)) = name.filter(|it| it.1 != Some(Type::Tag)) {
-                *types = *types | self.types_elsewhere(name, member).await.unwrap_or_default();
-            }
+    }
+
+    /// Reports the mismatches of the fields in one column or clause. One that also compares the field in its
+    /// current type, as `state IN (1, 'on')` does, is written to survive a change of type.
+    pub(super) fn report_mismatched_fields(&mut self) {
+        for (field, message) in std::mem::take(&mut self.mismatched_fields) {
+            self.report(message, !self.matched_fields.contains(&field));
         }
-        match mismatch(written, compared) {
-            Some(_) => self.report(format!("{shown} can never match: {problem}"), in_extension),
-            None => self.advise(format!("{shown} matches only a type that the name has at other times")),
-        }
+        self.matched_fields.clear();
     }
 
     /// Checks for text that is compared with an unknown name. That may be a field which has not been written
@@ -100,18 +118,28 @@ impl Scope<'_> {
         }
     }
 
-    pub(super) fn counter_span(&self) -> i64 {
-        let span = |it: &Source| if let Source::Subquery(_, exports) = it { exports.counter_span } else { 0 };
-        self.sources.iter().map(span).max().unwrap_or(0)
+    /// Returns the longest windows in which a subquery at any depth computes a counter function.
+    pub(super) fn counter_windows(&self) -> Option<Windows> {
+        let windows = |it: &Source| if let Source::Subquery(_, it) = it { it.counter_windows } else { None };
+        self.sources.iter().filter_map(windows).max_by_key(|it| it.interval.map_or(i64::MAX, |it| it.every))
     }
 
-    /// Rejects a date part that is meant to tell rows apart, but is the same for all results of a counter
-    /// function in a subquery. One tariff would get the whole consumption.
+    /// Rejects a date part that is meant to tell rows apart, but is shorter than the windows of a counter
+    /// function in a subquery. One tariff would get the consumption of a whole window.
     pub(super) fn check_date_part(&self, part: DatePart) {
-        let span = self.counter_span();
-        if span == i64::MAX
-            || (span > 0 && span % DAY == 0 && part.resolution() < DAY && part != DatePart::Epoch)
-        {
+        let Some(Windows { interval, start, end, .. }) = self.counter_windows() else { return };
+        let length = match part {
+            DatePart::Epoch => return,
+            DatePart::Year => 12 * MONTH_MAX,
+            DatePart::Quarter => 3 * MONTH_MAX,
+            DatePart::Month => MONTH_MAX,
+            DatePart::Week => 7 * DAY,
+            _ => part.resolution(),
+        };
+        // The range of one part can be a little longer, at a clock change.
+        let ends = part.of(&[start, end], self.select.zone);
+        let is_constant = ends[0] == ends[1] && end.saturating_sub(start) < 2 * length;
+        if interval.map_or(!is_constant, |interval| interval.every > length) {
             self.reject(format!(
                 "date_part('{}', time) cannot divide the results of increase, rate or time_weighted_mean; \
                  move it to the WHERE of the subquery, or give that shorter windows",
@@ -139,6 +167,10 @@ impl Scope<'_> {
 /// Formats an operand as it was written.
 fn shown(expr: &Expr) -> String {
     part_of(expr).map_or_else(|| expr.to_string(), |part| format!("date_part('{}', time)", part.name()))
+}
+
+fn reads_values(expr: &Typed) -> bool {
+    matches!(expr.node, Node::Column(_) | Node::Output(_))
 }
 
 fn compared_types(operand: &Typed) -> Types {

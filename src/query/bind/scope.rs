@@ -17,7 +17,7 @@ use crate::compile::CompiledSelect;
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
-use crate::window::{MIN_TIME, time_range};
+use crate::window::{MIN_TIME, Windows, time_range};
 
 /// The approximate CPU cost of looking up one name in one source, in nanoseconds.
 const NAME_NS: u64 = 150;
@@ -54,6 +54,9 @@ pub(super) struct Scope<'a> {
     pub fields: Vec<Typed>,
     pub named_fields: HashMap<String, usize>,
     pub hidden_fields: HashMap<Typed, usize>,
+    /// The fields that the current column or clause compares with a fitting type, and with another.
+    pub matched_fields: HashSet<Typed>,
+    pub mismatched_fields: Vec<(Typed, String)>,
     /// The first error of an operator in the current column, and of a function's argument in any column.
     pub operator_error: Option<QueryError>,
     pub argument_error: Option<QueryError>,
@@ -88,8 +91,8 @@ pub(super) struct Exports {
     pub always_null: HashSet<usize>,
     /// Whether other data could add columns or tags.
     pub has_wildcard: bool,
-    /// The longest time that one result of a counter function covers at any depth, in nanoseconds.
-    pub counter_span: i64,
+    /// The windows of the outermost counter function, in the subquery or below it.
+    pub counter_windows: Option<Windows>,
 }
 
 impl Source {
@@ -165,6 +168,8 @@ impl<'a> Scope<'a> {
             fields: Vec::new(),
             named_fields: HashMap::new(),
             hidden_fields: HashMap::new(),
+            matched_fields: HashSet::new(),
+            mismatched_fields: Vec::new(),
             operator_error: None,
             argument_error: None,
         }

@@ -65,6 +65,7 @@ fn bind_level<'a>(
         let fields = scope.expand_wildcards().await?;
         scope.detect_join(&fields).await?;
         scope.bind_where().await?;
+        scope.report_mismatched_fields();
         let fields = if statement.target.is_none() { with_ranked_tags(fields) } else { fields };
         let error = scope.bind_fields(&fields).await?;
         let (names, point_tags) = (column_names(&fields), scope.bind_point_tags(&fields).await?);
@@ -76,6 +77,7 @@ fn bind_level<'a>(
         }
         if let Some(condition) = &statement.having {
             having = Some(scope.bind_expr(condition, Position::new(Role::Having)).await?);
+            scope.report_mismatched_fields();
         }
         having.iter().for_each(|having| scope.check_zero_count(having));
         if statement.sorts_by_values() {
@@ -165,6 +167,7 @@ impl Scope<'_> {
                 self.advise(error.to_string());
                 (bound.kind, first_error) = (Type::Unknown, first_error.or(Some(error)));
             }
+            self.report_mismatched_fields();
             has_extension |= in_extension;
             self.fields.push(bound);
             self.consume(4).await?;
@@ -205,12 +208,11 @@ impl Scope<'_> {
     }
 
     async fn exports(&self, fields: &[Field]) -> Result<Exports> {
-        let mut counter_span = self.counter_span();
-        if self.select.is_combined && fields.iter().any(|it| calls_any(&it.expr, Function::is_counter)) {
-            counter_span = self.select.interval.map_or(i64::MAX, |it| it.every.max(counter_span));
-        }
+        let has_counter =
+            self.select.is_combined && fields.iter().any(|it| calls_any(&it.expr, Function::is_counter));
+        let counter_windows = if has_counter { Some(self.select.windows()) } else { self.counter_windows() };
         let mut exports =
-            Exports { has_wildcard: self.select.has_wildcard(), counter_span, ..Exports::default() };
+            Exports { has_wildcard: self.select.has_wildcard(), counter_windows, ..Exports::default() };
         for (at, (field, bound)) in fields.iter().zip(&self.fields).enumerate() {
             self.consume(self.select.sources.len()).await?;
             let (_, kind) = exports.columns.entry(field_name(field)).or_insert((at, bound.kind));

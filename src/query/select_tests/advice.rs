@@ -139,6 +139,10 @@ fn comparison_may_be_meant_for_a_type_of_other_times() {
         (&*format!("{case} WHERE time >= 30d"), "[[2592000,1"),
         (&*format!("{case} WHERE time < 1d"), "[[10,1"),
         (case, "add a cast"),
+        ("last(s) FROM m WHERE time >= 30d HAVING last(s) IN (1, 'on')", "[[2592000,1"),
+        ("s FROM (SELECT s FROM m) WHERE time >= 30d AND s IN (1, true)", "[[2592000,1"),
+        ("CASE WHEN s::integer = 'on' THEN 1 END FROM m", "can never match"),
+        ("CASE WHEN t::integer = 'a' THEN s END FROM m", "no cast converts"),
         ("s FROM m WHERE time >= 30d AND (s::string IN ('on') OR s IN (1, 'on'))", "[[2592000,1"),
         ("s FROM m WHERE time >= 30d AND t IN (5)", "t is a tag"),
     ] {

@@ -186,7 +186,9 @@ fn outer_date_condition_needs_windows_that_it_can_select() {
         format!("sum(i) FROM (SELECT increase(v) AS i FROM m {inner}) WHERE time < 3d AND {HOUR} = 1")
     };
     check(&mut meter(), &query("GROUP BY time(1h)"), "12");
-    for inner in ["GROUP BY h", "GROUP BY time(1d)"] {
+    let month = "time >= 0 AND time < 3d AND date_part('month', time) = 1";
+    check(&mut meter(), &format!("sum(i) FROM (SELECT increase(v) AS i FROM m) WHERE {month}"), "287");
+    for inner in ["GROUP BY h", "GROUP BY time(1d)", "GROUP BY time(12h)"] {
         assert!(values(&meter(), &format!("SELECT {}", query(inner))).contains("cannot divide"), "{inner}");
     }
 }
