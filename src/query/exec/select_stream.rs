@@ -99,7 +99,9 @@ impl SeriesState<'_> {
         let reducers: Vec<_> = self.calls.iter_mut().filter_map(CallState::reducer).collect();
         let window_bytes: u64 = reducers.iter().map(|reducer| reducer.window_bytes()).sum();
         let fold_bytes = plan.windows.distance(buffered.span.0, buffered.span.1) * i128::from(window_bytes);
-        if fold_bytes < buffered.bytes.into() || calls.len() < plan.calls.len() {
+        // The estimate is too high if most windows are empty, so the buffer must leave room to try.
+        let is_full = (1..buffered.bytes * 5 / 2).contains(&context.limits().budget_bytes);
+        if fold_bytes < buffered.bytes.into() || is_full || calls.len() < plan.calls.len() {
             reducers.into_iter().for_each(|reducer| reducer.keep_windows_open(plan.ascending));
             self.flush(plan, calls, context).await?;
         }
