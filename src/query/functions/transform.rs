@@ -8,7 +8,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use super::Points;
 use super::technical::TechnicalIndicator;
 use crate::rows;
-use crate::window::{MIN_TIME, Windows};
+use crate::window::{Interval, MIN_TIME, Windows};
 
 #[derive(Debug, Clone)]
 pub(crate) enum Transform {
@@ -246,15 +246,22 @@ impl Transformer {
                 continue;
             }
             let (from, to) = if self.ascending { (previous, point) } else { (point, previous) };
-            let is_outside = is_windowed && !(self.window.0..self.window.1).contains(&time);
-            let next = if is_outside { self.windows.bounds(time) } else { self.window };
+            // A window at a clock change can overlap the next, so each point finds its own.
+            let (start, end) = self.window;
+            let is_inside = |it: Interval| {
+                (start..end).contains(&time) && (it.is_calendar() || end.wrapping_sub(start) == it.every)
+            };
+            let next = if self.windows.interval.is_none_or(is_inside) {
+                self.window
+            } else {
+                self.windows.bounds(time)
+            };
             let (earlier, later) = if self.ascending { (self.window, next) } else { (next, self.window) };
-            // Windows can overlap at a clock change, but the results must stay in order.
             if earlier.0 >= later.0 {
                 sum += area(from, to);
                 continue;
             }
-            let end = earlier.1.max(from.0).min(to.0);
+            let end = self.windows.bounds(from.0).1.min(later.0).max(from.0).min(to.0);
             let share = end.wrapping_sub(from.0) as f64 / to.0.wrapping_sub(from.0) as f64;
             let boundary = (end, from.1 + (to.1 - from.1) * share);
             let (before, after) = (area(from, boundary), area(boundary, to));
