@@ -30,12 +30,9 @@ impl Plan {
         }
     }
 
-    /// Returns whether the series are sorted again: by ORDER BY, or so that the outer query's tags, which
-    /// come first in `dimensions`, do not affect SLIMIT.
+    /// Returns whether ORDER BY sorts the series by their values.
     pub(crate) fn ranks_series(&self) -> bool {
-        let Operator::Arrange(steps) = &self.operator else { return false };
-        !steps.series_order.is_empty()
-            || ((self.slimit, self.soffset) != (0, 0) && !self.dimensions.is_sorted())
+        matches!(&self.operator, Operator::Arrange(steps) if !steps.series_order.is_empty())
     }
 
     pub(crate) fn has_one_row_per_window(&self) -> bool {

@@ -98,12 +98,12 @@ fn no_rows_of_a_subquery_are_lost_or_repeated() {
 }
 
 #[test]
-fn outer_tags_do_not_change_the_page_of_a_subquery() {
+fn page_of_a_subquery_is_ordered_by_the_outer_tags_first() {
     let source = source("m,h=a,r=y v=1 1\nm,h=b,r=x v=2 1", "");
     let query =
         "SELECT sum(x) FROM (SELECT max(v) AS x FROM m GROUP BY h, r HAVING x > 0 SLIMIT 1) GROUP BY r";
-    assert_eq!(values(&source, query), "[[0,1");
-    assert_eq!(values(&source, &format!("{query} ORDER BY time DESC")), "[[0,2");
+    assert_eq!(values(&source, query), "[[0,2");
+    assert_eq!(values(&source, &query.replace("HAVING x > 0", "")), "[[0,2");
 }
 
 /// Returns hourly points of several hosts, with many equal values, for four days from `start` seconds on.
@@ -188,6 +188,11 @@ fn memory_follows_the_result_instead_of_the_inner_rows() {
         let query = format!("SELECT {outer} FROM (SELECT {inner}) {range} GROUP BY time(1s)");
         assert_eq!(values_within_a_mebibyte(&source, &query).expect(&query)[200], Cell::Float(expected));
     }
+    let sparse = format!(
+        "SELECT sum(x) FROM (SELECT max(v) AS x FROM m GROUP BY h) {range} \
+         GROUP BY time(1ms) fill(none)"
+    );
+    assert_eq!(values_within_a_mebibyte(&source, &sparse).map(|rows| rows.len()), Ok(400));
     let query = "SELECT x FROM (SELECT cumulative_sum(v) AS x FROM m GROUP BY h) WHERE x = 3";
     assert_eq!(values_within_a_mebibyte(&source, query), Ok(vec![Cell::Float(3.0); 200]));
 }
@@ -207,4 +212,16 @@ fn integral_has_the_same_windows_in_both_directions() {
     let query = "SELECT integral(v) FROM m WHERE time >= 0 AND time < 40s GROUP BY time(10s)";
     assert_eq!(values(&source, query), "[[0,50],[10,150],[20,250");
     assert_eq!(values(&source, &format!("{query} ORDER BY time DESC")), "[[20,250],[10,150],[0,50");
+    for start in [1_711_670_400, 1_729_814_400] {
+        let [ascending, mut descending] = ["ASC", "DESC"].map(|order| {
+            let query = format!(
+                "SELECT round(integral(v, 7s)) FROM m WHERE h = '3' AND time < 3000w \
+                 GROUP BY time(2h) ORDER BY time {order} tz('Europe/Berlin')"
+            );
+            let chunks = query_chunks(&hourly(start), &query).0.into_iter();
+            Vec::from_iter(chunks.flat_map(|(_, times, values)| times.into_iter().zip(values)))
+        });
+        descending.reverse();
+        assert_eq!(ascending, descending);
+    }
 }

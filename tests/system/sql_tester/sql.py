@@ -42,6 +42,11 @@ def keep(sql: str, rank: str, limit: tuple[int, int] | None) -> str:
     return f"FROM ({sql}) QUALIFY {rank} BETWEEN {offset + 1} AND {offset + count}"
 
 
+def outer_tags_first(query: Query) -> list[str]:
+    outer = outer_tags_first(query.outer) if query.outer else []
+    return [name for name in dict.fromkeys(outer + query.tags) if name in query.tags]
+
+
 def translate(oracle: Oracle, query: Query, now: int) -> str:
     sql = unordered_rows(oracle, query, now)
     identity = ["series", *query.tags]
@@ -51,7 +56,8 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     # DuckDB sorts nulls last in both directions.
     keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
     row_order = ", ".join([*keys, f"t{reverse}", *parts])
-    series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in identity])
+    by_tags = identity if keys else ["series", *outer_tags_first(query)]
+    series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in by_tags])
     in_series = f"OVER (PARTITION BY {', '.join(identity)} ORDER BY {row_order})"
     if keys:
         values = ", ".join(f"{key.sql} AS key{n}" for n, (key, _) in enumerate(query.order))

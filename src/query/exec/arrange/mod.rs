@@ -50,7 +50,7 @@ impl<'a> ArrangeStream<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<RowBatch>> {
-        let next = if self.steps.row_order.is_empty() && !self.plan.ranks_series() {
+        let next = if self.steps.row_order.is_empty() {
             self.next_streamed().await
         } else {
             self.next_sorted().await
@@ -149,9 +149,6 @@ impl<'a> ArrangeStream<'a> {
             tags.extend(plan.dimensions.iter().zip(&series.tags));
             sort_key::push_text(&mut key, &series.name);
             tags.into_values().for_each(|text| sort_key::push_text(&mut key, text));
-            if self.steps.series_order.is_empty() && !plan.ascending {
-                key.iter_mut().for_each(|byte| *byte = !*byte);
-            }
             self.ranked.insert(key, rows);
         }
         Ok(())
