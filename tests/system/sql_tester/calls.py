@@ -11,6 +11,10 @@ FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
 AGES = [1, HOUR // 2, 7 * HOUR, DAY, 7 * DAY, 10 * DAY + 1, 31 * DAY, 400 * DAY]
 # The oracle tests a schedule once for each slot of the time range. This allows two years of quarter hours.
 SLOTS_MAX = 100_000
+MONTH_HOURS = 31 * 24
+# The lengths of the date parts that can contain a generated window.
+PART_HOURS = {"year": 12 * MONTH_HOURS, "quarter": 3 * MONTH_HOURS, "month": MONTH_HOURS, "week": 7 * 24}
+PART_HOURS |= dict.fromkeys(["day", "dow", "isodow", "doy"], 24)
 
 
 def date_parts(query: Query) -> list[str]:
@@ -18,9 +22,8 @@ def date_parts(query: Query) -> list[str]:
     windows = [inner.window for inner in query.levels[1:] if inner.calls_any(COUNTERS)]
     if None in windows:
         return []
-    if any(window and window.hours % 24 == 0 for window in windows):
-        return [part for part in PARTS if not part.endswith(("hour", "minute", "second"))]
-    return list(PARTS)
+    hours = max((window.hours + window.months * MONTH_HOURS for window in windows if window), default=0)
+    return [part for part in PARTS if part == "epoch" or PART_HOURS.get(part, 0) >= hours]
 
 
 def counter_functions(query: Query) -> list[str]:

@@ -147,7 +147,7 @@ class Generator:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
 
     def choose_grouping(self, query: Query) -> None:
-        if date_parts(query) and self.chance(0.12):
+        if len(date_parts(query)) >= 2 and self.chance(0.12):
             query.parts = self.random.sample(date_parts(query), self.random.randint(1, 2))
             query.fill = self.random.choice(["null", "none"]) if query.window else "null"
         elif query.window and not query.inherits_window and any(f.numeric for f in source_fields(query)):

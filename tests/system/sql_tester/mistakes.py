@@ -7,7 +7,7 @@ from typing import Literal
 from . import data
 from .calls import date_parts
 from .influxql import uses
-from .model import COUNTERS, Expr, Query
+from .model import COUNTERS, HOUR, Expr, Query
 
 # Where to add which text, and a part of the error message.
 Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "inner WHERE", "HAVING", "ORDER BY"], str, str]
@@ -28,7 +28,8 @@ def name_mistakes(query: Query) -> Iterator[Mistake]:
 def type_mistakes(random: Random, query: Query) -> Iterator[Mistake]:
     """Yields the mistakes that depend on what is stored in the time range."""
     start, end = query.bounds
-    if start >= data.FUTURE:
+    # GROUP BY * would decide for the tag.
+    if start >= data.FUTURE and not query.groups_by_wildcard:
         yield "CASE", "f > 0 OR state = 'ok'", AMBIGUOUS
     if start < data.LATE and end > data.EARLY:
         comparison = random.choice(["host = 5", "host > 'a'", "s = 1", "d = 'ok'", "i =~ /1/", "b != 1"])
@@ -65,7 +66,8 @@ def add_mistake(random: Random, query: Query) -> None:
         # A function of a field without values has no result that could be wrong.
         if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
             mistakes += schedule_mistakes(level)
-        if "hour" not in date_parts(level):
+        start, end = level.levels[-1].bounds
+        if "hour" not in date_parts(level) and end - start > HOUR:
             mistakes.append(("WHERE", MORNING, "cannot divide"))
     if level.transformation:
         mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
@@ -80,7 +82,7 @@ def add_mistake(random: Random, query: Query) -> None:
         case "CASE" | "SELECT":
             level.columns["mistake"] = mistake
         case "WHERE":
-            level.where.append(mistake)
+            level.where = [mistake]
         case "inner WHERE":
             level.levels[-1].where.append(mistake)
         case "HAVING":
