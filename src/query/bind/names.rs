@@ -90,9 +90,12 @@ impl Scope<'_> {
             (Role::Argument(_), Type::Tag) if !self.listed.is_empty() => Type::String,
             _ => kind,
         };
-        // InfluxDB's type check overlooks that `::field` excludes a tag.
-        if kind == Type::Unknown && role != Role::Operand && !self.is_combined() {
-            kind = in_range.preferred();
+        // InfluxDB's type check overlooks that `::field` excludes a tag. Extensions must see a null field.
+        if kind == Type::Unknown
+            && in_range.has_tag()
+            && !self.levels().any(|it| it.is_combined() || it.select.is_extended)
+        {
+            kind = Type::Tag;
         }
         let column = self.column(reference, read, |it| read.is_field() && it.types(name).has_field())?;
         Ok(Typed { kind, ..Typed::column(column) })

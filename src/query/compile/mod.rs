@@ -29,7 +29,7 @@ use self::condition::Bounds;
 use self::constants::{TimeContext, fold_constants};
 use self::dimensions::compile_dimensions;
 use self::extensions::{passes_zone_down, validate_cases};
-use self::walk::{as_name, references, result_operands, wildcards_in};
+use self::walk::{as_name, calls_any, references, result_operands, wildcards_in};
 use crate::error::{QueryError, Result};
 use crate::functions::table::{Class, Function};
 use crate::window::{Interval, MAX_TIME, MIN_TIME, Windows};
@@ -59,6 +59,8 @@ pub struct CompiledSelect {
     pub reads_earlier_points: bool,
     /// Whether the functions cannot share one scan, even if the query is not a join.
     pub is_combined: bool,
+    /// Whether the select list calls an extension, or there is a HAVING.
+    pub is_extended: bool,
     pub has_field_wildcard: bool,
     pub has_dimension_wildcard: bool,
     pub now: i64,
@@ -264,6 +266,8 @@ impl Compiler {
         }
         let compiled = CompiledSelect {
             is_combined: holds_points || !self.date_parts.is_empty(),
+            is_extended: having.is_some()
+                || fields.iter().any(|it| calls_any(&it.expr, Function::is_extension)),
             has_field_wildcard: fields.iter().any(|field| !wildcards_in(&field.expr).is_empty()),
             has_dimension_wildcard: self.dimensions.iter().any(|it| as_name(&it.expr).is_none()),
             // Copied field by field, because the sources can be large.

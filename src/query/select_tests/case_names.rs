@@ -57,6 +57,7 @@ fn field_cast_in_a_case_is_null_where_the_name_is_a_tag() {
         ("sum(CASE WHEN p.t::field > 1 THEN p.t::field ELSE p.v END) FROM p, o", "[[0,1"),
         ("sum(CASE WHEN v < 0 THEN t::field * 2 ELSE v END) FROM p", "[[0,1"),
         ("sum(CASE WHEN b::field THEN 9 ELSE v END) FROM p", "[[0,1"),
+        ("sum(CASE WHEN x > 1 THEN 9 ELSE v END) FROM (SELECT v, t::field AS x FROM p)", "[[0,1"),
         ("mean(CASE WHEN v > 0 THEN t::field END) FROM p", EMPTY),
         ("v, CASE WHEN v > 0 THEN t::field ELSE v END FROM p", "[[10,1,null"),
     ] {
