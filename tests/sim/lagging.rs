@@ -68,7 +68,7 @@ fn pattern_delete_covers_a_measurement_that_its_coordinator_lacks() {
 }
 
 /// Logs a delete for all nodes to apply. Unlike a statement, it frees no field types.
-async fn delete_but_keep_types(node: &Node, time: TimeRange) {
+pub async fn delete_but_keep_types(node: &Node, time: TimeRange) {
     let cores = node.cores();
     let target = DeleteTarget {
         database: cores.view().current().database("db").expect("database not found").id,

@@ -33,6 +33,7 @@ mod restores;
 mod rollbacks;
 mod salvage;
 mod schema_repair;
+mod stale_metadata;
 mod stale_reads;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -402,8 +402,18 @@ impl Node {
 
     /// Runs a statement as if a client had sent it to this core.
     pub async fn query(&self, core: usize, text: &str) -> Result<CollectingSink, String> {
+        self.query_as(None, core, text).await
+    }
+
+    pub async fn query_as(
+        &self,
+        user: Option<&str>,
+        core: usize,
+        text: &str,
+    ) -> Result<CollectingSink, String> {
+        let user = user.map(|name| self.cores().view().current().user(name).expect("no such user").clone());
         let query = parse_query(text, &Parameters::new()).map_err(|error| error.to_string())?;
-        let context = RequestContext { database: "db".to_owned(), ..RequestContext::default() };
+        let context = RequestContext { database: "db".to_owned(), user, ..RequestContext::default() };
         let mut collected = CollectingSink::default();
         for statement in query.statements {
             let statement = context.resolve(statement);

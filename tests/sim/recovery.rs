@@ -6,13 +6,14 @@ use futures_lite::future::zip;
 use tidemark::write::Consistency::{self, All, One};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_meta::LossCause;
 use tidemark_meta::store::recover::RecoveryPlan;
 use tidemark_query::result::Cell;
 
 use crate::anti_entropy::sleep;
 use crate::cluster::{World, with_large_stack};
+use crate::lagging::delete_but_keep_types;
 use crate::outages::node;
 use crate::repair::simulate_cluster;
 use crate::stale_reads::warnings;
@@ -318,11 +319,9 @@ fn uncommitted_delete_is_completed_and_spares_newer_rows() {
         start_cluster(&world, 3, 3).await;
         kill(&world, &[1, 2]);
         let leader = node(&world, 0);
-        world
-            .simulation
-            .runtime()
-            .timeout(Duration::from_secs(1), leader.query(0, "DELETE FROM m WHERE time < 9"))
-            .await;
+        // A statement would not reach the log without a majority.
+        let delete = delete_but_keep_types(&leader, TimeRange { start: 0, end: 9 });
+        world.simulation.runtime().timeout(Duration::from_secs(1), delete).await;
         write(&world, 0, One, 2, 1).await;
         kill(&world, &[0]);
         recover(&world, 0, &[]).await;

@@ -294,6 +294,15 @@ impl Cores {
         self.leader().await == Some(NodeId(self.node()))
     }
 
+    /// Waits until this node has applied every command that was committed before the call.
+    pub(crate) async fn require_current_meta(&self) -> Result<(), MetaError> {
+        if self.view().current().nodes.len() < 2 || self.execute(0, CoreRequest::CatchUp).await.is_ok() {
+            return Ok(());
+        }
+        // This command has no effect in any release. It waits for a leader, and fails like any proposal.
+        self.propose_alone(Command::RaiseFeatureLevel { level: 0 }).await.map(drop)
+    }
+
     /// Waits up to one second for this node's metadata to catch up with the leader's. Call this before
     /// reporting that an object does not exist. Returns immediately in a single-node cluster.
     pub async fn catch_up(&self) {

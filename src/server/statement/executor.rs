@@ -440,6 +440,15 @@ impl Executor {
         if lists_schema(statement) {
             source.keep_replies();
         }
+        if proposes_command(statement) {
+            Box::pin(inner.cores.require_current_meta()).await?;
+            // The request may have been authorized before this node learned of a revocation.
+            let meta = cores.view().current();
+            if let Some(user) = request.user.as_ref().filter(|_| meta.nodes.len() > 1) {
+                privilege::authorize(std::slice::from_ref(resolved), meta.user(&user.name), &meta)
+                    .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
+            }
+        }
         // A draining node may have been removed already, and nobody waits for the lease of such a node.
         let lacks_lease = reads_cluster_state(statement)
             && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
@@ -534,6 +543,11 @@ impl Executor {
         let mut writer = into::IntoWriter::new(&inner.writer, &inner.cores, source);
         tidemark_query::into::select_into(source, select, context, kept, &mut writer, sink).await
     }
+}
+
+/// Returns whether a statement changes the metadata, and so must not be prepared from an outdated copy.
+fn proposes_command(statement: &Statement) -> bool {
+    is_mutation(statement) && !matches!(statement, Statement::Select(_) | Statement::KillQuery { .. })
 }
 
 /// Returns whether a statement's result depends on points or metadata that other nodes can drop.

@@ -179,10 +179,7 @@ impl<D: Disk> Server<D> {
                 let copies = self.cores.copies().borrow().values().copied().collect();
                 CoreReply::ClusterActivity(raft.unwrap_or_default(), copies)
             }
-            CoreRequest::CatchUp => {
-                self.catch_up().await;
-                CoreReply::Done(Ok(()))
-            }
+            CoreRequest::CatchUp => CoreReply::Done(self.catch_up().await.ok_or(Error::Cancelled)),
             CoreRequest::WaitForLeases(holders, index) => {
                 // This core receives each metadata change last.
                 self.cores.view().wait_for_index(index).await;
@@ -310,14 +307,13 @@ impl<D: Disk> Server<D> {
         meta_store.wait_for_leases(NodeId(self.cores.node()), self.cores.view(), &holders).await
     }
 
-    async fn catch_up(&self) {
-        let Some(meta_store) = &self.meta_store else { return };
+    async fn catch_up(&self) -> Option<()> {
         let caught_up = async {
-            if let Some(index) = meta_store.read_index(CATCH_UP_TIMEOUT).await {
-                self.cores.view().wait_for_index(index).await;
-            }
+            let index = self.meta_store.as_ref()?.read_index(CATCH_UP_TIMEOUT).await?;
+            self.cores.view().wait_for_index(index).await;
+            Some(())
         };
-        self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
+        self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await?
     }
 
     /// Installs newer metadata on all cores. This core goes last, so that once a version is visible here, all

@@ -1,0 +1,49 @@
+//! Tests of statements on a node that has missed a metadata change.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+
+use crate::field_types::cells;
+use crate::outages::{node, start_stable_cluster};
+use crate::repair::simulate_cluster;
+
+const CREATE_USER: &str = "CREATE USER guest WITH PASSWORD 'example'";
+
+#[test]
+fn former_admin_changes_nothing_through_a_lagging_node() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (first, lagging) = (node(&world, 0), node(&world, 2));
+        for name in ["root", "former"] {
+            cells(&first, &format!("CREATE USER {name} WITH PASSWORD 'example' WITH ALL PRIVILEGES")).await;
+        }
+        world.partition(&world.links_of(2), cells(&first, "REVOKE ALL PRIVILEGES FROM former")).await;
+        let error = lagging.query_as(Some("former"), 0, "DROP DATABASE db").await.err().unwrap_or_default();
+        assert!(error.contains("requires admin"), "{error}");
+    });
+}
+
+#[test]
+fn change_through_a_lagging_node_builds_on_what_it_missed() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (first, lagging) = (node(&world, 0), node(&world, 2));
+        cells(&first, &format!("{CREATE_USER}; GRANT ALL ON db TO guest")).await;
+        for (missed, statement, listing, expected) in [
+            ("REVOKE ALL ON db FROM guest", "REVOKE WRITE ON db FROM guest", "SHOW GRANTS FOR guest", "NO "),
+            ("DROP USER guest", CREATE_USER, "SHOW USERS", "guest"),
+            (
+                "CREATE RETENTION POLICY raw ON db DURATION 0s REPLICATION 3 DEFAULT",
+                "CREATE CONTINUOUS QUERY q ON db BEGIN SELECT max(v) INTO n FROM m GROUP BY time(1h) END",
+                "SHOW CONTINUOUS QUERIES",
+                "db.raw.m",
+            ),
+        ] {
+            world.partition(&world.links_of(2), cells(&first, missed)).await;
+            zip(world.isolate(2, Duration::from_secs(2)), cells(&lagging, statement)).await;
+            let listed = cells(&first, listing).await;
+            assert!(listed.contains(expected), "{statement}: {listed}");
+        }
+    });
+}
