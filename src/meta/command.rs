@@ -254,6 +254,12 @@ pub enum Command {
         database: String,
         privilege: Privilege,
     },
+    /// Removes `privilege` from what the user has when the command is applied.
+    RevokePrivilege {
+        user: String,
+        database: String,
+        privilege: Privilege,
+    },
     SetAdmin {
         user: String,
         admin: bool,

@@ -244,6 +244,18 @@ pub enum Privilege {
     All,
 }
 
+impl ClusterMeta {
+    /// Returns the privilege that `user` keeps on `database` if `revoked` is taken away.
+    pub fn privilege_without(&self, user: &str, database: &str, revoked: Privilege) -> Privilege {
+        match (self.user(user).and_then(|user| user.privilege(database)), revoked) {
+            (Some(Privilege::All), Privilege::Read) => Privilege::Write,
+            (Some(Privilege::All), Privilege::Write) => Privilege::Read,
+            (Some(current), _) if revoked != current && revoked != Privilege::All => current,
+            _ => Privilege::None,
+        }
+    }
+}
+
 /// A delete that some nodes have yet to apply. Applying it is idempotent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingDelete {

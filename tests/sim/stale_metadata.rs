@@ -47,3 +47,15 @@ fn change_through_a_lagging_node_builds_on_what_it_missed() {
         }
     });
 }
+
+#[test]
+fn concurrent_revocations_both_take_effect() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (second, third) = (node(&world, 1), node(&world, 2));
+        cells(&second, &format!("{CREATE_USER}; GRANT ALL ON db TO guest")).await;
+        zip(cells(&second, "REVOKE READ ON db FROM guest"), cells(&third, "REVOKE WRITE ON db FROM guest"))
+            .await;
+        assert_eq!(cells(&second, "SHOW GRANTS FOR guest").await, "db NO PRIVILEGES");
+    });
+}

@@ -179,15 +179,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             meta.users.retain(|user| user.name != *name);
         }
         Command::SetPrivilege { user, database, privilege } => {
-            if meta.database(database).is_none() {
-                user_mut(meta, user)?;
-                return Err(MetaError::DatabaseNotFound(database.clone()));
-            }
-            let user = user_mut(meta, user)?;
-            match user.privileges.iter_mut().find(|(name, _)| name == database) {
-                Some((_, existing)) => *existing = *privilege,
-                None => user.privileges.push((database.clone(), *privilege)),
-            }
+            set_privilege(meta, user, database, *privilege)?
+        }
+        Command::RevokePrivilege { user, database, privilege } => {
+            set_privilege(meta, user, database, meta.privilege_without(user, database, *privilege))?
         }
         Command::SetAdmin { user, admin } => user_mut(meta, user)?.admin = *admin,
         Command::CreateContinuousQueryAt { database, name, query, now } => {
@@ -286,6 +281,24 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         }
     }
     Ok(Outcome::default())
+}
+
+fn set_privilege(
+    meta: &mut ClusterMeta,
+    user: &str,
+    database: &str,
+    privilege: Privilege,
+) -> Result<(), MetaError> {
+    if meta.database(database).is_none() {
+        user_mut(meta, user)?;
+        return Err(MetaError::DatabaseNotFound(database.to_owned()));
+    }
+    let user = user_mut(meta, user)?;
+    match user.privileges.iter_mut().find(|(name, _)| name == database) {
+        Some((_, existing)) => *existing = privilege,
+        None => user.privileges.push((database.to_owned(), privilege)),
+    }
+    Ok(())
 }
 
 fn create_database(

@@ -331,6 +331,7 @@ binary_command! {
     81 => RecordRemovals { removals },
     82 => RecordRepository { place },
     83 => RestoreContinuousQueries { queries, now },
+    84 => RevokePrivilege { user, database, privilege },
 }
 
 #[cfg(test)]

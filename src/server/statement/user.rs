@@ -55,21 +55,17 @@ pub(crate) async fn revoke(
     database: &str,
     revoked: Privilege,
 ) -> Result<()> {
-    let current = environment
-        .meta()
-        .user(user)
-        .and_then(|user| user.privilege(database))
-        .unwrap_or(MetaPrivilege::None);
-    let remaining = match (current, revoked) {
-        (_, Privilege::All) => MetaPrivilege::None,
-        (MetaPrivilege::All, Privilege::Read) => MetaPrivilege::Write,
-        (MetaPrivilege::All, Privilege::Write) => MetaPrivilege::Read,
-        (MetaPrivilege::Read, Privilege::Read) | (MetaPrivilege::Write, Privilege::Write) => {
-            MetaPrivilege::None
+    let privilege = to_meta_privilege(revoked);
+    let command =
+        Command::RevokePrivilege { user: user.to_owned(), database: database.to_owned(), privilege };
+    match environment.propose(command).await {
+        // Revoking must remain possible during an upgrade.
+        Err(MetaError::UpgradeIncomplete) => {
+            let remaining = environment.meta().privilege_without(user, database, privilege);
+            set_privilege(environment, user, database, remaining).await
         }
-        (current, _) => current,
-    };
-    set_privilege(environment, user, database, remaining).await
+        outcome => Ok(outcome.map(drop)?),
+    }
 }
 
 /// Converts an InfluxQL privilege to its metadata representation.
