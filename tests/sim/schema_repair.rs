@@ -49,14 +49,17 @@ fn dropped_field_leaves_the_schema_and_accepts_a_new_type() {
 }
 
 #[test]
-fn statement_fails_if_its_source_or_target_is_renamed() {
-    let (select, copy) = ("SELECT v FROM m, n", "SELECT v INTO other.autogen.m FROM m GROUP BY *");
-    for (statement, change, should_fail) in [
-        (select, "ALTER DATABASE db RENAME TO old", true),
-        (select, "ALTER RETENTION POLICY autogen ON db RENAME TO raw", true),
-        (select, "ALTER DATABASE db RENAME TO old; ALTER DATABASE other RENAME TO db", true),
-        (select, "ALTER DATABASE other RENAME TO old", false),
-        (copy, "ALTER DATABASE other RENAME TO old; CREATE DATABASE other", true),
+fn statement_keeps_its_source_and_target_through_a_rename() {
+    let select = "SELECT v FROM m, n";
+    let copy = "SELECT v INTO other.autogen.m FROM m GROUP BY *; SELECT v FROM old.autogen.m";
+    let dropped = Err("db.autogen was dropped during the statement");
+    for (statement, change, expected_series) in [
+        (select, "ALTER DATABASE db RENAME TO old", Ok(2)),
+        (select, "ALTER RETENTION POLICY autogen ON db RENAME TO raw", Ok(2)),
+        (select, "ALTER DATABASE db RENAME TO old; ALTER DATABASE other RENAME TO db", Ok(2)),
+        (select, "CREATE RETENTION POLICY raw ON db DURATION 0s REPLICATION 1 DEFAULT", Ok(2)),
+        (select, "DROP DATABASE db; CREATE DATABASE db", dropped),
+        (copy, "ALTER DATABASE other RENAME TO old; CREATE DATABASE other", Ok(2)),
     ] {
         let simulation = Simulation::new(1);
         let sim = simulation.clone();
@@ -67,10 +70,23 @@ fn statement_fails_if_its_source_or_target_is_renamed() {
             let mut running = Box::pin(node.query(0, statement));
             assert!(poll_once(running.as_mut()).await.is_none(), "the statement did not wait for a core");
             cells(&node, change).await;
-            let error = running.await.err();
-            assert_eq!(error.is_some(), should_fail, "{change}: {error:?}");
+            let series = running.await.map(|result| result.series.len());
+            assert_eq!(series, expected_series.map_err(str::to_owned), "{change}");
         });
     }
+}
+
+#[test]
+fn names_are_bound_after_the_lease_check() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (first, third) = (node(&world, 0), world.running(2).expect("node is not running"));
+        cells(&first, "CREATE DATABASE live").await;
+        third.machine.freeze();
+        cells(&first, "ALTER DATABASE live RENAME TO old; ALTER DATABASE db RENAME TO live").await;
+        third.machine.thaw();
+        assert_eq!(cells(&third.node, "SELECT count(v) FROM live..m").await, format!("{ROWS}i"));
+    });
 }
 
 /// Kills the last node, and queues `line` as a hint for it.

@@ -25,11 +25,11 @@ pub(crate) mod core_pruning;
 mod freshness;
 mod held_leases;
 pub(crate) mod messages;
+mod names;
 mod node_pruning;
 mod own_writes;
 pub(crate) mod remote;
 mod remote_service;
-mod renames;
 pub(crate) mod replica_selection;
 mod reply_memory;
 pub(crate) mod schema_cache;
@@ -130,8 +130,8 @@ pub(crate) struct FanOut {
     own_writes: Rc<OwnWrites>,
     replies: ReplyMemory,
     needs_current_replicas: bool,
-    /// The metadata when the current statement began.
-    initial_meta: Option<Arc<ClusterMeta>>,
+    /// The metadata in which the current statement's names are resolved.
+    names: Option<Arc<ClusterMeta>>,
 }
 
 impl FanOut {
@@ -151,7 +151,7 @@ impl FanOut {
             own_writes: Rc::default(),
             replies: ReplyMemory::default(),
             needs_current_replicas: false,
-            initial_meta: None,
+            names: None,
         }
     }
 
@@ -166,7 +166,7 @@ impl FanOut {
         let (stale_range, assumptions, own_writes) = Default::default();
         Self {
             replies: ReplyMemory::new(cores.charge()),
-            initial_meta: Some(cores.view().current()),
+            names: Some(cores.view().current()),
             cores,
             stale_range,
             assumptions,
@@ -257,7 +257,7 @@ impl FanOut {
     /// stale. If `may_wait` is set, a replica that is about to be compared gives way only to a current one.
     fn route_shards(
         &self,
-        policy_name: &PolicyName,
+        policy: Option<&RetentionPolicyInfo>,
         time: TimeRange,
         selector: &ReplicaSelector,
         may_wait: bool,
@@ -267,10 +267,7 @@ impl FanOut {
         let is_reachable = |node: NodeId| node == local_node || self.peers.is_reachable(node);
         let mut shards = ShardRouting::default();
         shards.remote.meta_index = meta.index;
-        // If the policy was dropped after the statement was validated, there is nothing to read.
-        let Some(policy) = meta.retention_policy(&policy_name.database, &policy_name.retention_policy) else {
-            return shards;
-        };
+        let Some(policy) = policy else { return shards };
         for group in policy.groups_in(time) {
             for info in &group.shards {
                 let shard = ShardRef { shard: info.id, group: group.id };
@@ -331,8 +328,12 @@ impl FanOut {
         let may_wait = self.stale_range().is_none();
         let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
         loop {
-            self.refuse_if_renamed(policy)?;
-            let shards = self.route_shards(policy, time, &selector, may_wait_for_comparison);
+            let shards = self.route_shards(
+                self.bound_policy(policy)?.as_deref(),
+                time,
+                &selector,
+                may_wait_for_comparison,
+            );
             if shards.awaits_writes && may_wait {
                 let now_ns = self.cores.runtime().monotonic_ns();
                 if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
@@ -514,13 +515,13 @@ impl DataSource for FanOut {
     }
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
-        let meta = self.cores.view().current();
+        let meta = self.names();
         let policy = find_policy(&meta, database, retention_policy)?;
         Ok(PolicyName { database: database.to_owned(), retention_policy: policy.name.clone() })
     }
 
     fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
-        let meta = self.cores.view().current();
+        let meta = self.names();
         let Some(info) = meta.database(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
@@ -532,20 +533,16 @@ impl DataSource for FanOut {
     }
 
     fn group_ranges(&self, policy_name: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
-        // Without any ranges, the caller could skip the read that reports the rename.
-        let meta = self.meta_before_rename(policy_name).unwrap_or_else(|| self.cores.view().current());
-        let policy = meta.retention_policy(&policy_name.database, &policy_name.retention_policy);
+        let policy = self.policy_for_planning(policy_name);
         let mut ranges: Vec<TimeRange> =
-            policy.into_iter().flat_map(|policy| policy.groups_in(time)).map(|group| group.range()).collect();
+            policy.iter().flat_map(|policy| policy.groups_in(time)).map(|group| group.range()).collect();
         ranges.sort_unstable_by_key(|range| range.start);
         ranges
     }
 
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {
-        let meta = self.cores.view().current();
-        let policy = meta.retention_policy(&policy.database, &policy.retention_policy);
-        policy
-            .into_iter()
+        self.policy_for_planning(policy)
+            .iter()
             .flat_map(|policy| policy.groups_in(time))
             .map(|group| group.shards.len() as u64)
             .sum()

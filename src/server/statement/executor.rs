@@ -29,7 +29,7 @@ use super::delete::coordinator::Deletes;
 use super::node_environment::NodeEnvironment;
 use super::node_status::ReportCollector;
 use super::statistics::{Execution, Statistics};
-use super::{Environment, cluster_queries, into, normalize};
+use super::{cluster_queries, into, normalize};
 use crate::auth::privilege;
 use crate::cluster::replication::type_recheck::recheck_types;
 use crate::cluster::{Nodes, Responder, RpcError};
@@ -454,7 +454,10 @@ impl Executor {
             && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
         let members: Option<Vec<_>> = is_drop_or_delete(statement)
             .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
-        match self.run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &source, sink).await {
+        match self
+            .run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &mut source, sink)
+            .await
+        {
             Err(QueryError::Overloaded) => return Err(QueryError::Overloaded),
             // The queued rows come before the statement's error.
             outcome => sink.drain().await.and(outcome)?,
@@ -476,7 +479,7 @@ impl Executor {
         user: Option<&UserInfo>,
         kept: Option<&KeptWindows>,
         context: &StatementContext,
-        source: &FanOut,
+        source: &mut FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
@@ -498,16 +501,17 @@ impl Executor {
         user: Option<&UserInfo>,
         kept: Option<&KeptWindows>,
         context: &StatementContext,
-        source: &FanOut,
+        source: &mut FanOut,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
-        let inner = &*self.0;
-        privilege::reauthorize(statement, user, &inner.cores.view().current())
+        source.bind_names();
+        let (inner, source) = (&*self.0, &*source);
+        privilege::reauthorize(statement, user, &source.names())
             .map_err(|error| QueryError::statement(format!("error authorizing query: {error}")))?;
         match statement.statement() {
             Statement::Select(select) => self.select(select, kept, context, source, sink).await,
             Statement::Explain(explain) => {
-                normalize::check(&explain.select, &inner.environment.meta())?;
+                normalize::check(&explain.select, &source.names())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
                 tidemark_query::explain::explain(source, explain, context, &clock, sink).await
             }
@@ -536,7 +540,7 @@ impl Executor {
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let inner = &*self.0;
-        normalize::check(select, &inner.environment.meta())?;
+        normalize::check(select, &source.names())?;
         if select.target.is_none() {
             return tidemark_query::select(source, select, context, sink).await;
         }

@@ -49,9 +49,7 @@ impl PointWriter for IntoWriter<'_> {
             add_row(&mut points, series, &rows, row);
             self.yield_budget.consume(FIELD_NS * (rows.columns.len() as u64 + 1)).await;
         }
-        self.source.refuse_if_renamed(rows.target)?;
-        let id =
-            self.cores.view().current().container_id(&rows.target.database, &rows.target.retention_policy);
+        let id = self.source.names().container_id(&rows.target.database, &rows.target.retention_policy);
         let request = WriteRequest {
             database: &rows.target.database,
             retention_policy: &rows.target.retention_policy,

@@ -62,7 +62,7 @@ struct Process {
 #[derive(Clone)]
 pub struct RunningNode {
     pub node: Rc<Node>,
-    pub(super) machine: SimMachine,
+    pub machine: SimMachine,
     /// Distinguishes this process from all others of the simulation.
     pub(super) process: u64,
     /// Closed when the node is killed.

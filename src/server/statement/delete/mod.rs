@@ -100,8 +100,9 @@ async fn delete_matching(
     let condition = Condition::for_delete(condition, request);
     let (mut names, mut pattern) = names_and_pattern(sources)?;
     let reads_schema = pattern.is_some() || condition.as_ref().is_ok_and(|it| it.expr.is_some());
-    let lagging = if reads_schema { environment.wait_for_writes().await } else { None };
+    // The names must mean what they did when the statement was authorized, so this precedes the wait.
     let meta = environment.meta();
+    let lagging = if reads_schema { environment.wait_for_writes().await } else { None };
     let Some(database) = meta.database(request.database) else {
         return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
