@@ -186,3 +186,25 @@ fn peer_that_stops_during_the_handshake_is_not_blamed_for_its_secret() {
     wait_until("the connection is logged", || node.log().contains("rejected a connection"));
     assert!(!node.log().contains("different secrets"));
 }
+
+#[test]
+fn node_with_a_copied_hostname_is_not_admitted() {
+    let config = format!("[engine]\ncores = 1\n[nodes]\nshared-secret = \"{SECRET}\"");
+    let start =
+        |join: &str| Node::start_member_at("127.0.0.1", crate::support::free_port(), join, &config, |_| {});
+    let first = start("");
+    let second = start(&first.bind_address);
+    for original in [&first, &second] {
+        // This stands for another machine. On a plain loopback address, the node would ignore its hostname.
+        let bind = original.bind_address.replace("127.0.0.1", "[::ffff:127.0.0.2]");
+        let join = first.bind_address.clone();
+        let log = Node::startup_error_with_command(&config, move |command| {
+            command.env("TIDEMARK_HOSTNAME", "127.0.0.1");
+            command.env("TIDEMARK_BIND_ADDRESS", &bind).env("TIDEMARK_JOIN", &join);
+        });
+        assert!(log.contains("is running there. Set hostname") && !log.contains("cluster remove"), "{log}");
+        // A node is listed as a data node and as a meta node.
+        let servers = first.client().query("", "SHOW SERVERS");
+        assert_eq!(servers.matches(&original.bind_address).count(), 2, "{servers}");
+    }
+}

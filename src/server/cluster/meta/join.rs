@@ -94,6 +94,28 @@ pub(super) fn objection(
     }
 }
 
+/// Returns why a new node may not advertise its address, at which `responder` runs, if it may not.
+pub(super) fn address_objection(
+    meta: &ClusterMeta,
+    registration: &Registration,
+    responder: Option<Process>,
+) -> Option<JoinResponse> {
+    let address = &registration.node.tcp_address;
+    match responder {
+        Some((_, incarnation)) if incarnation == registration.incarnation => None,
+        Some((node, _)) if meta.node(node).is_some_and(|node| node.tcp_address == *address) => {
+            Some(JoinResponse::Refused(format!(
+                "this node advertises {address}, but node {node} is running there. Set hostname to this \
+                 machine's own name, and start it again"
+            )))
+        }
+        // The name may not resolve to the new node yet.
+        _ => Some(JoinResponse::RetryLater(format!(
+            "the peer cannot reach this node at {address}; check its hostname and bind-address"
+        ))),
+    }
+}
+
 pub(super) fn duplicate_message(node: NodeId, address: &str) -> String {
     format!(
         "another process is running as node {node} at {address}, so these directories are a copy. To move \

@@ -9,7 +9,7 @@ use futures_lite::future::zip;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary;
 use tidemark_meta::{
-    ClusterMeta, Command, MemberInfo, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport,
+    ClusterMeta, Command, MemberInfo, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport, Registration,
 };
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
@@ -183,7 +183,7 @@ impl MetaService {
         }
         let existing = meta.members.iter().find(|info| info.token == registration.token);
         if existing.is_none()
-            && let Some(objection) = self.check_new(&meta, &registration.node).await
+            && let Some(objection) = self.check_new(&meta, registration).await
         {
             return objection;
         }
@@ -221,15 +221,19 @@ impl MetaService {
         JoinResponse::Joined(JoinResult { cluster: current.cluster_id, node: id, nodes: current.nodes })
     }
 
-    /// Returns why `node` may not become a member, if it may not.
-    async fn check_new(&self, meta: &ClusterMeta, node: &NodeInfo) -> Option<JoinResponse> {
+    /// Returns why a new node may not become a member, if it may not.
+    async fn check_new(&self, meta: &ClusterMeta, registration: &Registration) -> Option<JoinResponse> {
+        let node = &registration.node;
         if let Some(reason) =
             self.cores().and_then(Cores::fence_reason).filter(|_| !meta.has_removed(node.id))
         {
             return Some(JoinResponse::RetryLater(format!("the peer is fenced: {reason}")));
         }
         match self.nodes.admit(self.address.clone(), node.tcp_address.clone()).await {
-            Admission::Granted => None,
+            Admission::Granted if meta.has_removed(node.id) => None,
+            Admission::Granted => {
+                join::address_objection(meta, registration, self.identify(&node.tcp_address).await)
+            }
             // Other credentials would not help this node.
             _ if meta.has_removed(node.id) => Some(JoinResponse::Removed),
             Admission::Deferred(reason) => Some(JoinResponse::RetryLater(reason)),
