@@ -245,6 +245,34 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: tidemark_write_requests_rejected_total{job="tidemark",instance="good",core="0"}
+        values: 0x54 5x35
+      - series: tidemark_write_requests_rejected_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkWritesRejected
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: Writes keep failing with a 4xx status. See SHOW REJECTS and the access log.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_listener_errors_total{job="tidemark",instance="good",core="0"}
+        values: 0x54 5x35
+      - series: tidemark_listener_errors_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkListenerFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: A listener keeps dropping input. See SHOW REJECTS and the log.
+
+  - interval: 1m
+    input_series:
       - series: tidemark_index_pool_bytes{job="tidemark",instance="good",core="0"}
         values: 80x90
       - series: tidemark_index_pool_bytes{job="tidemark",instance="bad",core="0"}

@@ -114,6 +114,20 @@ groups:
         annotations:
           summary: Points were rejected. See SHOW REJECTS.
 
+      - alert: TidemarkWritesRejected
+        expr: sum without (core) (increase(tidemark_write_requests_rejected_total[10m])) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Writes keep failing with a 4xx status. See SHOW REJECTS and the access log.
+
+      - alert: TidemarkListenerFailing
+        expr: sum without (core) (increase(tidemark_listener_errors_total[10m])) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: A listener keeps dropping input. See SHOW REJECTS and the log.
+
       - alert: TidemarkIndexNearlyFull
         expr: max without (core) (tidemark_index_pool_bytes / tidemark_index_pool_limit_bytes) > 0.9
         for: 15m

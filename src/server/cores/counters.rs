@@ -58,6 +58,7 @@ counters! {
     write_requests: "requests to /write",
     write_requests_active_now: "requests to /write in progress",
     write_requests_ns: "time spent on requests to /write",
+    write_requests_rejected: "HTTP writes answered with a 4xx status, including partial writes",
     write_request_bytes: "request body bytes received by /write, before decompression",
     ping_requests: "requests to /ping",
     status_requests: "requests to /status",
@@ -91,6 +92,7 @@ counters! {
     hint_points_sent: "points delivered by hinted handoff",
     hints_dropped: "hints dropped for exceeding max-size or max-age, or for being oversized or malformed",
     hint_bytes_now: "bytes of queued hints",
+    listener_errors: "times that a TCP, UDP, Graphite, collectd or OpenTSDB listener failed to store input",
     tcp_points: "points received over TCP",
     udp_points: "points received over UDP",
 }

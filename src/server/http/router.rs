@@ -218,6 +218,9 @@ impl Http {
             500..=599 => counters::add(&counters.server_errors, 1),
             _ => {}
         }
+        if head.is_write() && head.parts.method == Method::POST && reply.status().is_client_error() {
+            counters::add(&counters.write_requests_rejected, 1);
+        }
         // Console requests are logged only if they fail with 4xx, because an open console polls every second.
         let skip_log =
             head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();

@@ -16,6 +16,7 @@ use tidemark_net::budget::{Budget, Charge, Usage};
 use tidemark_net::socket::Peer;
 use tidemark_runtime::{Priority, Runtime};
 
+use super::error_count::ErrorCount;
 use crate::cores::counters::add;
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Consistency, RejectCollector, Senders, WriteError, WriteRequest, Writer};
@@ -70,6 +71,7 @@ pub(crate) struct BatchCounters {
     pub batches: Cell<u64>,
     pub batches_failed: Cell<u64>,
     pub points: Cell<u64>,
+    pub errors: ErrorCount,
 }
 
 /// Points and their senders.
@@ -97,10 +99,11 @@ impl Batcher {
         settings: Settings,
         writer: Rc<Writer<B>>,
         budget: &Budget,
+        errors: ErrorCount,
         runtime: &Runtime,
     ) -> Rc<Self> {
         let (queue, receiver) = flume::bounded::<(Batch, Charge)>(settings.batch_pending.max(1));
-        let counters = Rc::<BatchCounters>::default();
+        let counters = Rc::new(BatchCounters { errors, ..BatchCounters::default() });
         let (current, rejects) = (RefCell::default(), writer.rejects.clone());
         let unwritten = Rc::<Cell<usize>>::default();
         let batcher = Rc::new(Self {
@@ -209,11 +212,13 @@ async fn write<B: Backend>(
         // The consistency level was not met, but the remaining replicas will receive the write later.
         Err(WriteError::ConsistencyNotMet(_)) => count,
         Err(WriteError::Partial { reason, dropped, written }) => {
+            counters.errors.record();
             tracing::info!(reason, dropped, database, "dropped some points from a listener batch");
             written
         }
         Err(error) => {
             add(&counters.batches_failed, 1);
+            counters.errors.record();
             tracing::warn!(%error, points = count, database, "failed to write a listener batch; dropped it");
             return;
         }

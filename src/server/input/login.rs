@@ -45,8 +45,11 @@ pub(crate) async fn login(
         Ok(user) => return Ok((user, rest)),
         Err(error) => error,
     };
-    closing_error::send_and_close(stream, &format!("{error}\n"), budget, runtime).await?;
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
+    // The client may have left already.
+    let _ = closing_error::send_and_close(stream, &format!("{error}\n"), budget, runtime).await;
+    // A load balancer's probe sends nothing, and must not count as a failed login.
+    let kind = if line.is_empty() { io::ErrorKind::InvalidData } else { io::ErrorKind::PermissionDenied };
+    Err(io::Error::new(kind, error))
 }
 
 /// Checks that `user` may write a batch. The listener's database name may have been given to another database

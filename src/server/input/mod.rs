@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 mod closing_error;
 pub(crate) mod collectd;
+pub(crate) mod error_count;
 pub(crate) mod graphite;
 pub(crate) mod login;
 pub(crate) mod opentsdb;

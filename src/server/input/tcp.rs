@@ -21,6 +21,7 @@ use tidemark_net::budget::{Budget, Usage};
 use tidemark_net::socket::{BoxStream, Stream};
 use tidemark_runtime::Runtime;
 
+use super::error_count::ErrorCount;
 use super::reader::{Input, LineReader};
 use super::shutdown::Shutdown;
 use super::{closing_error, login};
@@ -53,6 +54,7 @@ pub(crate) struct Settings {
 /// The per-core state of a TCP listener.
 pub(crate) struct TcpInput<B> {
     pub budget: Budget,
+    pub errors: ErrorCount,
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -142,7 +144,11 @@ impl<B: Backend> TcpInput<B> {
         let mut buffer = LineBuffer::default();
         if let Some(authenticate) = &self.authenticator {
             let login = Box::pin(login::login(&mut stream, authenticate, &self.budget, &self.runtime));
-            (buffer.user, buffer.bytes) = login.await?;
+            (buffer.user, buffer.bytes) = login.await.inspect_err(|error| {
+                if error.kind() == io::ErrorKind::PermissionDenied {
+                    self.errors.record();
+                }
+            })?;
         }
         let mut reader = LineReader::new(stream, LINE_BYTES_MAX, &self.budget, &self.shutdown, &self.runtime);
         let mut unacked_lines = 0;
@@ -192,6 +198,7 @@ impl<B: Backend> TcpInput<B> {
                     self.write(&mut buffer, &mut reader, &mut stats, &mut unacked_lines).await?;
                     buffer.bytes.clear();
                     reader.end_turn(&mut buffer.bytes);
+                    self.errors.record();
                     let text = format!("line longer than {LINE_BYTES_MAX} bytes\n");
                     closing_error::send_and_close(&mut reader.stream, &text, &self.budget, &self.runtime)
                         .await?;
@@ -261,6 +268,7 @@ impl<B: Backend> TcpInput<B> {
             }
             Err(error) => error,
         };
+        self.errors.record();
         let bytes_max = if self.budget.is_ample() { ERROR_BYTES_MAX } else { SHORT_ERROR_BYTES_MAX };
         let mut text = format_error_lines(&error, bytes_max);
         text.push('\n');
@@ -365,6 +373,7 @@ mod tests {
                 validate_keys: false,
             };
             TcpInput {
+                errors: ErrorCount::default(),
                 budget: Budget::unlimited(),
                 writer: Rc::new(Writer::new(fake_backend(0))),
                 runtime: simulation.runtime(),

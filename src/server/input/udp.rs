@@ -21,6 +21,7 @@ use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::batch::Settings;
+use super::error_count::ErrorCount;
 use super::shutdown::{Shutdown, ShutdownGuard};
 use crate::cores::counters::add;
 use crate::write::{Backend, Senders, WriteError, WriteRequest, Writer};
@@ -95,6 +96,7 @@ impl LineBatch {
 /// The per-core state of a UDP listener.
 pub(crate) struct UdpInput<B> {
     pub budget: Budget,
+    pub errors: ErrorCount,
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
@@ -204,6 +206,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         let bytes = size_of::<LineBatch>() + batch.bytes.capacity() + batch.senders.bytes();
         let batch = LineBatch { _charge: Some(self.budget.charge(Usage::Batch, bytes)), ..batch };
         if lines > 0 && (!has_room || queue.try_send(batch).is_err()) {
+            self.errors.record();
             add(&self.counters.lines_dropped, lines);
         }
     }
@@ -227,16 +230,19 @@ impl<B: Backend + 'static> UdpInput<B> {
                 }
                 Err(WriteError::Partial { reason, dropped, written }) => {
                     add(&self.counters.points_written, written);
+                    self.errors.record();
                     add(&self.counters.points_failed, lines.saturating_sub(written).max(dropped));
                     tracing::info!(%reason, dropped, "dropped some points from a udp batch");
                 }
                 Err(error) => {
+                    self.errors.record();
                     add(&self.counters.points_failed, lines);
                     tracing::info!(%error, lines, "failed to write a udp batch; its lines were dropped");
                 }
             }
             return;
         }
+        self.errors.record();
         add(&self.counters.lines_dropped, batch.lines as u64);
     }
 }

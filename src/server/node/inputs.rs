@@ -27,6 +27,7 @@ use crate::input::batch::{self, BatchCounters, Batcher};
 use crate::input::collectd::auth_file::AuthFile;
 use crate::input::collectd::protection::{SecurityLevel, SecurityPolicy, Users};
 use crate::input::collectd::{self, TypesDb};
+use crate::input::error_count::ErrorCount;
 use crate::input::graphite::template::Templates;
 use crate::input::shutdown::Shutdown;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
@@ -54,15 +55,18 @@ enum Section {
 
 /// Collects statistics from a core's listeners.
 #[derive(Default)]
-pub(crate) struct ListenerStats(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
+pub(crate) struct ListenerStats {
+    collectors: RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>,
+    pub errors: ErrorCount,
+}
 
 impl ListenerStats {
     pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
-        self.0.borrow().iter().map(|collect| collect()).collect()
+        self.collectors.borrow().iter().map(|collect| collect()).collect()
     }
 
     fn add(&self, collect: impl Fn() -> TaggedStats + 'static) {
-        self.0.borrow_mut().push(Box::new(collect));
+        self.collectors.borrow_mut().push(Box::new(collect));
     }
 }
 
@@ -217,7 +221,7 @@ pub(crate) fn start(context: Context<'_>, sockets: InputSockets) -> Result<(), S
 }
 
 fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(), String> {
-    let Context { services, shutdown, .. } = context;
+    let Context { services, shutdown, listeners, .. } = context;
     let section = &services.config.tcp[position];
     let certificates = context.certificates.clone();
     let tls = move || certificates.tcp(position);
@@ -230,6 +234,7 @@ fn start_tcp(context: Context<'_>, position: usize, socket: OwnedFd) -> Result<(
         validate_keys: services.config.data.validate_keys,
     };
     let input = Rc::new(tcp::TcpInput {
+        errors: listeners.errors.clone(),
         budget: services.connections.budget().clone(),
         shutdown: Rc::clone(shutdown),
         authenticator: services.config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
@@ -266,6 +271,7 @@ fn start_udp(
         batch_timeout: section.batch_timeout.std(),
     };
     let input = Rc::new(udp::UdpInput {
+        errors: listeners.errors.clone(),
         budget: services.connections.budget().clone(),
         shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
@@ -318,6 +324,7 @@ fn start_graphite(
             settings,
             Rc::clone(&services.writer),
             services.connections.budget(),
+            listeners.errors.clone(),
             runtime,
         )),
         runtime: runtime.clone(),
@@ -377,6 +384,7 @@ fn start_opentsdb(
             settings,
             Rc::clone(&services.writer),
             services.connections.budget(),
+            listeners.errors.clone(),
             services.cores.runtime(),
         )),
         connections: services.connections.clone(),
@@ -438,6 +446,7 @@ fn start_collectd(
             batching,
             Rc::clone(&services.writer),
             services.connections.budget(),
+            listeners.errors.clone(),
             runtime,
         )),
         runtime: runtime.clone(),

@@ -64,6 +64,7 @@ impl ServiceRegistry {
 
 impl NodeServices for ServiceRegistry {
     fn fill_stats(&self, stats: &mut CoreStats) {
+        stats.counters.listener_errors = self.listeners.errors.get();
         if let Some(pool) = self.rpc_pool.get() {
             (stats.rpc_pool_used, stats.rpc_pool_limit) = (pool.used(), pool.limit());
         }

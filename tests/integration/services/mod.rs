@@ -1,5 +1,6 @@
 //! Continuous queries, subscriptions and statistics.
 
+mod alerts;
 mod continuous_query;
 mod redelivery;
 mod statistics;

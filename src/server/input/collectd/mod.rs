@@ -142,10 +142,14 @@ impl CollectdInput {
         let mut decoder = Decoder { now: self.runtime.wall_ns(), ..Decoder::default() };
         if decoder.read(datagram, &self.settings.borrow(), SecurityLevel::None).is_none() {
             add(&self.counters.datagrams_invalid, 1);
+            self.batcher.counters.errors.record();
             return;
         }
         add(&self.counters.points, decoder.points.len() as u64);
         add(&self.counters.points_invalid, decoder.invalid_count);
+        if decoder.points.is_empty() && decoder.invalid_count > 0 {
+            self.batcher.counters.errors.record();
+        }
         if let Some(type_name) = decoder.unknown_type {
             self.warn_unknown_type(type_name);
         }

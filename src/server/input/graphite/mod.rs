@@ -124,6 +124,7 @@ impl GraphiteInput {
                 ParsedLine::NotFinite => add(&self.counters.points_nan, 1),
                 ParsedLine::Invalid(error) => {
                     add(&self.counters.points_invalid, 1);
+                    self.batcher.counters.errors.record();
                     tracing::debug!(error, "failed to parse a graphite line");
                     rejected.push(RejectedLine::new(0, line, error));
                     if rejected.len() == REJECTED_LINES_MAX {

@@ -161,6 +161,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                     }
                     Ok(_) => add(&self.counters.points_invalid, 1),
                     Err(error) => {
+                        self.batcher.counters.errors.record();
                         let counter = match error {
                             PutError::Malformed => &self.counters.telnet_bad_lines,
                             PutError::InvalidTimestamp => &self.counters.telnet_bad_times,
@@ -188,7 +189,13 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         request: Request<RequestBody>,
     ) -> Response<ResponseBody> {
         match (request.method(), request.uri().path()) {
-            (&Method::POST, "/api/put") => self.handle_put(peer, request).await,
+            (&Method::POST, "/api/put") => {
+                let response = self.handle_put(peer, request).await;
+                if !response.status().is_success() {
+                    self.batcher.counters.errors.record();
+                }
+                response
+            }
             (_, "/api/put") => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
             (_, "/api/metadata/put") => text_response(StatusCode::NO_CONTENT, ""),
             _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
