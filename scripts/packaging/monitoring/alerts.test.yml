@@ -119,6 +119,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: tidemark_shard_corruptions_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_shard_corruptions_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkDataFileCorrupt
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: A data file is corrupt. Check the disk.
+
+  - interval: 1m
+    input_series:
       - series: tidemark_hints_dropped_total{job="tidemark",instance="good",core="0"}
         values: 5x90
       - series: tidemark_hints_dropped_total{job="tidemark",instance="bad",core="0"}

@@ -50,7 +50,9 @@ groups:
           summary: The WAL was corrupt at startup. Check the disk.
 
       - alert: TidemarkDataFileCorrupt
-        expr: sum without (core) (increase(tidemark_scrub_corruptions_total[1h])) > 0
+        expr: >-
+          sum without (core) (increase(tidemark_scrub_corruptions_total[1h])) > 0
+          or sum without (core) (increase(tidemark_shard_corruptions_total[1h])) > 0
         labels: {severity: page}
         annotations:
           summary: A data file is corrupt. Check the disk.

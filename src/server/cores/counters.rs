@@ -88,6 +88,7 @@ counters! {
     prometheus_writes: "Prometheus remote write requests",
     prometheus_samples_dropped: "Prometheus samples dropped: NaN, infinity and native histograms",
     prometheus_reads: "Prometheus remote read requests",
+    shard_corruptions: "times that a query or any other reader found a shard to be corrupt",
     hints_queued: "hints stored for replicas that did not accept a write",
     hint_points_sent: "points delivered by hinted handoff",
     hints_dropped: "hints dropped for exceeding max-size or max-age, or for being oversized or malformed",

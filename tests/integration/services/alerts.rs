@@ -2,7 +2,9 @@
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
+use std::os::unix::fs::FileExt;
 
+use crate::support::repository::find_files;
 use crate::support::{Node, free_port, wait_until};
 
 const RULES: &str = include_str!("../../../scripts/packaging/monitoring/alerts.yml");
@@ -66,4 +68,22 @@ fn input_that_listeners_drop_is_watched() {
     check("graphite", "retention-policy = \"gone\"", "m 1\n");
     check("opentsdb", "", "put m x 1 a=b\n");
     check("collectd", "typesdb = \"/dev/null\"", "nonsense");
+}
+
+#[test]
+fn corruption_that_a_query_finds_is_watched() {
+    let mut node = Node::start("[engine]\ncores = 1");
+    node.client().query("", "CREATE DATABASE d");
+    let lines: String = (0..100).map(|at| format!("m v={} {at}\n", at * at)).collect();
+    assert_eq!(node.client().write("db=d", &lines).status, 204);
+    node.stop();
+    for path in find_files(node.data_root(), "tsm") {
+        let file = std::fs::File::options().write(true).open(path).expect("failed to open a file");
+        file.write_all_at(b"garbage", 16).expect("failed to overwrite a block");
+    }
+    node.restart();
+    let before = watched(&node, "DataFileCorrupt");
+    let response = node.client().query("d", "SELECT v FROM m");
+    assert!(response.contains("error"), "{response}");
+    wait_until("the corruption is counted", || watched(&node, "DataFileCorrupt") > before);
 }
