@@ -11,7 +11,7 @@ use super::data::{
     ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
     RepositoryPlace, Rewind, SCHEMA_CHANGES_LEVEL, ShardInfo, ShardOwner, SubscriptionMode,
 };
-use super::loss::LossCause;
+use super::loss::{LossCause, LostShard};
 use super::rename::{ContainerName, RenamePlan};
 use super::restored_query::RestoredQuery;
 use super::write_limits::WriteLimitsChange;
@@ -361,6 +361,12 @@ pub enum Command {
         node: NodeId,
         cause: LossCause,
         shards: Vec<ShardId>,
+        now: i64,
+    },
+    /// Reports that `node` has written to `shards` under an outdated name. They may have been dropped.
+    ReportMisdirectedWrites {
+        node: NodeId,
+        shards: Vec<LostShard>,
         now: i64,
     },
     /// Removes the loss report with this id, or all of them.

@@ -9,7 +9,7 @@ use tidemark_engine::model::{
 
 use crate::catch_up::CatchUp;
 use crate::groups::ShardGroups;
-use crate::loss::Losses;
+use crate::loss::{LossCause, Losses};
 use crate::recovery::Recovery;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
@@ -345,6 +345,11 @@ impl ClusterMeta {
     /// Removes what the tools of release b23b4cde cannot decode.
     pub fn reduce_to_level_4(&mut self) {
         self.repositories.clear();
+        for report in &mut Arc::make_mut(&mut self.losses).reports {
+            if report.cause == LossCause::MisdirectedWrites {
+                report.cause = LossCause::DroppedHints;
+            }
+        }
         for run in &mut self.continuous_query_runs {
             run.undo_rewind();
             run.undo_catch_up();

@@ -46,6 +46,8 @@ pub enum LossCause {
     CorruptFile,
     /// The node was removed with the only replica.
     LostShard,
+    /// The node had missed a change of names, and wrote to the policy that used to have the name.
+    MisdirectedWrites,
 }
 
 impl LossCause {
@@ -60,6 +62,7 @@ impl LossCause {
             Self::DroppedHints => "dropped hints",
             Self::CorruptFile => "corrupt file",
             Self::LostShard => "lost shard",
+            Self::MisdirectedWrites => "misdirected writes",
         }
     }
 }

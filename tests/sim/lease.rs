@@ -6,6 +6,7 @@ use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, Quorum};
 
 use crate::cluster::{NODES, World};
+use crate::field_types::cells;
 use crate::outages::{node, start_stable_cluster};
 use crate::repair::simulate_cluster;
 
@@ -131,4 +132,42 @@ fn lease_renewal_writes_nothing_to_the_meta_store() {
         wait_ms(&world, 30_000).await;
         assert!(!before.is_empty() && journals() == before);
     });
+}
+
+#[test]
+fn write_under_an_outdated_name_is_reported() {
+    let swap = "ALTER DATABASE db RENAME TO old; CREATE DATABASE db";
+    for (change, restarts, expected) in [
+        (swap, false, Some("old autogen")),
+        (swap, true, Some("old autogen")),
+        ("DROP DATABASE db; CREATE DATABASE db WITH NAME raw", false, Some("db raw")),
+        ("CREATE RETENTION POLICY raw ON db DURATION 0s REPLICATION 3 DEFAULT", false, Some("db autogen")),
+        ("ALTER RETENTION POLICY autogen ON db RENAME TO raw", false, None),
+        ("DROP DATABASE db", false, None),
+    ] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let first = node(&world, 0);
+            let restart = async || {
+                world.kill(2, true);
+                world.start(2, 1).await.expect("failed to start the node");
+            };
+            let in_partition = async {
+                cells(&first, change).await;
+                node(&world, 2).write(0, "m v=1i 1").await.expect("write failed");
+                if restarts {
+                    restart().await;
+                }
+            };
+            world.partition(&world.links_of(2), in_partition).await;
+            wait_ms(&world, 10_000).await;
+            let listed = cells(&first, "SHOW LOSS").await;
+            let is_listed = |names| listed.contains(names) && listed.contains("misdirected writes");
+            assert!(expected.map_or(listed.is_empty(), is_listed), "{change}: {listed}");
+            cells(&first, "DROP LOSS ALL").await;
+            restart().await;
+            wait_ms(&world, 5_000).await;
+            assert_eq!(cells(&first, "SHOW LOSS").await, "", "{change}");
+        });
+    }
 }

@@ -15,16 +15,25 @@ pub(super) fn report(meta: &mut ClusterMeta, node: NodeId, cause: LossCause, sha
     if cause == LossCause::RolledBack {
         super::type_resets::after_rollback(meta, node);
     }
-    let mut ids: HashSet<ShardId> = shards.iter().copied().collect();
+    add(meta, node, cause, describe(meta, &shards.iter().copied().collect()), now);
+}
+
+/// Reports those of `shards` that no report lists for the same node and cause.
+pub(super) fn add(
+    meta: &mut ClusterMeta,
+    node: NodeId,
+    cause: LossCause,
+    mut shards: Vec<LostShard>,
+    now: i64,
+) {
     let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
     // Placement needs one such report for each node, even if the list is full.
     let is_required = cause == LossCause::LostDataDirectory
         && meta.feature_level >= OPERATIONS_LEVEL
         && similar.clone().next().is_none();
-    for shard in similar.flat_map(|report| &report.shards) {
-        ids.remove(&shard.id);
-    }
-    let mut shards = describe(meta, &ids);
+    let mut seen: HashSet<ShardId> =
+        similar.flat_map(|report| &report.shards).map(|shard| shard.id).collect();
+    shards.retain(|shard| seen.insert(shard.id));
     let losses = Arc::make_mut(&mut meta.losses);
     let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
     // Every lost node reports dropped hints for most shards, which must leave room for the other causes.

@@ -269,6 +269,9 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             meta.pending_deletes.retain(|delete| delete.id != *id);
         }
         Command::ReportLoss { node, cause, shards, now } => losses::report(meta, *node, *cause, shards, *now),
+        Command::ReportMisdirectedWrites { node, shards, now } => {
+            losses::add(meta, *node, crate::LossCause::MisdirectedWrites, shards.clone(), *now)
+        }
         Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id)?,
         // `apply` records them.
         Command::RecordRemovals { .. } => {}

@@ -133,6 +133,7 @@ binary_enum!(LossCause {
     5 => DroppedHints,
     6 => CorruptFile,
     7 => LostShard,
+    8 => MisdirectedWrites,
 });
 
 binary_enum!(DropTarget {

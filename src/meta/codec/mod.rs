@@ -332,6 +332,7 @@ binary_command! {
     82 => RecordRepository { place },
     83 => RestoreContinuousQueries { queries, now },
     84 => RevokePrivilege { user, database, privilege },
+    85 => ReportMisdirectedWrites { node, shards, now },
 }
 
 #[cfg(test)]

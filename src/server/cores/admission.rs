@@ -16,6 +16,7 @@ use tidemark_meta::MetaStore;
 use tidemark_runtime::SharedAtomics;
 
 use super::Cores;
+use super::destination::Queue;
 
 /// How long requests wait for a missing lease, which is normal after a start or a pause. It spans a
 /// reconnection and a leader election. Once renewals have been failing for this long, requests do not wait.
@@ -41,6 +42,9 @@ pub(super) struct Admission {
     lease_expiry_ns: SharedAtomics,
     /// When requests stop waiting for the lease. `NEVER` unless the last renewal failed.
     wait_until_ns: SharedAtomics,
+    /// When an expired lease was last renewed, in wall-clock time.
+    regained_at: SharedAtomics,
+    pub(super) unconfirmed_writes: Queue,
 }
 
 impl Default for Admission {
@@ -55,6 +59,8 @@ impl Default for Admission {
             stopping: OnceLock::new(),
             lease_expiry_ns: never(),
             wait_until_ns: never(),
+            regained_at: SharedAtomics::new(1),
+            unconfirmed_writes: Queue::default(),
         }
     }
 }
@@ -118,6 +124,11 @@ impl Cores {
         self.runtime().monotonic_ns() < self.admission().lease_expiry_ns.get(0)
     }
 
+    /// Returns whether this node has regained the lease after the wall-clock time `wall_ns`.
+    pub(crate) fn has_regained_lease_since(&self, wall_ns: i64) -> bool {
+        wall_ns < self.admission().regained_at.get(0) as i64
+    }
+
     /// Like [`has_lease`](Self::has_lease), but waits briefly if a renewal is expected.
     pub(crate) async fn confirm_lease(&self) -> bool {
         let (admission, runtime) = (self.admission(), self.runtime());
@@ -150,6 +161,9 @@ impl Cores {
             }
             admission.require_lease();
             if let Some(expiry_ns) = meta_store.renew_lease(NodeId(self.node()), view).await {
+                if !self.has_lease() {
+                    admission.regained_at.set(0, runtime.wall_ns() as u64);
+                }
                 admission.lease_expiry_ns.set(0, expiry_ns);
                 admission.wait_until_ns.set(0, NEVER);
                 runtime.housekeeping_tick().await;

@@ -17,6 +17,7 @@ mod client;
 mod clock;
 mod copies;
 pub(crate) mod counters;
+pub(crate) mod destination;
 mod file_request;
 mod handle;
 pub(crate) mod histogram;
@@ -37,6 +38,7 @@ pub mod serve;
 pub mod start;
 mod time_bounds;
 mod type_resets;
+pub(crate) mod unconfirmed_writes;
 
 pub use copies::CopyProgress;
 pub use counters::{CoreStats, CounterValues, Counters};

@@ -14,7 +14,7 @@ use tidemark_config::Config;
 use tidemark_engine::account::Charge;
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ResolvedStatement;
-use tidemark_influxql::ast::{SelectStatement, Statement};
+use tidemark_influxql::ast::{self, SelectStatement, Statement};
 use tidemark_influxql::display::rfc3339;
 use tidemark_meta::UserInfo;
 use tidemark_query::context::{CancelReason, QueryContext};
@@ -452,7 +452,7 @@ impl Executor {
         // A draining node may have been removed already, and nobody waits for the lease of such a node.
         let lacks_lease = reads_cluster_state(statement)
             && (!inner.cores.confirm_lease().await || inner.cores.refuse_if_draining().is_err());
-        let members: Option<Vec<_>> = is_drop_or_delete(statement)
+        let members: Option<Vec<_>> = waits_for_leases(statement)
             .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
         match self
             .run_with_meta_retry(resolved, request.user.as_ref(), kept, context, &mut source, sink)
@@ -579,7 +579,7 @@ fn staleness_warning(stale_range: Option<TimeRange>, lacks_lease: bool) -> Optio
 }
 
 /// Returns whether a statement is acknowledged only once every node has applied it or lost its lease.
-fn is_drop_or_delete(statement: &Statement) -> bool {
+fn waits_for_leases(statement: &Statement) -> bool {
     use Statement::*;
     matches!(
         statement,
@@ -596,6 +596,8 @@ fn is_drop_or_delete(statement: &Statement) -> bool {
             | DropSubscription { .. }
             | DropUser { .. }
             | DropServer { .. }
+            | CreateRetentionPolicy(ast::CreateRetentionPolicy { default: true, .. })
+            | AlterRetentionPolicy(ast::AlterRetentionPolicy { default: true, .. })
     )
 }
 

@@ -11,10 +11,11 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};
 
 use super::replicas::LocalReplica;
-use super::{Backend, Consistency, RoutedBatch, WriteError};
+use super::{Backend, Consistency, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
-use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now};
+use crate::cores::destination::Destination;
+use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writes};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -125,6 +126,17 @@ impl Backend for LocalCores {
             return Err(WriteError::Busy(reason.to_owned()));
         }
         self.cores.refuse_if_draining().map_err(|reason| WriteError::Unavailable(reason.to_owned()))
+    }
+
+    fn may_be_misdirected(&self, request: &WriteRequest<'_>) -> bool {
+        !self.cores.has_lease()
+            || self.cores.has_regained_lease_since(request.now)
+                && self.metadata().container_id(request.database, request.retention_policy)
+                    != request.destination_id
+    }
+
+    async fn record_unconfirmed(&self, destinations: Vec<Destination>) -> Result<(), WriteError> {
+        unconfirmed_writes::record(&self.cores, destinations).await.ok_or(WriteError::Timeout)
     }
 
     async fn create_shard_group(

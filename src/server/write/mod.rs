@@ -46,6 +46,7 @@ use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::{Pool, Reservation};
 
 use crate::cores::Now;
+use crate::cores::destination::Destination;
 use buffers::{BufferPool, Input, WriteBuffers};
 use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
@@ -79,6 +80,16 @@ pub trait Backend {
 
     /// Fails with a retryable error if this node must not coordinate a write at the given level now.
     async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
+        Ok(())
+    }
+
+    /// Returns whether the request's names may have been resolved without the metadata lease.
+    fn may_be_misdirected(&self, _: &WriteRequest<'_>) -> bool {
+        false
+    }
+
+    /// Records where such a request has written, so that its names are checked later.
+    async fn record_unconfirmed(&self, _: Vec<Destination>) -> Result<(), WriteError> {
         Ok(())
     }
 
@@ -426,6 +437,7 @@ impl<B: Backend> Writer<B> {
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
+        let unconfirmed = self.backend.may_be_misdirected(request).then(|| request.destinations(&batches));
         let mut first_error = None;
         for (result, lines) in self.backend.write(batches, consistency).await.into_iter().zip(&lines) {
             router.may_be_stored |= match result {
@@ -438,6 +450,9 @@ impl<B: Backend> Writer<B> {
                 Ok(outcome) => router.record_outcome(lines, &outcome),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
+        }
+        if let Some(destinations) = unconfirmed.filter(|_| first_error.is_none()) {
+            Box::pin(self.backend.record_unconfirmed(destinations)).await?;
         }
         first_error.map_or(Ok(()), Err)
     }

@@ -10,6 +10,8 @@ use tidemark_meta::{ClusterMeta, ContainerId, DatabaseInfo, RetentionPolicyInfo}
 
 use super::consistency::Consistency;
 use super::error::WriteError;
+use super::router::RoutedBatch;
+use crate::cores::destination::Destination;
 
 /// The destination and parsing options of a write.
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +73,13 @@ impl WriteRequest<'_> {
         if self.destination_id.is_none() || self.destination(meta).is_err() {
             self.destination_id = meta.container_id(self.database, self.retention_policy);
         }
+    }
+
+    /// Pairs the names of this resolved request with the shard group of each batch.
+    pub(super) fn destinations(&self, batches: &[RoutedBatch]) -> Vec<Destination> {
+        let names = (self.database, self.retention_policy);
+        let policy = self.destination_id.and_then(|id| id.retention_policy);
+        batches.iter().filter_map(|batch| Destination::new(names, policy?, &batch.group)).collect()
     }
 
     #[cold]

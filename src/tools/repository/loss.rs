@@ -43,7 +43,10 @@ impl LossRecord {
 
 /// Returns whether points in TSM files may be lost. A backup has none that was only in a hint or a WAL.
 pub(crate) fn affects_files(cause: LossCause) -> bool {
-    !matches!(cause, LossCause::DroppedHints | LossCause::LostWal | LossCause::CorruptWal)
+    !matches!(
+        cause,
+        LossCause::DroppedHints | LossCause::MisdirectedWrites | LossCause::LostWal | LossCause::CorruptWal
+    )
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@ use tidemark_runtime::{Priority, Runtime};
 use super::join::{BootstrapPeers, NodeDescriptor, open_meta};
 use crate::cluster::meta::clock_sync;
 use crate::cluster::replication::last_node;
-use crate::cores::losses;
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{self, Core, CoreSetup};
+use crate::cores::{losses, unconfirmed_writes};
 use crate::statement::delete::coordinator;
 
 /// Number of points during startup at which the cores wait for each other:
@@ -62,6 +62,7 @@ pub async fn start<D: Disk>(
         .map_err(error_text)?;
     if meta.is_some() {
         losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
+        unconfirmed_writes::start(&core.cores, &state_disk).await.map_err(error_text)?;
     }
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));

@@ -52,11 +52,12 @@ use tidemark_engine::wal::Entry;
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::{Priority, Runtime};
 
-use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
+use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, WriteRequest, field_types};
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
+use crate::cores::destination::Destination;
 use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, Now, TaggedStats};
 use acks::AckTracker;
 pub(crate) use credits::SendCredits;
@@ -643,6 +644,14 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
 
     async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {
         self.local.admit(consistency).await
+    }
+
+    fn may_be_misdirected(&self, request: &WriteRequest<'_>) -> bool {
+        self.local.may_be_misdirected(request)
+    }
+
+    async fn record_unconfirmed(&self, destinations: Vec<Destination>) -> Result<(), WriteError> {
+        self.local.record_unconfirmed(destinations).await
     }
 
     async fn create_shard_group(

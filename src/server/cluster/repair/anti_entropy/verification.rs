@@ -260,7 +260,7 @@ fn unrepairable_loss(meta: &ClusterMeta, info: &ShardInfo) -> Option<LossCause> 
             unaffected.retain(|node| *node != report.node);
             is_only_replica || unaffected.is_empty()
         }
-        LossCause::RemovedNode | LossCause::DroppedHints => false,
+        LossCause::RemovedNode | LossCause::DroppedHints | LossCause::MisdirectedWrites => false,
     };
     reports.find(is_unrepairable).map(|report| report.cause)
 }
