@@ -143,6 +143,7 @@ fn write_under_an_outdated_name_is_reported() {
         ("DROP DATABASE db; CREATE DATABASE db WITH NAME raw", false, Some("db raw")),
         ("CREATE RETENTION POLICY raw ON db DURATION 0s REPLICATION 3 DEFAULT", false, Some("db autogen")),
         ("ALTER RETENTION POLICY autogen ON db RENAME TO raw", false, None),
+        ("ALTER DATABASE db RENAME TO old", false, None),
         ("DROP DATABASE db", false, None),
     ] {
         simulate_cluster(async move |world| {

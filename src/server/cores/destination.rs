@@ -60,11 +60,11 @@ impl Destination {
         })
     }
 
-    /// Returns the row to report, unless the name was right, or the policy was dropped without a successor.
+    /// Returns the row to report, if the name now belongs to another policy.
     pub(super) fn loss(&self, meta: &ClusterMeta) -> Option<LostShard> {
-        let intended = self.intended_policy(meta);
-        let (database, policy) = meta.policy_by_id(self.policy).or_else(|| meta.policy_by_id(intended?))?;
-        (intended != Some(self.policy)).then(|| LostShard {
+        let intended = self.intended_policy(meta)?;
+        let (database, policy) = meta.policy_by_id(self.policy).or_else(|| meta.policy_by_id(intended))?;
+        (intended != self.policy).then(|| LostShard {
             id: self.first_shard,
             database: database.name.clone(),
             retention_policy: policy.name.clone(),
