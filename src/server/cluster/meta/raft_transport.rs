@@ -23,6 +23,8 @@ use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first call to a new node also needs the 5 seconds that any connection gets for DNS and its handshake.
+const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Timeout for requests above `LARGE_REQUEST_BYTES`, which usually carry a snapshot.
 const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -163,9 +165,9 @@ impl MetaService {
     }
 
     /// Returns the process that responds at `address`, if any.
-    async fn identify(&self, address: &str) -> Option<Process> {
-        let request = self.nodes.call_at(address.to_owned(), RpcMethod::Identify, Vec::new(), RPC_TIMEOUT);
-        binary::decode_prefix(&self.runtime.timeout(RPC_TIMEOUT, request).await?.ok()?).ok()?
+    async fn identify(&self, address: &str, timeout: Duration) -> Option<Process> {
+        let request = self.nodes.call_at(address.to_owned(), RpcMethod::Identify, Vec::new(), timeout);
+        binary::decode_prefix(&self.runtime.timeout(timeout, request).await?.ok()?).ok()?
     }
 
     /// Returns this core's handle, or `None` until the clock is initialized.
@@ -232,7 +234,8 @@ impl MetaService {
         match self.nodes.admit(self.address.clone(), node.tcp_address.clone()).await {
             Admission::Granted if meta.has_removed(node.id) => None,
             Admission::Granted => {
-                join::address_objection(meta, registration, self.identify(&node.tcp_address).await)
+                let responder = self.identify(&node.tcp_address, NEW_NODE_TIMEOUT).await;
+                join::address_objection(meta, registration, responder)
             }
             // Other credentials would not help this node.
             _ if meta.has_removed(node.id) => Some(JoinResponse::Removed),
@@ -257,8 +260,8 @@ impl MetaService {
         let current = self.meta_with_current_addresses();
         let old_address =
             current.node(registered.node).map(|node| &node.tcp_address).filter(|old| *old != new_address);
-        let at_old_address = async { self.identify(old_address?).await };
-        let (old, new) = zip(at_old_address, self.identify(new_address)).await;
+        let at_old_address = async { self.identify(old_address?, RPC_TIMEOUT).await };
+        let (old, new) = zip(at_old_address, self.identify(new_address, RPC_TIMEOUT)).await;
         for (process, address) in [(old, old_address.unwrap_or(new_address)), (new, new_address)] {
             if process.is_some_and(|process| process.0 == registered.node && process.1 != incarnation) {
                 return Some(JoinResponse::Refused(join::duplicate_message(registered.node, address)));
