@@ -129,7 +129,9 @@ impl WindowFiller {
         buckets_max: u64,
         rows_needed: u64,
     ) -> Result<Self> {
-        if let (Some(&first), Some(&last)) = (points.times.first(), points.times.last()) {
+        // A row of a subquery can precede the range, which must only shrink.
+        let within = |time: Option<&i64>| time.map(|time| windows.start.max(windows.end.min(*time)));
+        if let (Some(first), Some(last)) = (within(points.times.first()), within(points.times.last())) {
             let (from, to) = match ascending {
                 true => (&mut windows.start, &mut windows.end),
                 false => (&mut windows.end, &mut windows.start),
@@ -295,4 +297,46 @@ pub(crate) async fn fill_absent(columns: &mut [Column], fill: Fill, context: &Qu
         column.present = None;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use super::*;
+    use crate::Limits;
+    use crate::window::Interval;
+
+    /// Returns the times and values of a filler's rows, except the nulls.
+    fn values(filler: Result<WindowFiller>) -> Vec<(i64, Value)> {
+        let context = QueryContext::new(Limits::default());
+        let rows = block_on(filler.expect("too many windows").next(u64::MAX, &context)).expect("fill failed");
+        rows.times.iter().enumerate().filter_map(|(row, time)| Some((*time, rows.values.get(row)?))).collect()
+    }
+
+    /// Tries every set of rows in the four windows of a range and in two of the windows before it.
+    #[test]
+    fn only_the_windows_of_the_range_are_filled() {
+        let windows = Windows { interval: Some(Interval::fixed(10, 0)), zone: None, start: 105, end: 134 };
+        let fills = [Fill::Null, Fill::Previous, Fill::Linear, Fill::Integer(7)];
+        for (fill, ascending) in fills.into_iter().flat_map(|fill| [(fill, true), (fill, false)]) {
+            for set in 1..64 {
+                let mut times = [20, 90, 100, 110, 120, 130].into_iter().zip(0..).collect::<Vec<(i64, u8)>>();
+                times.retain(|(_, bit)| set >> bit & 1 == 1);
+                times.sort_by_key(|(time, _)| if ascending { *time } else { -time });
+                let points = || {
+                    let mut points = Points::empty(FieldType::Integer, &[]);
+                    times.iter().for_each(|(time, _)| points.push(*time, Some(Value::Integer(*time))));
+                    points
+                };
+                let case = format!("{fill:?}, ascending: {ascending}, {times:?}");
+                let all = values(WindowFiller::new(points(), fill, windows, ascending, 4, u64::MAX));
+                let is_input = |time: &i64| times.iter().any(|it| it.0 == *time);
+                assert!(all.iter().all(|(time, _)| (100..=130).contains(time) || is_input(time)), "{case}");
+                assert_eq!(all.iter().filter(|(time, _)| is_input(time)).count(), times.len(), "{case}");
+                let sparse = WindowFiller::without_nulls(points(), fill, windows, ascending, 4, u64::MAX);
+                assert_eq!(values(sparse), all, "{case}");
+            }
+        }
+    }
 }

@@ -95,6 +95,11 @@ fn no_rows_of_a_subquery_are_lost_or_repeated() {
     );
     let descending = "WHERE time >= 10s AND time < 20s GROUP BY time(5s) ORDER BY time DESC";
     check(&format!("SELECT sum(x) FROM ({inner} time(20s)) {descending}"), "[[15,null],[10,null],[0,9");
+    let filled = "WHERE time >= 10s AND time < 20s GROUP BY time(2s) fill(previous)";
+    check(
+        &format!("SELECT cumulative_sum(sum(x)) FROM ({inner} time(20s)) {filled}"),
+        "[[0,9],[10,18],[12,27],[14,36],[16,45],[18,54",
+    );
 }
 
 #[test]
