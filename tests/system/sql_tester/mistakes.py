@@ -5,7 +5,6 @@ from random import Random
 from typing import Literal
 
 from . import data
-from .calls import date_parts
 from .influxql import uses
 from .model import COUNTERS, HOUR, Expr, Query
 
@@ -56,6 +55,12 @@ def schedule_mistakes(query: Query) -> Iterator[Mistake]:
         yield "WHERE", "date_part('millisecond', time) < 500", "date_part"
 
 
+def reads_counter_result(query: Query) -> bool:
+    """Returns whether a subquery selects a counter function. One in HAVING or ORDER BY has no result."""
+    columns = [column for inner in query.levels[1:] for column in inner.columns.values()]
+    return any(f"{name}(" in column.influxql for column in columns for name in COUNTERS)
+
+
 def add_mistake(random: Random, query: Query) -> None:
     """Changes one level of the query and sets `error`, unless no mistake applies to that level."""
     level = random.choice(query.levels)
@@ -66,8 +71,9 @@ def add_mistake(random: Random, query: Query) -> None:
         # A function of a field without values has no result that could be wrong.
         if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
             mistakes += schedule_mistakes(level)
+        # All generated windows are longer than an hour.
         start, end = level.levels[-1].bounds
-        if "hour" not in date_parts(level) and end - start > HOUR:
+        if reads_counter_result(level) and end - start > HOUR:
             mistakes.append(("WHERE", MORNING, "cannot divide"))
     if level.transformation:
         mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
