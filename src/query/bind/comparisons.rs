@@ -68,6 +68,22 @@ impl Scope<'_> {
         }
     }
 
+    /// Rejects neighboring items of `NOT IN` that have different types. Every value fails one of the two.
+    pub(super) fn check_excluded_items(&self, written: &Binary) {
+        if written.op == BinaryOp::And
+            && let Some((first, first_type)) = excluded_item(&written.left, |it| &it.right)
+            && let Some((second, second_type)) = excluded_item(&written.right, |it| &it.left)
+            && first_type != second_type
+            && first.left == second.left
+        {
+            let (name, first, second) = (shown(&first.left), &first.right, &second.right);
+            self.reject(format!(
+                "{name} NOT IN ({first}, {second}) can never match, because no value can be compared with \
+                 both; write a list for each type, and join them with OR"
+            ));
+        }
+    }
+
     /// Reports the mismatches of the fields in one column or clause. One that also compares the field in its
     /// current type, as `state IN (1, 'on')` does, is written to survive a change of type.
     pub(super) fn report_mismatched_fields(&mut self) {
@@ -167,6 +183,20 @@ impl Scope<'_> {
 /// Formats an operand as it was written.
 fn shown(expr: &Expr) -> String {
     part_of(expr).map_or_else(|| expr.to_string(), |part| format!("date_part('{}', time)", part.name()))
+}
+
+/// Returns the item of `NOT IN` at one end of a conjunction, and its type, if it is a literal.
+fn excluded_item(expr: &Expr, end: fn(&Binary) -> &Expr) -> Option<(&Binary, Type)> {
+    match expr {
+        Expr::Binary(binary) if binary.op == BinaryOp::And => excluded_item(end(binary), end),
+        Expr::Binary(item) if item.op == BinaryOp::NotEqual && item.is_list_item() => match item.right {
+            Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_) => Some((item, Type::Float)),
+            Expr::String(_) => Some((item, Type::String)),
+            Expr::Boolean(_) => Some((item, Type::Boolean)),
+            _ => None,
+        },
+        _ => None,
+    }
 }
 
 fn reads_values(expr: &Typed) -> bool {

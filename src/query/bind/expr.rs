@@ -103,6 +103,7 @@ impl Scope<'_> {
         let (left, right) =
             (self.bind_expr(&binary.left, at).await?, self.bind_expr(&binary.right, at).await?);
         let mut bound = Typed::binary(binary.op, left, right);
+        self.check_excluded_items(binary);
         if binary.op.is_condition() {
             if at.in_extension || self.wants_advice() {
                 Box::pin(self.check_condition(binary, &bound, at.member, at.in_extension)).await;

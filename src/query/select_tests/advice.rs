@@ -91,6 +91,8 @@ fn extensions_reject_what_can_never_match() {
         ("sum(x) FROM (SELECT millis AS x FROM http) WHERE code IN (500) GROUP BY code", "code is a tag"),
         ("count(millis) FROM http WHERE code NOT IN (500)", "code is a tag"),
         ("count(millis) FROM http WHERE code IN (200, 500) OR ok = true", "code is a tag"),
+        ("count(millis) FROM http WHERE millis NOT IN (1, 2, 'on', 'off')", "NOT IN (2, 'on') can never"),
+        ("count(millis) FROM http HAVING max(millis) NOT IN (true, 1)", "a list for each type"),
         ("count(millis) FROM http WHERE host IN (h0, h1)", "single quotes"),
         ("max(x) FROM (SELECT millis AS x FROM http WHERE millis IN ('1'))", "millis is a number"),
         ("max(millis) FROM http GROUP BY code HAVING code = 500", "code is a tag"),
