@@ -144,3 +144,12 @@ pub(crate) fn compare(a: &Column, at_a: usize, b: &Column, at_b: usize) -> std::
         _ => Equal,
     }
 }
+
+/// Returns the indexes of the sorted `times` that lie in an inclusive range.
+pub(crate) fn in_range(times: &[i64], (start, end): (i64, i64), ascending: bool) -> Range<usize> {
+    if ascending {
+        times.partition_point(|time| *time < start)..times.partition_point(|time| *time <= end)
+    } else {
+        times.partition_point(|time| *time > end)..times.partition_point(|time| *time >= start)
+    }
+}

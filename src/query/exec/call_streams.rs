@@ -242,7 +242,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         Ok(stream.head.take().map(|batch| (stream.calls.clone(), batch)))
     }
 
-    /// Groups the calls by read mode and creates a stream for each group.
+    /// Creates a stream for each group of calls that share a read mode and a copy of the subqueries.
     async fn open(&mut self) -> Result<()> {
         let mut modes: Vec<(ReadMode, Vec<usize>)> = Vec::new();
         for (at, call) in self.plan.calls.iter().enumerate() {
@@ -260,16 +260,20 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::AllInputs);
             modes = vec![(mode, (0..self.plan.calls.len()).collect())];
         }
-        let Self { plan, storage, context, seed, .. } = self;
-        self.streams = modes
-            .into_iter()
-            .map(|(mode, calls)| CallStream {
-                calls: calls.into(),
-                sources: SourceMerger::new(plan, *storage, context, *seed, mode),
-                head: None,
-                ended: false,
-            })
-            .collect();
+        let Self { plan, storage, context, seed, streams, .. } = self;
+        let mut open = |mode, calls: &[usize], range| {
+            let sources = SourceMerger::new(plan, *storage, context, *seed, mode, range);
+            streams.push(CallStream { calls: calls.into(), sources, head: None, ended: false });
+        };
+        for (mode, mut calls) in modes {
+            if !plan.has_subquery_copies() {
+                open(mode, &calls, plan.read_range);
+                continue;
+            }
+            let range = |call: &usize| plan.calls[*call].node.read_range();
+            calls.sort_by_key(range);
+            calls.chunk_by(|a, b| range(a) == range(b)).for_each(|calls| open(mode, calls, range(&calls[0])));
+        }
         Ok(())
     }
 

@@ -218,7 +218,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 if plan.calls.is_empty() || !plan.calls.iter().all(|call| call.node.ignores_later_windows()) {
                     return Err(truncation_error(windows, &self.context));
                 }
-                state.truncation = Some((plan.windows.start_of(time), windows));
+                // Of several copies of the subquery, the one that ends first counts.
+                let end = plan.windows.start_of(time);
+                if state.truncation.is_none_or(|(other, _)| (end < other) == plan.ascending) {
+                    state.truncation = Some((end, windows));
+                }
             }
             InputBatch::Rows(batch) => {
                 self.context.count_points(batch.times.len() as u64)?;

@@ -46,27 +46,29 @@ pub(crate) struct SourceMerger<'a, D: DataSource> {
 }
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
-    /// Creates the merger without reading anything. `seed` seeds the random choices of `sample()`.
+    /// Creates the merger for the calls that read `range`, without reading anything. `seed` seeds the random
+    /// choices of `sample()`.
     pub(crate) fn new(
         plan: &'a Plan,
         storage: &'a D,
         context: &QueryContext,
         seed: u64,
         mode: ReadMode,
+        range: (i64, i64),
     ) -> Self {
         let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
-        let planned = if plan.has_empty_result { &[][..] } else { &plan.sources[..] };
-        for planned in planned {
+        let source_count = plan.sources_for(range).count();
+        for planned in plan.sources_for(range).filter(|_| !plan.has_empty_result) {
             let state = match planned {
                 PlannedSource::Measurement(scan) => {
                     interleaved |= !names.insert(&scan.measurement.schema.measurement);
                     let Some(scan) = mode.narrowed(plan, scan) else { continue };
-                    SourceState::Scan { scan, mode, merged: None, reversed_chunks: None }
+                    SourceState::Scan { scan, mode, range, merged: None, reversed_chunks: None }
                 }
                 PlannedSource::Subquery(subquery) => {
-                    interleaved |= plan.sources.len() > 1;
+                    interleaved |= source_count > 1;
                     let stream = subquery.plan.open(storage, context, seed);
                     SourceState::Subquery(Box::new(SubqueryReader::new(plan, subquery, stream)))
                 }
@@ -226,6 +228,8 @@ enum SourceState<'a, D: DataSource> {
     Scan {
         scan: Cow<'a, MeasurementScan>,
         mode: ReadMode,
+        /// The rows to return. The scan covers the range of the whole plan.
+        range: (i64, i64),
         /// The running scan. `None` before it starts and after it ends.
         merged: Option<MergedScan<D::Stream>>,
         /// Buffered rows for `first` or `last`, if the scan ran in the opposite direction to the query's
@@ -248,7 +252,7 @@ impl<D: DataSource> SourceStream<'_, D> {
     async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
-                SourceState::Scan { scan, mode, merged, reversed_chunks } => {
+                SourceState::Scan { scan, mode, range, merged, reversed_chunks } => {
                     if merged.is_none() {
                         *merged = Some(Box::pin(open_scan(scan, plan, storage, context, *mode)).await?);
                     }
@@ -272,7 +276,11 @@ impl<D: DataSource> SourceStream<'_, D> {
                         break;
                     };
                     context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
-                    Some(InputBatch::Rows(scan_chunk_to_input(scan, plan, fetched)))
+                    let mut batch = scan_chunk_to_input(scan, plan, fetched);
+                    if *range != plan.read_range {
+                        batch.retain_range(rows::in_range(&batch.times, *range, plan.ascending));
+                    }
+                    (!batch.times.is_empty()).then_some(InputBatch::Rows(batch))
                 }
                 SourceState::Subquery(reader) => {
                     let next = reader.next(context).await?;

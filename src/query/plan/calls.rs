@@ -61,7 +61,7 @@ pub(super) fn plan_call(
             [1, 2].map(|at| call.integer_argument(at).unwrap_or(0).clamp(0, 1 << 20) as usize);
         let with_fit = function == Function::HoltWintersWithFit;
         let params = HoltWinters { horizon, season, with_fit, interval: every? };
-        let node = CallNode::HoltWinters { params, input: plan_input(argument, windows)?.1 };
+        let node = CallNode::HoltWinters { params, input: plan_input(argument, windows)?.1, windows };
         return Some(CallPlan { node, output: FieldType::Float });
     };
     // The first window's result depends on the previous window. InfluxDB reads exactly one extra window,
@@ -141,14 +141,4 @@ fn transformation(call: &Typed, every: Option<i64>) -> Option<Transform> {
             Transform::Technical(TechnicalIndicator::new(function, second? as usize, hold, warmup)?)
         }
     })
-}
-
-/// Extends `read_range` to cover the windows of a call and its nested calls.
-pub(super) fn widen_read_range(node: &CallNode, read_range: &mut (i64, i64)) {
-    if let CallNode::Reduce { windows, .. } | CallNode::Transform { windows, .. } = node {
-        *read_range = (read_range.0.min(windows.start), read_range.1.max(windows.end));
-    }
-    if let CallInput::Call(inner) = node.input() {
-        widen_read_range(&inner.node, read_range);
-    }
 }

@@ -24,8 +24,6 @@ use crate::functions::reduce::Reduce;
 use crate::functions::table::Function;
 use crate::window::{Interval, MIN_TIME, Windows, gcd};
 
-/// The most parts that one statement is split into. All of them run at once.
-const PARTS_MAX: usize = 64;
 /// Windows shorter than this would hold too few points to be worth aggregating on the cores first.
 const PARTIAL_WINDOW_MIN: i64 = 300 * SECOND;
 
@@ -49,13 +47,10 @@ impl Planner<'_> {
             let member = is_shared.then(|| call.columns().find_map(|column| column.member).unwrap_or(0));
             match groups.iter_mut().find(|group| is_shared && group.0 == member) {
                 Some((_, calls)) => calls.push(call.clone()),
-                // Every part reads its own copy of a subquery, so the parts of nested queries multiply.
-                None if self.part_count.replace(self.part_count.get() + 1) == PARTS_MAX => {
-                    bail!(
-                        "a statement cannot compute more than {PARTS_MAX} functions that need their own scan"
-                    )
+                None => {
+                    self.count_parts(1)?;
+                    groups.push((member, vec![call.clone()]));
                 }
-                None => groups.push((member, vec![call.clone()])),
             }
         }
         let (mut plan, mut parts) = (self.empty_plan(dimensions), Vec::new());

@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
@@ -13,7 +14,7 @@ use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
 use tidemark_influxql::ast::Fill;
 
-use super::calls::{plan_call, widen_read_range};
+use super::calls::plan_call;
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
 use super::operators::Operator;
@@ -24,7 +25,7 @@ use crate::bind::scan_filter::{split_condition, text};
 use crate::bind::tree::{BoundSelect, InputColumn, Node, Relation, RowLimits, StoredMeasurement, Typed};
 use crate::bind::types::Type;
 use crate::context::QueryContext;
-use crate::error::Result;
+use crate::error::{Result, bail};
 use crate::functions::fill::fill_value;
 use crate::functions::table::Function;
 
@@ -48,6 +49,8 @@ pub(crate) async fn plan(
 /// The approximate CPU cost per field of one planning pass over the select list, in nanoseconds. The planner
 /// yields periodically, because a wildcard can expand to thousands of fields.
 const FIELD_NS: u64 = 300;
+/// The most parts that one statement is split into. All of them run at once.
+const PARTS_MAX: usize = 64;
 
 pub(super) struct Planner<'a> {
     pub(super) select: &'a BoundSelect,
@@ -94,14 +97,38 @@ impl Planner<'_> {
         let mut plan = Plan { outer_dimension_count, fill: self.select.fill, ..self.empty_plan(dimensions) };
         planner.plan_columns(&mut plan).await?;
         for (at, source) in planner.select.sources.iter().enumerate() {
-            let planned = match &source.relation {
-                Relation::Measurement(stored) => planner.plan_measurement(at, stored, &plan.inputs).await?,
-                // Boxed, because subqueries nest.
-                Relation::Subquery(inner) => Box::pin(planner.plan_subquery(at, inner, &plan)).await?,
-            };
-            plan.sources.extend(planned);
+            match &source.relation {
+                Relation::Measurement(stored) => {
+                    plan.sources.extend(planner.plan_measurement(at, stored, &plan.inputs).await?);
+                }
+                Relation::Subquery(inner) => {
+                    for only_for in planner.subquery_copies(&plan)? {
+                        // Boxed, because subqueries nest.
+                        plan.sources
+                            .extend(Box::pin(planner.plan_subquery(at, inner, &plan, only_for)).await?);
+                    }
+                }
+            }
         }
         Ok(plan)
+    }
+
+    /// Returns [`SubquerySource::only_for`] for each copy of a subquery.
+    fn subquery_copies(&self, plan: &Plan) -> Result<Vec<Option<(i64, i64)>>> {
+        let ranges = BTreeSet::from_iter(plan.calls.iter().map(|call| call.node.read_range()));
+        if ranges.len() < 2 || self.select.reads_points() {
+            return Ok(vec![None]);
+        }
+        self.count_parts(ranges.len() - 1)?;
+        Ok(ranges.into_iter().map(Some).collect())
+    }
+
+    /// Counts further scans. Each reads its own copy of a subquery, so those of nested queries multiply.
+    pub(super) fn count_parts(&self, count: usize) -> Result<()> {
+        if self.part_count.replace(self.part_count.get() + count) + count > PARTS_MAX {
+            bail!("a statement cannot compute more than {PARTS_MAX} functions that need their own scan");
+        }
+        Ok(())
     }
 
     /// Sets the inputs, calls and outputs of a plan.
@@ -127,7 +154,8 @@ impl Planner<'_> {
             matches!(calls[..], [call] if call.function().is_some_and(Function::is_selector));
         for expr in &calls {
             if let Some(call) = plan_call(select, expr, select.windows, is_sole_selector, &mut inputs) {
-                widen_read_range(&call.node, &mut plan.read_range);
+                let (start, end) = call.node.read_range();
+                plan.read_range = (plan.read_range.0.min(start), plan.read_range.1.max(end));
                 positions.insert(expr, Some(plan.calls.len()));
                 plan.calls.push(call);
             }
@@ -215,6 +243,7 @@ impl Planner<'_> {
         at: usize,
         inner: &BoundSelect,
         outer: &Plan,
+        only_for: Option<(i64, i64)>,
     ) -> Result<Option<PlannedSource>> {
         // The subquery groups by the outer query's tags, then by its own. A subquery without function calls,
         // LIMIT, OFFSET or fill(previous) can ignore its own GROUP BY tags, because its rows are merged in
@@ -249,7 +278,7 @@ impl Planner<'_> {
         let condition = self.select.sources[at].condition.as_ref();
         let filter =
             condition.map(|it| ColumnExpr::compile(it, IntegerDivision::Integer, &mut leaf)).transpose()?;
-        inner.widen((outer.windows.start, outer.windows.end), outer.read_range);
+        inner.widen((outer.windows.start, outer.windows.end), only_for.unwrap_or(outer.read_range));
         // SLIMIT and SOFFSET take effect in the innermost query, which reads the series. As each subquery is
         // planned, the values of its outer query are added to its own.
         inner.limits.slimit = inner.limits.slimit.saturating_add(outer.slimit);
@@ -259,6 +288,7 @@ impl Planner<'_> {
             plan,
             filter,
             positions,
+            only_for,
             order: RowOrder::Time,
             prefix: None,
         }))))

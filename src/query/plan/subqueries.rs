@@ -81,7 +81,7 @@ fn can_fold(node: &CallNode, plan: &Plan) -> bool {
 
 fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     let (rows_needed, is_raw, has_one_source) =
-        (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
+        (plan.rows_needed(), plan.calls.is_empty(), plan.sources_for(plan.read_range).count() == 1);
     let is_select = plan.is_select();
     for source in &mut plan.sources {
         let PlannedSource::Subquery(subquery) = source else { continue };

@@ -88,6 +88,9 @@ pub(crate) struct SubquerySource {
     pub filter: Option<ColumnExpr>,
     /// For each of the outer query's [`Plan::inputs`], the index of the subquery's output column, if any.
     pub positions: Vec<Option<usize>>,
+    /// Set if only the outer calls with this [range](CallNode::read_range) read the source. The subquery's
+    /// results depend on its range, so the outer query has a copy of it for each.
+    pub only_for: Option<(i64, i64)>,
     /// The order in which the outer query receives the rows of each of its series.
     pub order: RowOrder,
     /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
@@ -148,8 +151,8 @@ impl Plan {
 
     /// Adds a source to a plan that is not a `Select`.
     pub(super) fn push_source(&mut self, plan: Self) {
-        let source =
-            SubquerySource { plan, filter: None, positions: Vec::new(), order: RowOrder::Time, prefix: None };
+        let (filter, positions, only_for, prefix) = Default::default();
+        let source = SubquerySource { plan, filter, positions, only_for, order: RowOrder::Time, prefix };
         self.sources.push(PlannedSource::Subquery(Box::new(source)));
     }
 
@@ -195,6 +198,19 @@ impl Plan {
     pub(crate) fn reads_subquery(&self) -> bool {
         self.sources.iter().any(|source| matches!(source, PlannedSource::Subquery(_)))
     }
+
+    /// Returns whether calls with different time ranges read different copies of the subqueries.
+    pub(crate) fn has_subquery_copies(&self) -> bool {
+        self.sources.iter().any(|it| matches!(it, PlannedSource::Subquery(it) if it.only_for.is_some()))
+    }
+
+    /// Returns the sources of the calls that read `range`.
+    pub(crate) fn sources_for(&self, range: (i64, i64)) -> impl Iterator<Item = &PlannedSource> {
+        self.sources.iter().filter(move |source| match source {
+            PlannedSource::Subquery(subquery) => subquery.only_for.is_none_or(|only| only == range),
+            PlannedSource::Measurement(_) => true,
+        })
+    }
 }
 
 /// One call of the select list.
@@ -227,6 +243,7 @@ pub(crate) enum CallNode {
     HoltWinters {
         params: HoltWinters,
         input: CallInput,
+        windows: Windows,
     },
 }
 
@@ -235,6 +252,17 @@ impl CallNode {
         let (Self::Reduce { input, .. } | Self::Transform { input, .. } | Self::HoltWinters { input, .. }) =
             self;
         input
+    }
+
+    /// Returns the inclusive time range that the call reads.
+    pub(crate) fn read_range(&self) -> (i64, i64) {
+        let (Self::Reduce { windows, .. }
+        | Self::Transform { windows, .. }
+        | Self::HoltWinters { windows, .. }) = self;
+        match self.input() {
+            CallInput::Call(inner) => inner.node.read_range(),
+            CallInput::Column(_) => (windows.start, windows.end),
+        }
     }
 
     /// Returns whether the call has windows, whose results do not depend on later windows.

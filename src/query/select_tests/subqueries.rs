@@ -103,6 +103,31 @@ fn no_rows_of_a_subquery_are_lost_or_repeated() {
 }
 
 #[test]
+fn call_does_not_depend_on_the_range_that_another_reads() {
+    let source = source(&String::from_iter((0..60).map(|at| format!("m,h={} v={at} {at}\n", at % 3))), "");
+    let column = |calls: &str, at: usize, rest: &str| {
+        let text = query_json(&source, &format!("SELECT {calls} FROM {rest}"));
+        let json: serde_json::Value = serde_json::from_str(&text).expect("the response is not JSON");
+        let rows = json["results"][0]["series"][0]["values"].as_array().expect(&text).iter();
+        Vec::from_iter(rows.filter(|row| !row[at].is_null()).map(|row| (row[0].clone(), row[at].clone())))
+    };
+    let inner = |groups: &str| format!("(SELECT sum(v) AS v FROM m GROUP BY {groups})");
+    let calls = ["sum(v)", "median(v)", "difference(sum(v))", "difference(difference(max(v)))"];
+    for from in [inner("time(5s)"), inner("time(10s), h"), inner("time(2s)") + ", m"] {
+        for end in ["", "ORDER BY time DESC", "LIMIT 2"] {
+            let rest = format!("{from} WHERE time >= 17s AND time < 43s GROUP BY time(5s) {end}");
+            for (at, call) in calls.iter().enumerate() {
+                assert_eq!(
+                    column(&calls.join(", "), at + 1, &rest),
+                    column(call, 1, &rest),
+                    "{call}: {rest}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn page_of_a_subquery_is_ordered_by_the_outer_tags_first() {
     let source = source("m,h=a,r=y v=1 1\nm,h=b,r=x v=2 1", "");
     let query =

@@ -26,7 +26,7 @@ use crate::functions::steps::{in_steps, steps};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at, hll};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
-use crate::window::Windows;
+use crate::rows;
 
 /// The state of one call for one series.
 pub(crate) struct CallState<'a> {
@@ -95,13 +95,9 @@ impl<'a> CallState<'a> {
         let CallInput::Column(column) = call.node.input() else { return Ok(()) };
         // Rows outside this call's time range occur only if another call, such as `derivative`, needs an
         // extra window.
-        let rows = match &call.node {
-            CallNode::Reduce { windows, .. } | CallNode::Transform { windows, .. }
-                if (windows.start, windows.end) != plan.read_range =>
-            {
-                rows_in_range(times, windows, self.ascending)
-            }
-            _ => 0..times.len(),
+        let rows = match call.node.read_range() {
+            range if range == plan.read_range || plan.has_subquery_copies() => 0..times.len(),
+            range => rows::in_range(times, range, self.ascending),
         };
         match stage {
             Stage::Reduce { reducer, best_per_tags } => {
@@ -269,17 +265,6 @@ async fn transform_rows(
         context.consume_cpu_budget(step.len() as u64 * POINT_NS).await?;
     }
     Ok(())
-}
-
-/// Returns the indexes of the sorted `times` that lie in the time range of `windows`.
-fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usize> {
-    if ascending {
-        times.partition_point(|time| *time < windows.start)
-            ..times.partition_point(|time| *time <= windows.end)
-    } else {
-        times.partition_point(|time| *time > windows.end)
-            ..times.partition_point(|time| *time >= windows.start)
-    }
 }
 
 /// Passes all results of `argument` to `outer`, which is an aggregate or a forecast.
