@@ -1,0 +1,1 @@
+"""Rolling restarts behind a load balancer, as in a Kubernetes rollout."""
