@@ -35,6 +35,7 @@ mod salvage;
 mod schema_repair;
 mod stale_metadata;
 mod stale_reads;
+mod unavailable_replicas;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -27,6 +27,8 @@ struct Network {
     down: RefCell<BTreeSet<NodeId>>,
     /// Number of response chunks to deliver before connections break, or `None` for no limit.
     chunks_left: Cell<Option<u64>>,
+    /// Whether only one connection breaks when `chunks_left` is reached.
+    breaks_once: Cell<bool>,
     /// Blocks the delivery of scan chunks while set.
     scans_blocked: Cell<bool>,
     /// Number of requests currently being served.
@@ -76,6 +78,7 @@ impl ResponseStream for ReceivedChunks {
             }
             let left = &self.network.chunks_left;
             if left.get() == Some(0) {
+                left.set(left.get().filter(|_| !self.network.breaks_once.get()));
                 return Err(connection_broken());
             }
             left.set(left.get().map(|left| left - 1));
@@ -192,6 +195,7 @@ impl Cluster {
             nodes: RefCell::default(),
             down: RefCell::default(),
             chunks_left: Cell::new(None),
+            breaks_once: Cell::new(false),
             scans_blocked: Cell::new(false),
             in_flight: Cell::new(0),
             request_count: Cell::new(0),
@@ -394,6 +398,31 @@ fn truncated_response_fails_the_query() {
                     break;
                 }
                 Err(error) => assert!(error.contains("cannot be read: "), "{error}"),
+            }
+        }
+    });
+}
+
+#[test]
+fn statement_that_has_sent_no_row_survives_a_broken_scan() {
+    with_cluster(2, |cluster| async move {
+        let text = "x".repeat(10_000);
+        let lines: String =
+            (0..100).map(|row| format!("long,h=h{} s=\"{text}\" {row}\n", row % 10)).collect();
+        let nodes: Vec<Rc<Node>> = cluster.network.nodes.borrow().values().cloned().collect();
+        for node in &nodes {
+            write(node, &lines).await;
+        }
+        cluster.network.breaks_once.set(true);
+        // The coordinator applies the offset, so it receives many messages before its only row.
+        for chunks in 0.. {
+            cluster.network.chunks_left.set(Some(chunks));
+            let result =
+                cluster.query(1, "SELECT s FROM long LIMIT 1 OFFSET 99").await.expect("query failed");
+            assert_eq!((result.series.len(), result.messages.len()), (1, 0));
+            if cluster.network.chunks_left.get().is_some() {
+                assert!(chunks > 4, "the scan was too short to break");
+                break;
             }
         }
     });

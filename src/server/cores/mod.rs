@@ -11,6 +11,7 @@
 //!   yield point. Mutating requests always run to completion.
 
 mod admission;
+mod availability;
 mod calls;
 mod cancellation;
 mod client;
@@ -47,7 +48,7 @@ pub use handle::Cores;
 pub use in_flight::InFlightWrites;
 pub use lagging::{Lag, LaggingReplicas, Replica};
 pub use mesh::MeshEndpoint;
-pub use progress::{ClusterProgress, ReplicaHealth};
+pub use progress::{Availability, ClusterProgress, ReplicaHealth};
 pub use replica_check::ReplicaCheck;
 pub use report::{CoreReport, ReportRequest};
 pub use request::{

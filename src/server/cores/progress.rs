@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
+use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::ShardInfo;
 
@@ -22,6 +23,8 @@ pub struct ClusterProgress {
     pub behind: Vec<NodeId>,
     /// The state of each node's replicas. A node that is not listed is assumed to be current.
     pub health: BTreeMap<NodeId, ReplicaHealth>,
+    /// The responding nodes that have reported anything but [`Availability::Normal`].
+    pub availability: BTreeMap<NodeId, Availability>,
     /// This node, and those that have been responding to it for a few seconds.
     pub steady: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
@@ -64,6 +67,31 @@ pub struct ReplicaHealth {
 
 binary_struct!(ReplicaHealth { staleness, stale_shards, corrupt_shards, absent, awaited });
 
+/// Why a node would rather serve no reads, whatever the state of its replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Availability {
+    #[default]
+    Normal = 0,
+    /// Its metadata may lack a delete, for example because its disk is full.
+    Outdated = 1,
+    Stopping = 2,
+}
+
+/// The value ends a status. Release b23b4cde omits it, and later ones may add values.
+impl BinaryCodec for Availability {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match bytes.split_off_first().copied() {
+            Some(1) => Self::Outdated,
+            Some(2) => Self::Stopping,
+            _ => Self::Normal,
+        })
+    }
+}
+
 impl ClusterProgress {
     /// The staleness of a replica that may lack any amount of data.
     pub(crate) const MAX_STALENESS: u64 = 2;
@@ -97,6 +125,16 @@ impl ClusterProgress {
     /// Returns whether `node` responds to this node, or is this node.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         self.unreachable.iter().all(|(other, _)| *other != node)
+    }
+
+    pub(crate) fn has_outdated_metadata(&self, node: NodeId) -> bool {
+        self.availability.get(&node) == Some(&Availability::Outdated)
+    }
+
+    /// Returns the nodes that are about to shut down.
+    pub(crate) fn stopping(&self) -> Vec<NodeId> {
+        let stopping = self.availability.iter().filter(|(_, it)| **it == Availability::Stopping);
+        stopping.map(|(node, _)| *node).collect()
     }
 
     /// Returns the nodes that lack writes, each with the age at `timestamp` of the oldest write that it may

@@ -1,42 +1,46 @@
 //! Decides how fresh this node's metadata and replicas are, and waits briefly where that avoids a warning.
+//!
+//! A replica that may not be the best one refuses a read instead of waiting. Waits for metadata are measured
+//! from the moment at which the node fell behind, so a node that is stuck delays no read.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
-use tidemark_engine::{Error, Result};
 use tidemark_meta::ShardInfo;
 
 use super::FanOut;
 use super::messages::{NOT_SERVING, ReadLimits, ShardStaleness};
+use super::missed_deletes::DELETE_STALL_MAX;
 use crate::cores::ClusterProgress;
 
-/// The longest that a query waits for this node to apply missed deletes, and the polling interval for all
-/// waits.
-const DELETE_WAIT_MAX: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The longest that a query waits for newer cluster metadata.
+/// How long a metadata change may take to arrive before reads stop waiting for it.
 const META_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The same for a read that another replica may be able to serve. It covers a follower's usual delay.
+const META_GRACE: Duration = Duration::from_millis(100);
 
 /// For this long after a start or a pause, reads wait for the node to compare its replicas with those of its
 /// peers, which takes up to two status polls, and to receive the hints that are queued for it.
 const COMPARISON_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// The first metadata index that reads have waited for and that has not arrived, and when they began to.
+#[derive(Default)]
+pub(super) struct MetadataLag(Cell<(u64, u64)>);
+
 impl FanOut {
-    /// Waits for missed metadata changes and deletes. Marks all time as stale if the metadata remains
-    /// outdated. Fails if the deletes are not applied in time.
-    pub(super) async fn catch_up(&self) -> Result<()> {
+    /// Waits for missed metadata changes. Marks all time as stale if the metadata remains outdated.
+    pub(super) async fn catch_up(&self) {
         // A statement waits in vain only once.
-        if self.stale_range() != Some(TimeRange::ALL) && !self.wait_for_current_meta().await {
+        if self.stale_range() == Some(TimeRange::ALL) || self.cores.has_newest_metadata() {
+            return;
+        }
+        self.wait_for_current_meta().await;
+        if !self.cores.has_newest_metadata() {
             self.stale_range.set(Some(TimeRange::ALL));
         }
-        let timeout_error = || {
-            Error::Invalid(
-                "this node is still applying deletes that it missed while it was down; retry later"
-                    .to_owned(),
-            )
-        };
-        self.wait_for_deletes().await.then_some(()).ok_or_else(timeout_error)
     }
 
     /// Decides whether this node serves `shards` to another node. Returns the stale ones among them, as an
@@ -46,24 +50,29 @@ impl FanOut {
         shards: &[ShardRef],
         limits: &ReadLimits,
     ) -> Result<ShardStaleness, ShardStaleness> {
-        let check = |staleness_min: u64| {
-            let stale = self.local_staleness(shards, limits, staleness_min);
-            if stale.is_within(&limits.staleness_max) { Ok(stale) } else { Err(stale) }
-        };
-        // The coordinator may know of shards and owners that this node has not heard of yet.
-        let mut owned =
-            shards.iter().map(|shard| self.with_shard(*shard, |info| serves(info, self.local_node())));
-        if !owned.all(|is_served| is_served == Some(true)) {
-            self.wait_for_meta_index(limits.meta_index).await;
-        }
-        // Refuse before waiting any longer, so that the coordinator can turn to another replica.
-        let stale = check(0)?;
-        if !stale.is_empty() {
-            self.wait_for_comparison(shards).await;
-        }
         // With outdated metadata, this node could be unaware of a delete.
-        let is_meta_current = self.wait_for_current_meta().await && self.cores.confirm_lease().await;
-        check(if self.wait_for_deletes().await { u64::from(!is_meta_current) } else { NOT_SERVING })
+        let staleness =
+            || self.local_staleness(shards, limits, u64::from(!self.cores.has_current_metadata()));
+        let stale = staleness();
+        if stale.is_empty() {
+            return Ok(stale);
+        }
+        // The coordinator may know of shards and owners that this node has not heard of yet.
+        let index = limits.meta_index.max(self.cores.cluster_progress().newest_index);
+        self.wait_for_recent_change(index, META_GRACE).await;
+        // A limit that allows this much means that no other replica can be better, so waiting costs nothing.
+        let is_last_resort = staleness().iter().all(|(shard, staleness)| {
+            staleness.min(ClusterProgress::MAX_STALENESS) <= limits.staleness_max.of(shard)
+        });
+        if is_last_resort {
+            self.wait_for_recent_change(index, META_WAIT_MAX).await;
+            self.wait_for_comparison(shards).await;
+            self.wait_for_current_meta().await;
+            self.cores.confirm_lease().await;
+            self.wait_for_deletes(shards).await;
+        }
+        let stale = staleness();
+        if stale.is_within(&limits.staleness_max) { Ok(stale) } else { Err(stale) }
     }
 
     /// Returns the staleness of the local replicas of `shards`, raised to `staleness_min`.
@@ -73,13 +82,16 @@ impl FanOut {
         limits: &ReadLimits,
         staleness_min: u64,
     ) -> ShardStaleness {
-        let (progress, node) = (self.cores.cluster_progress(), self.local_node());
+        let (progress, missed) = (self.cores.cluster_progress(), self.missed_deletes());
+        let node = self.local_node();
         // An unknown shard was dropped, unless the local metadata is too old to have it.
-        let is_meta_older = self.cores.view().current().index < limits.meta_index;
-        let if_unknown = if is_meta_older { ClusterProgress::MAX_STALENESS } else { 0 };
+        let if_unknown =
+            if missed.meta_index < limits.meta_index { ClusterProgress::MAX_STALENESS } else { 0 };
         let staleness = |shard: &ShardRef| -> (ShardId, u64) {
-            let known =
-                self.with_shard(*shard, |info| serving_staleness(&progress, node, info, &limits.steady));
+            let known = self.with_shard(*shard, |info| match missed.covers(node, shard.group) {
+                true => NOT_SERVING,
+                false => serving_staleness(&progress, node, info, &limits.steady),
+            });
             (shard.shard, known.unwrap_or(if_unknown).max(staleness_min))
         };
         shards.iter().map(staleness).collect()
@@ -89,7 +101,8 @@ impl FanOut {
     pub(super) fn expects_comparison(&self) -> bool {
         let until_ns = |resumed_ns: u64| resumed_ns + COMPARISON_WAIT_MAX.as_nanos() as u64;
         let now_ns = self.cores.runtime().monotonic_ns();
-        self.is_progress_expired() || self.cores.progress_resumed_ns().is_some_and(|ns| now_ns < until_ns(ns))
+        self.cores.is_progress_expired()
+            || self.cores.progress_resumed_ns().is_some_and(|ns| now_ns < until_ns(ns))
     }
 
     /// Waits until the local replicas of `shards` are found to be current, if that is expected shortly.
@@ -103,30 +116,34 @@ impl FanOut {
         self.wait_until(META_WAIT_MAX, || self.cores.view().current().index >= index).await
     }
 
-    fn is_progress_expired(&self) -> bool {
-        let valid_until_ns = self.cores.cluster_progress().valid_until_ns;
-        valid_until_ns.is_some_and(|until_ns| self.cores.runtime().monotonic_ns() >= until_ns)
+    /// Like [`Self::wait_for_meta_index`], but only until the metadata has been behind for `lag_max`.
+    async fn wait_for_recent_change(&self, index: u64, lag_max: Duration) {
+        let (applied, now_ns) = (self.cores.view().current().index, self.cores.runtime().monotonic_ns());
+        if applied >= index {
+            return;
+        }
+        let lag = &self.metadata_lag.0;
+        lag.update(
+            |(awaited, since_ns)| if applied < awaited { (awaited, since_ns) } else { (index, now_ns) },
+        );
+        let timeout = lag_max.saturating_sub(Duration::from_nanos(now_ns - lag.get().1));
+        self.wait_until(timeout, || self.cores.view().current().index >= index).await;
     }
 
     /// Waits until this node has recently polled the other nodes and has metadata at least as new as theirs.
-    /// Returns `false` on timeout.
-    async fn wait_for_current_meta(&self) -> bool {
-        let is_current = || {
-            let progress = self.cores.cluster_progress();
-            progress.valid_until_ns.is_none()
-                || !self.is_progress_expired() && self.cores.view().current().index >= progress.newest_index
-        };
-        let timeout = if self.is_progress_expired() { COMPARISON_WAIT_MAX } else { META_WAIT_MAX };
-        self.wait_until(timeout, is_current).await
+    async fn wait_for_current_meta(&self) {
+        self.wait_until(COMPARISON_WAIT_MAX, || !self.cores.is_progress_expired()).await;
+        self.wait_for_recent_change(self.cores.cluster_progress().newest_index, META_WAIT_MAX).await;
     }
 
-    /// Waits until this node has applied the deletes that it missed, so that queries never return deleted
-    /// rows. Returns `false` on timeout.
-    async fn wait_for_deletes(&self) -> bool {
-        self.wait_until(DELETE_WAIT_MAX, || {
-            self.cores.view().current().missed_delete(self.local_node()).is_none()
-        })
-        .await
+    /// Waits for this node to apply the deletes that it has missed in `shards`. Only a coordinator that runs
+    /// release b23b4cde, or does not know of them yet, sends such a read.
+    async fn wait_for_deletes(&self, shards: &[ShardRef]) {
+        let are_applied = || {
+            let missed = self.missed_deletes();
+            !shards.iter().any(|shard| missed.covers(self.local_node(), shard.group))
+        };
+        self.wait_until(DELETE_STALL_MAX, are_applied).await;
     }
 
     /// Polls until `condition` is true. Returns `false` on timeout.
@@ -137,7 +154,7 @@ impl FanOut {
                 runtime.sleep(POLL_INTERVAL).await;
             }
         };
-        condition() || runtime.timeout(timeout, polling).await.is_some()
+        condition() || !timeout.is_zero() && runtime.timeout(timeout, polling).await.is_some()
     }
 }
 

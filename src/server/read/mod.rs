@@ -10,28 +10,34 @@
 //!
 //! A replica's *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it may be
 //! missing any, for example just after a start. A replica that lacks a write that this node has acknowledged
-//! is also stale ([`own_writes`]). A node reads even its own shards from other replicas if those are less
-//! stale. A statement that has read a stale replica carries a warning with the time range of the shard. If
-//! the node's metadata may be missing shards or deletes, the warning covers all time ([`freshness`]).
+//! is also stale ([`own_writes`]), and one that lacks a delete is not read at all ([`missed_deletes`]). A
+//! node reads even its own shards from other replicas if those are less stale. A statement that has read a
+//! stale replica carries a warning with the time range of the shard. If the node's metadata may be missing
+//! shards or deletes, the warning covers all time ([`freshness`]).
 //!
-//! [`FanOut`] is the query engine's [`DataSource`]. [`replica_selection`] chooses the replica of each shard,
-//! [`remote`] sends the requests defined in [`messages`] to that replica's node, and `remote_service` serves
-//! them there. [`tracker`] lists and limits the running queries.
+//! [`FanOut`] is the query engine's [`DataSource`]. [`routing`] splits the shards into local and remote,
+//! [`replica_selection`] chooses among remote replicas, [`remote`] sends the requests defined in [`messages`]
+//! to their nodes, and `remote_service` serves them there. [`failover`] lets a statement start over on other
+//! replicas. [`tracker`] lists and limits the running queries.
 //!
 //! This module must not know how queries are planned or their results encoded, and does not use the write
 //! path.
 
 pub(crate) mod core_pruning;
+mod failover;
 mod freshness;
 mod held_leases;
 pub(crate) mod messages;
+mod missed_deletes;
 mod names;
 mod node_pruning;
 mod own_writes;
 pub(crate) mod remote;
+mod remote_reads;
 mod remote_service;
 pub(crate) mod replica_selection;
 mod reply_memory;
+mod routing;
 pub(crate) mod schema_cache;
 mod tag_values;
 pub(crate) mod tracker;
@@ -41,32 +47,35 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
+use tidemark_engine::Result as EngineResult;
 use tidemark_engine::account::Account;
 use tidemark_engine::model::{NodeId, ShardRef, TagFilter, TimeRange};
-use tidemark_engine::scan::request::{
-    ScanChunk, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
-};
+use tidemark_engine::scan::request::{ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_engine::{Error, Result as EngineResult};
 use tidemark_meta::{ClusterMeta, GroupIndex, RetentionPolicyInfo, SCHEMA_CHANGES_LEVEL, ShardInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
-use tidemark_query::source::{ChunkStream, DataSource, PolicyName};
+use tidemark_query::source::{DataSource, PolicyName};
 use tidemark_runtime::Priority;
 use tidemark_runtime::query_pool::Urgency;
 
 use crate::cores::{Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
+pub(crate) use failover::FailedNodes;
+use failover::ReplicaStream;
+use freshness::MetadataLag;
 use held_leases::HeldLeases;
+use missed_deletes::MissedDeletes;
 use own_writes::OwnWrites;
 use remote::{Peers, RemoteShards, SchemaAssumptions};
-use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
+use remote_reads::RemoteReads;
+use replica_selection::{RemoteShard, ReplicaSelector};
 use reply_memory::ReplyMemory;
+use routing::ShardRouting;
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 
 /// The memory limit per core for building a [`TagCoreIndex`].
@@ -75,14 +84,6 @@ const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
 /// After building a [`TagCoreIndex`], a core waits this multiple of the build time before it builds another.
 /// Any new series invalidates the index, so rebuilding could otherwise take most of the core's time.
 const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
-
-/// The longest that a read waits for any replica of a shard to store this node's acknowledged writes. The
-/// wait normally takes less than one disk sync, so the polling interval is short.
-const OWN_WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
-const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// How often a read is routed again with newer metadata. Rebalancing changes it several times a second.
-const REROUTES_MAX: u32 = 8;
 
 /// The feature level from which partial sums of integers have carries.
 const EXACT_SUMS_LEVEL: u32 = 5;
@@ -95,19 +96,6 @@ pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
 
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
-
-/// The shards of a query, split into local and remote.
-#[derive(Default)]
-struct ShardRouting {
-    local: ShardsByCore,
-    remote: RemoteShards,
-    /// The time range that covers the stale shards in `local`.
-    stale_range: Option<TimeRange>,
-    /// The shards in `local` that this node is about to compare with their other replicas.
-    uncompared: Vec<ShardRef>,
-    /// Whether some shard will have a current replica only once its in-flight writes are stored.
-    awaits_writes: bool,
-}
 
 /// The server's [`DataSource`]. Each core has one, and clones are cheap.
 #[derive(Clone)]
@@ -122,6 +110,11 @@ pub(crate) struct FanOut {
     leases: Rc<HeldLeases>,
     /// For looking up the shards that other nodes request.
     groups: Rc<RefCell<GroupIndex>>,
+    /// As of the last read.
+    missed_deletes: Rc<RefCell<Rc<MissedDeletes>>>,
+    metadata_lag: Rc<MetadataLag>,
+    remote_reads: RemoteReads,
+    failed_nodes: FailedNodes,
     /// The time range in which the current statement's results may be missing writes.
     stale_range: Rc<Cell<Option<TimeRange>>>,
     /// The cached schemas of remote nodes that the current statement has used, but that those nodes have not
@@ -146,6 +139,10 @@ impl FanOut {
             next_tag_list_ns: Rc::default(),
             leases: Rc::default(),
             groups,
+            missed_deletes: Rc::default(),
+            metadata_lag: Rc::default(),
+            remote_reads: RemoteReads::default(),
+            failed_nodes: FailedNodes::default(),
             stale_range,
             assumptions,
             own_writes: Rc::default(),
@@ -171,9 +168,20 @@ impl FanOut {
             stale_range,
             assumptions,
             own_writes,
+            failed_nodes: FailedNodes::default(),
             needs_current_replicas,
             ..self.clone()
         }
+    }
+
+    /// Shares `failed_nodes` with the other attempts at the statement.
+    pub(crate) fn avoid(&mut self, failed_nodes: &FailedNodes) {
+        self.failed_nodes = failed_nodes.clone();
+    }
+
+    /// Returns the reads that this core serves to other nodes.
+    pub(crate) fn remote_reads(&self) -> &RemoteReads {
+        &self.remote_reads
     }
 
     /// Keeps all schema replies charged to the statement, which collects them.
@@ -193,6 +201,19 @@ impl FanOut {
 
     fn local_node(&self) -> NodeId {
         NodeId(self.cores.node())
+    }
+
+    fn has_peers(&self) -> bool {
+        self.cores.view().current().nodes.len() > 1
+    }
+
+    /// Returns the missed deletes in the current metadata.
+    fn missed_deletes(&self) -> Rc<MissedDeletes> {
+        let (meta, mut missed) = (self.cores.view().current(), self.missed_deletes.borrow_mut());
+        if missed.meta_index != meta.index {
+            *missed = Rc::new(MissedDeletes::new(&meta));
+        }
+        Rc::clone(&missed)
     }
 
     /// Calls `inspect` with the current metadata of a shard. Returns `None` if there is no such live shard.
@@ -251,138 +272,6 @@ impl FanOut {
             }
         }
         Ok(index)
-    }
-
-    /// Routes the shards that overlap `time`. A stale local replica is read only if no remote one can be less
-    /// stale. If `may_wait` is set, a replica that is about to be compared gives way only to a current one.
-    fn route_shards(
-        &self,
-        policy: Option<&RetentionPolicyInfo>,
-        time: TimeRange,
-        selector: &ReplicaSelector,
-        may_wait: bool,
-    ) -> ShardRouting {
-        let (meta, progress) = (self.cores.view().current(), self.cores.cluster_progress());
-        let local_node = self.local_node();
-        let is_reachable = |node: NodeId| node == local_node || self.peers.is_reachable(node);
-        let mut shards = ShardRouting::default();
-        shards.remote.meta_index = meta.index;
-        let Some(policy) = policy else { return shards };
-        for group in policy.groups_in(time) {
-            for info in &group.shards {
-                let shard = ShardRef { shard: info.id, group: group.id };
-                let owners =
-                    || info.serving_replicas().map(|node| (node, progress.replica_staleness(node, info)));
-                let others = || owners().filter(|(node, _)| *node != local_node);
-                let core = self.cores.core_of(info).filter(|_| freshness::serves(info, local_node));
-                let staleness = core.map(|_| {
-                    progress
-                        .replica_staleness(local_node, info)
-                        .max(selector.staleness_min(info.id, local_node))
-                });
-                let is_uncompared =
-                    may_wait && staleness.is_some_and(|staleness| staleness > 0) && self.expects_comparison();
-                let local_staleness = if is_uncompared { Some(1) } else { staleness };
-                if staleness != Some(0) {
-                    shards.awaits_writes |=
-                        selector.should_wait(info.id, owners().filter(|(node, _)| is_reachable(*node)));
-                }
-                let may_be_better =
-                    |(node, _)| selector.is_candidate(info.id, node, local_staleness) && is_reachable(node);
-                match core {
-                    Some(core) if staleness == Some(0) => shards.local.entry(core).or_default().push(shard),
-                    Some(core) if !others().any(may_be_better) => {
-                        shards.local.entry(core).or_default().push(shard);
-                        shards.uncompared.extend(is_uncompared.then_some(shard));
-                        shards.stale_range =
-                            covering_range(shards.stale_range.into_iter().chain([group.range()]));
-                    }
-                    _ => {
-                        let (owners, time) = (others().collect(), group.range());
-                        if progress.are_owners_cut_off(info) {
-                            shards.stale_range = covering_range(shards.stale_range.into_iter().chain([time]));
-                        }
-                        shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
-                    }
-                }
-            }
-        }
-        if !shards.remote.shards.is_empty() {
-            shards.remote.steady.clone_from(&progress.steady);
-        }
-        shards
-    }
-
-    /// Runs `read` against the best replicas. Falls back to the local replica if the remote ones turn out to
-    /// be no better.
-    async fn read_from_replicas<T>(
-        &self,
-        policy: &PolicyName,
-        time: TimeRange,
-        read: impl AsyncFn(ShardRouting, &ReplicaSelector) -> EngineResult<T>,
-    ) -> EngineResult<T> {
-        self.catch_up().await?;
-        let selector = ReplicaSelector::default();
-        selector.set_lags(self.own_writes.lags(&self.cores).await?);
-        // A statement does not wait once it is certain to carry a warning.
-        let may_wait = self.stale_range().is_none();
-        let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
-        loop {
-            let shards = self.route_shards(
-                self.bound_policy(policy)?.as_deref(),
-                time,
-                &selector,
-                may_wait_for_comparison,
-            );
-            if shards.awaits_writes && may_wait {
-                let now_ns = self.cores.runtime().monotonic_ns();
-                if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
-                    self.cores.runtime().sleep(OWN_WRITE_POLL_INTERVAL).await;
-                    self.own_writes.invalidate();
-                    selector.set_lags(self.own_writes.lags(&self.cores).await?);
-                    continue;
-                }
-            }
-            if !shards.uncompared.is_empty() {
-                self.wait_for_comparison(&shards.uncompared).await;
-                may_wait_for_comparison = false;
-                selector.forget_refusals();
-                continue;
-            }
-            let (local_stale_range, meta_index) = (shards.stale_range, shards.remote.meta_index);
-            let has_local_fallback =
-                shards.remote.shards.iter().any(|remote| remote.local_staleness.is_some());
-            let result = read(shards, &selector).await;
-            let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
-            let is_overloaded = selector.has_met_overload.get();
-            match result {
-                // A busy replica is no reason to settle for a stale one.
-                Ok(_) if is_overloaded && stale_ranges[1..].iter().any(Option::is_some) => {
-                    return Err(Error::QUERY_POOL_FULL);
-                }
-                Ok(_) if self.needs_current_replicas && stale_ranges.iter().any(Option::is_some) => {
-                    return Err(Error::Invalid(STALE_REPLICA_ERROR.to_owned()));
-                }
-                Ok(result) => {
-                    self.stale_range.set(covering_range(stale_ranges.into_iter().flatten()));
-                    return Ok(result);
-                }
-                Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
-                Err(error) if is_overloaded || error == Error::QUERY_POOL_FULL => {
-                    return Err(Error::QUERY_POOL_FULL);
-                }
-                Err(_) if has_local_fallback && selector.take_changed() => {}
-                // The shard may have moved, in a metadata change that has yet to arrive here.
-                Err(error) if reroutes < REROUTES_MAX && selector.has_met_non_serving_owner() => {
-                    if !self.wait_for_meta_index(meta_index + 1).await {
-                        return Err(error);
-                    }
-                    reroutes += 1;
-                    selector.forget_refusals();
-                }
-                Err(error) => return Err(error),
-            }
-        }
     }
 
     /// Runs a schema query on the local cores. Returns one reply per core, or one merged reply if it is
@@ -496,7 +385,7 @@ fn find_policy<'a>(
 }
 
 impl DataSource for FanOut {
-    type Stream = ScanStream;
+    type Stream = ReplicaStream;
 
     fn allow_cached_schema(&self) {
         self.assumptions.enable();
@@ -563,7 +452,7 @@ impl DataSource for FanOut {
         Ok(replies)
     }
 
-    async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ScanStream>> {
+    async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ReplicaStream>> {
         let read = async |ShardRouting { mut local, remote, .. }, selector: &ReplicaSelector| {
             self.prune_cores(&mut local, &request.measurement, request.series.as_ref());
             let local =
@@ -574,16 +463,8 @@ impl DataSource for FanOut {
                 false => Box::pin(self.scan_cluster(local, remote, request, selector)).await,
             }
         };
-        Ok(self.read_from_replicas(policy, request.time, read).await?)
-    }
-}
-
-impl ChunkStream for ScanStream {
-    async fn next(&mut self) -> EngineResult<Option<ScanChunk>> {
-        ScanStream::next(self).await
-    }
-
-    fn peak_bytes(&self) -> u64 {
-        ScanStream::peak_bytes(self)
+        let streams = self.read_from_replicas(policy, request.time, read).await?;
+        let local = self.has_peers().then(|| (self.local_node(), self.failed_nodes.clone()));
+        Ok(streams.into_iter().map(|stream| ReplicaStream { stream, local: local.clone() }).collect())
     }
 }

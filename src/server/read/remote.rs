@@ -1,9 +1,9 @@
 //! Reads shards from other nodes.
 //!
 //! Each shard is read from one replica, chosen by [`ReplicaSelector`]. A node receives one request for all
-//! shards assigned to it. If it does not respond, the next replicas are tried. The statement fails if a node
-//! fails after returning rows, or if no replica of a shard responds, so a partial result is never presented
-//! as complete.
+//! shards assigned to it. If it does not respond, the next replicas are tried. If a node fails after
+//! returning rows, the statement [starts over](super::failover) or fails. It also fails if no replica of a
+//! shard responds, so a partial result is never presented as complete.
 //!
 //! Each request carries the highest staleness that the coordinator accepts for each shard. A node that
 //! exceeds a limit refuses the request and lists its stale shards. Only those move to other replicas. If
@@ -31,6 +31,7 @@ use tidemark_influxql::display::rfc3339;
 use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
 use tidemark_runtime::LocalFuture;
 
+use super::failover::FailedNodes;
 use super::messages::{
     ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, ReadLimits, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
     RemoteSchemaResponse, ShardStaleness,
@@ -114,6 +115,7 @@ impl From<Error> for RemoteError {
         match error {
             Error::Budget { .. } | Error::Limit { .. } | Error::Invalid(_) => Self::Fatal(error),
             _ if error == Error::QUERY_POOL_FULL => Self::Fatal(error),
+            Error::Closed => Self::Unavailable("shutting down, or no longer an owner".to_owned()),
             _ => Self::Unavailable(error.to_string()),
         }
     }
@@ -178,10 +180,11 @@ impl Peers {
         selector: &ReplicaSelector,
         lacks_series: impl Fn(NodeId, &[RemoteShard]) -> bool,
     ) -> Result<Vec<ScanStream>> {
-        let request = Rc::new(request);
+        let failed_nodes = selector.avoided.clone();
+        let scan = Rc::new(SharedScan { request, account: account.clone(), is_long, failed_nodes });
         let send = async |node, shards: Vec<_>, limits| match lacks_series(node, &shards) {
             true => Ok(Default::default()),
-            false => self.scan_node(node, shards, Rc::clone(&request), account, is_long, limits).await,
+            false => self.scan_node(node, shards, &scan, limits).await,
         };
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
@@ -255,6 +258,14 @@ impl Peers {
                 }
                 shards.extend(node_shards.into_iter().map(|assigned| assigned.remote));
             }
+            // The caller routes the read again, and waits for those writes instead of warning.
+            let awaits_writes = |remote: &RemoteShard| {
+                let owners = remote.owners.iter().copied().filter(|(node, _)| self.is_reachable(*node));
+                selector.should_wait(remote.shard.shard, owners)
+            };
+            if shards.iter().any(awaits_writes) {
+                return Err(unavailable_error(covering_time_range(&shards), "writes are in flight"));
+            }
         }
         Ok(responses)
     }
@@ -286,9 +297,7 @@ impl Peers {
         &self,
         node: NodeId,
         shards: Vec<RemoteShard>,
-        request: Rc<ScanRequest>,
-        account: &Account,
-        is_long: bool,
+        scan: &Rc<SharedScan>,
         limits: ReadLimits,
     ) -> Served<Vec<ScanStream>> {
         let time = covering_time_range(&shards);
@@ -296,9 +305,13 @@ impl Peers {
         let (mut streams, mut stale) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS_MAX {
             let requests = shard_lists.drain(..).map(|shards| {
-                let core_request = ScanRequest { shards, ..(*request).clone() };
-                let rpc = RemoteScanRequest { is_long, limits: limits.clone(), request: core_request };
-                self.begin_scan(node, time, rpc, Rc::clone(&request), account)
+                let core_request = ScanRequest { shards, ..scan.request.clone() };
+                let rpc = RemoteScanRequest {
+                    is_long: scan.is_long,
+                    limits: limits.clone(),
+                    request: core_request,
+                };
+                self.begin_scan(node, time, rpc, Rc::clone(scan))
             });
             for started in join_all(requests.collect()).await {
                 let (started, stale_shards) = started?;
@@ -315,23 +328,22 @@ impl Peers {
         Err(RemoteError::Unavailable("shards kept moving between cores".to_owned()))
     }
 
-    /// Starts a scan and waits for its first chunks. Failover is possible only until they arrive.
+    /// Starts a scan and waits for its first chunks. Until they arrive, only its shards need to fail over.
     async fn begin_scan(
         &self,
         node: NodeId,
         time: TimeRange,
         rpc: RemoteScanRequest,
-        request: Rc<ScanRequest>,
-        account: &Account,
+        shared: Rc<SharedScan>,
     ) -> Served<ScanStart> {
         let stream = self.stream(node, RpcMethod::Scan, encode(&rpc)).await?;
         let mut scan = PeerScan {
             node,
             time,
             stream,
-            request,
             chunks: Vec::new().into_iter(),
-            charge: Charge::new(account.clone()),
+            charge: Charge::new(shared.account.clone()),
+            shared,
             is_last: false,
             peak_bytes: 0,
         };
@@ -425,7 +437,7 @@ fn covering_time_range(shards: &[RemoteShard]) -> TimeRange {
     covering_range(shards.iter().map(|remote| remote.time)).unwrap_or(TimeRange::ALL)
 }
 
-fn unavailable_error(time: TimeRange, reason: &str) -> Error {
+pub(super) fn unavailable_error(time: TimeRange, reason: &str) -> Error {
     Error::Invalid(format!(
         "data from {} to {} cannot be read: {reason}",
         rfc3339(time.start),
@@ -481,14 +493,22 @@ enum ScanStart {
     SplitByCore(Vec<Vec<ShardRef>>),
 }
 
+/// What the streams of one scan have in common.
+struct SharedScan {
+    /// The request with an empty shard list.
+    request: ScanRequest,
+    account: Account,
+    is_long: bool,
+    failed_nodes: FailedNodes,
+}
+
 /// A scan on a core of another node.
 struct PeerScan {
     node: NodeId,
     /// The time range of the scanned shards, for error messages.
     time: TimeRange,
     stream: Box<dyn ResponseStream>,
-    /// The request with an empty shard list, used to validate the chunks.
-    request: Rc<ScanRequest>,
+    shared: Rc<SharedScan>,
     chunks: std::vec::IntoIter<ScanChunk>,
     /// Covers the chunks, and the messages that the node may send ahead.
     charge: Charge,
@@ -502,7 +522,7 @@ impl PeerScan {
     fn accept(&mut self, message: ReadMessage) -> Result<(), RemoteError> {
         match message {
             ReadMessage::Chunks { chunks, is_last, peak_bytes }
-                if chunks.iter().all(|chunk| chunk.matches_request(&self.request)) =>
+                if chunks.iter().all(|chunk| chunk.matches_request(&self.shared.request)) =>
             {
                 let ahead = if is_last { 0 } else { u64::from(RESPONSE_WINDOW_BYTES) };
                 let bytes = batch_bytes(chunks.len(), chunks.iter().map(ScanChunk::bytes).sum());
@@ -523,16 +543,14 @@ impl PeerScan {
                 return Ok(None);
             }
             let accepted = next_message(&mut *self.stream).await.and_then(|message| self.accept(message));
-            accepted.map_err(|error| match error {
-                RemoteError::Fatal(error) => error,
-                // Earlier chunks have already been consumed, so another replica cannot take over.
-                RemoteError::Stale(_) => {
-                    unavailable_error(self.time, &format!("node {}: replica has not caught up", self.node))
-                }
-                RemoteError::Unavailable(reason) => {
-                    unavailable_error(self.time, &format!("node {}: {reason}", self.node))
-                }
-            })?;
+            let reason = match accepted {
+                Ok(()) => continue,
+                Err(RemoteError::Fatal(error)) => return Err(error),
+                Err(RemoteError::Stale(_)) => "replica has not caught up".to_owned(),
+                Err(RemoteError::Unavailable(reason)) => reason,
+            };
+            self.shared.failed_nodes.record_broken_stream(self.node);
+            return Err(unavailable_error(self.time, &format!("node {}: {reason}", self.node)));
         }
     }
 }

@@ -34,6 +34,9 @@ impl FanOut {
         let Some(RemoteScanRequest { is_long, limits, mut request }) = decode_request(body, responder) else {
             return Ok(());
         };
+        let Some(_running) = self.remote_reads.begin() else {
+            return send(responder, &ReadMessage::Failed(Error::Closed)).await;
+        };
         let admission = self.admit_read(&request.shards, &limits);
         let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {
             Ok(stale) => stale,
@@ -77,6 +80,7 @@ impl FanOut {
         responder: &mut dyn Responder,
     ) -> SendResult {
         let (runtime, account) = (self.cores.runtime(), grant.account());
+        let mut has_sent = false;
         let error = loop {
             let ScanBatch { chunks, is_last, peak_bytes, charge: _charge, .. } =
                 match with_keepalive(runtime, next_committed(&mut stream, &account), responder).await? {
@@ -88,8 +92,12 @@ impl FanOut {
             if is_last {
                 // Frees the scan's memory before the coordinator receives the last chunk.
                 drop((stream, grant));
-                return responder.send(message).await;
+                responder.send(message).await?;
+                // The message may be queued behind others that the coordinator is slow to take. The scan must
+                // count as running until it has left, which an empty chunk waits for.
+                return if has_sent { responder.send(Vec::new()).await } else { Ok(()) };
             }
+            has_sent = true;
             let mut sending = pin!(responder.send(message));
             let mut sent = runtime.timeout(STALL_TIMEOUT, sending.as_mut()).await;
             while sent.is_none() && !self.cores.query_pool().has_waiters() {
@@ -110,6 +118,9 @@ impl FanOut {
         let Some(RemoteSchemaRequest { cached_version, limits, request }) = decode_request(body, responder)
         else {
             return Ok(());
+        };
+        let Some(_running) = self.remote_reads.begin() else {
+            return send(responder, &ReadMessage::Failed(Error::Closed)).await;
         };
         let admission = self.admit_read(&request.shards, &limits);
         let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {

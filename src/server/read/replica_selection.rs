@@ -3,7 +3,7 @@
 //! The least stale replica is preferred, and among equals the local one, then the fastest. What this node
 //! knows about a remote replica can be a second old, so it only decides which replica is asked first. A
 //! remote replica is ruled out by its own response, or because it lacks a write that this node has
-//! acknowledged.
+//! acknowledged or a delete that the metadata lists.
 //!
 //! A replica is asked to serve only if it is no more stale than the best alternative can be. Each refusal
 //! raises the lowest staleness that the replica can have, so the selection terminates.
@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
 
+use super::failover::FailedNodes;
 use super::messages::{NOT_SERVING, ShardStaleness};
 use super::own_writes::Lags;
 use crate::cluster::NodeState;
@@ -41,6 +42,10 @@ pub(crate) struct AssignedShard {
 /// One read's view of the replicas, corrected by their responses.
 #[derive(Default)]
 pub(crate) struct ReplicaSelector {
+    /// The nodes on which the statement has failed before. They count as unreachable.
+    pub avoided: FailedNodes,
+    /// The nodes that are about to shut down. They count as slow.
+    stopping: Vec<NodeId>,
     /// The staleness that replicas reported when they refused a request.
     reported: RefCell<BTreeMap<Replica, u64>>,
     lags: RefCell<Lags>,
@@ -59,6 +64,10 @@ pub(super) fn covering_range(ranges: impl IntoIterator<Item = TimeRange>) -> Opt
 }
 
 impl ReplicaSelector {
+    pub(crate) fn new(avoided: FailedNodes, stopping: Vec<NodeId>) -> Self {
+        Self { avoided, stopping, ..Self::default() }
+    }
+
     pub(crate) fn set_lags(&self, lags: Lags) {
         self.lags.replace(lags);
     }
@@ -140,8 +149,16 @@ impl ReplicaSelector {
     }
 
     /// Returns whether a replica may be able to serve, and be less stale than the local one if there is one.
-    pub(crate) fn is_candidate(&self, shard: ShardId, node: NodeId, local_staleness: Option<u64>) -> bool {
-        !self.has_failed(node) && self.staleness_min(shard, node) < local_staleness.unwrap_or(NOT_SERVING)
+    /// The owner comes with its expected staleness.
+    pub(crate) fn is_candidate(
+        &self,
+        shard: ShardId,
+        (node, expected): (NodeId, u64),
+        local_staleness: Option<u64>,
+    ) -> bool {
+        expected < NOT_SERVING
+            && !self.has_failed(node)
+            && self.staleness_min(shard, node) < local_staleness.unwrap_or(NOT_SERVING)
     }
 
     /// Selects a replica, and returns it with the highest staleness to accept from it. Shards are spread over
@@ -152,24 +169,28 @@ impl ReplicaSelector {
         state: impl Fn(NodeId) -> NodeState,
     ) -> Option<(NodeId, u64)> {
         let (shard, count) = (remote.shard.shard, remote.owners.len() as u64);
-        let is_reachable = |node| state(node) != NodeState::Unreachable;
+        let is_reachable = |node| state(node) != NodeState::Unreachable && !self.avoided.contains(node);
         let owners = remote.owners.iter().copied().zip(shard.0 % count.max(1)..);
-        let candidates = owners.filter(|((node, _), _)| {
-            self.is_candidate(shard, *node, remote.local_staleness)
-                && (remote.local_staleness.is_none() || is_reachable(*node))
+        let candidates = owners.filter(|(owner, _)| {
+            self.is_candidate(shard, *owner, remote.local_staleness)
+                && (remote.local_staleness.is_none() || is_reachable(owner.0))
         });
-        let ((best, _), _) = candidates.clone().min_by_key(|((node, expected), rotation)| {
+        let ((best, best_expected), _) = candidates.clone().min_by_key(|((node, expected), rotation)| {
             let speed = match state(*node) {
-                NodeState::Up { reply_ns } => reply_ns.max(1).ilog2(),
-                NodeState::Slow | NodeState::Unreachable => u32::MAX,
+                NodeState::Up { reply_ns } if !self.stopping.contains(node) => reply_ns.max(1).ilog2(),
+                _ => u32::MAX,
             };
             (!is_reachable(*node), self.staleness_min(shard, *node), *expected, speed, rotation % count)
         })?;
-        let others =
-            candidates.map(|((node, _), _)| node).filter(|node| *node != best && is_reachable(*node));
+        let others = candidates.filter(|((node, _), _)| *node != best && is_reachable(*node));
+        // Of two equally stale replicas, the one that was current a moment ago may be so again soon, so it is
+        // asked last. It has refused, or it would be `best`, so the subtraction cannot overflow.
+        let others = others.map(|((node, expected), _)| {
+            self.staleness_min(shard, node) - u64::from(expected < best_expected)
+        });
         // A candidate is less stale than the local replica, so the subtraction cannot overflow.
         let better_than_local = remote.local_staleness.map(|local| local - 1);
-        let limits = others.map(|node| self.staleness_min(shard, node)).chain(better_than_local);
+        let limits = others.chain(better_than_local);
         Some((best, limits.min().unwrap_or(ClusterProgress::MAX_STALENESS)))
     }
 
@@ -240,6 +261,18 @@ mod tests {
         assert_eq!(read([0, 0], [1, 2], None), (vec![1, 2, 1], Some(1), true));
         assert_eq!(read([0, 0], [2, NOT_SERVING], None), (vec![1, 2, 1], Some(1), true));
         assert_eq!(read([0, 0], [NOT_SERVING; 2], None), (vec![1, 2], None, false));
+        assert_eq!(read([0, 1], [1, 1], None), (vec![1, 2, 1], Some(1), true));
+        assert_eq!(read([NOT_SERVING, 0], [1, 2], None), (vec![2], Some(2), true));
+    }
+
+    #[test]
+    fn stopping_and_failed_nodes_are_chosen_last() {
+        let (failed, remote) = (FailedNodes::default(), shard(2, [0, 0], None));
+        let choose = |stopping| ReplicaSelector::new(failed.clone(), stopping).choose(&remote, |_| UP);
+        assert_eq!(choose(Vec::new()), Some((NodeId(1), 0)));
+        assert_eq!(choose(vec![NodeId(1)]), Some((NodeId(2), 0)));
+        failed.insert(NodeId(2));
+        assert_eq!(choose(vec![NodeId(1)]), Some((NodeId(1), 2)));
     }
 
     #[test]

@@ -35,9 +35,9 @@ use crate::cluster::replication::type_recheck::recheck_types;
 use crate::cluster::{Nodes, Responder, RpcError};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::cores::{Cores, StatementStats};
-use crate::read::FanOut;
 use crate::read::remote::Peers;
 use crate::read::tracker::{AdmissionClass, Tracker};
+use crate::read::{FailedNodes, FanOut};
 use crate::write::{WriteBackend, Writer};
 
 /// The approximate memory of any running statement: its futures, its plan and its small buffers.
@@ -387,7 +387,7 @@ impl Executor {
         result
     }
 
-    /// Runs a statement once it has memory, and again if it finds that it needs to wait for more.
+    /// Runs a statement once it has memory, and again if it needs to wait for more or a replica has failed.
     async fn run_in_turn(
         &self,
         resolved: &ResolvedStatement,
@@ -398,24 +398,33 @@ impl Executor {
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let mut admission = Admission::new(&self.0.cores, resolved.original(), request, started_ns);
-        let mut first_grant = admission.try_admit();
+        let (mut next_grant, failed_nodes) = (admission.try_admit(), FailedNodes::default());
         loop {
-            let grant = match first_grant.take() {
+            let grant = match next_grant.take() {
                 Some(grant) => grant,
                 None => until_canceled(&context.query, Box::pin(admission.wait())).await?,
             };
             let cores = self.0.cores.for_statement(grant.account());
             context.query.attach(cores.charge());
             sink.attach(cores.charge());
+            failed_nodes.begin_attempt();
             let result = {
-                let attempt = pin!(self.attempt(resolved, request, kept, context, &cores, sink));
+                let attempt =
+                    pin!(self.attempt(resolved, request, kept, context, &cores, &failed_nodes, sink));
                 until_canceled(&context.query, attempt).await
             };
             // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
             cores.wait_for_cancelled().await;
             context.query.attach(Charge::default());
-            if !matches!(result, Err(QueryError::Overloaded)) || !admission.give_back(grant) || !sink.rewind()
-            {
+            let may_start_over = match result {
+                Err(QueryError::Overloaded) => admission.give_back(grant),
+                Err(_) if may_fail_over(resolved.original(), &failed_nodes, &cores) => {
+                    next_grant = Some(grant);
+                    true
+                }
+                _ => false,
+            };
+            if !may_start_over || !sink.rewind() {
                 return result;
             }
         }
@@ -428,6 +437,7 @@ impl Executor {
         kept: Option<&KeptWindows>,
         context: &StatementContext,
         cores: &Cores,
+        failed_nodes: &FailedNodes,
         sink: &mut dyn ResultSink,
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
@@ -437,6 +447,7 @@ impl Executor {
         let mut charge = cores.charge();
         charge.cover(STATEMENT_BYTES + request.regex_bytes * (cores.count() as u64 - 1))?;
         let mut source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
+        source.avoid(failed_nodes);
         if lists_schema(statement) {
             source.keep_replies();
         }
@@ -459,6 +470,7 @@ impl Executor {
             .await
         {
             Err(QueryError::Overloaded) => return Err(QueryError::Overloaded),
+            Err(error) if may_fail_over(statement, failed_nodes, cores) => return Err(error),
             // The queued rows come before the statement's error.
             outcome => sink.drain().await.and(outcome)?,
         }
@@ -552,6 +564,11 @@ impl Executor {
 /// Returns whether a statement changes the metadata, and so must not be prepared from an outdated copy.
 fn proposes_command(statement: &Statement) -> bool {
     is_mutation(statement) && !matches!(statement, Statement::Select(_) | Statement::KillQuery { .. })
+}
+
+/// Returns whether a failed statement has had no effect yet, and would now read from other replicas.
+fn may_fail_over(statement: &Statement, failed_nodes: &FailedNodes, cores: &Cores) -> bool {
+    failed_nodes.has_grown() && !proposes_command(statement) && !cores.account().is_committed()
 }
 
 /// Returns whether a statement's result depends on points or metadata that other nodes can drop.

@@ -14,7 +14,7 @@ use tidemark_engine::task::join::join_all;
 
 use super::clocks::ClockReading;
 use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::{Cores, ReplicaHealth, ReportRequest};
+use crate::cores::{Availability, Cores, ReplicaHealth, ReportRequest};
 
 /// A node that takes longer to return its status counts as unreachable.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -71,6 +71,7 @@ pub(crate) struct ReplicationStatus {
     /// if it is below an earlier process's `newest`. `u64::MAX` if peers need not report one.
     pub recovered_until: u64,
     pub time_of_day: ClockReading,
+    pub availability: Availability,
 }
 
 binary_struct!(StatusRequest { fence, promise_wanted, cursor });
@@ -91,7 +92,8 @@ binary_struct!(ReplicationStatus {
     is_busy,
     newest,
     recovered_until,
-    time_of_day
+    time_of_day,
+    availability
 });
 
 impl ReplicationStatus {
@@ -148,6 +150,7 @@ pub(crate) async fn local_status(
         health: progress.health.get(&NodeId(cores.node())).cloned().unwrap_or_default(),
         complete_until: progress.complete_until,
         time_of_day: ClockReading::now(cores.runtime()),
+        availability: cores.availability(),
         ..ReplicationStatus::default()
     };
     let mut pending = BTreeMap::new();
@@ -171,4 +174,18 @@ pub(crate) async fn local_status(
     status.promise = pending.values().copied().fold(status.clock.min(cores.hlc_upper_bound()), u64::min);
     status.pending = pending.into_iter().collect();
     Some(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_of_the_last_release_has_normal_availability() {
+        let status =
+            ReplicationStatus { availability: Availability::Stopping, ..ReplicationStatus::default() };
+        let bytes = encode(&status);
+        assert_eq!(decode_prefix(&bytes), Ok(status));
+        assert_eq!(decode_prefix(&bytes[..bytes.len() - 1]), Ok(ReplicationStatus::default()));
+    }
 }

@@ -27,7 +27,7 @@ use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
 use super::clocks::MemberClocks;
 use super::status::{ReplicationStatus, StatusRequest};
-use crate::cores::{ClusterProgress, RepairRequest, ReplicaHealth};
+use crate::cores::{Availability, ClusterProgress, RepairRequest, ReplicaHealth};
 use limits::RepairLimits;
 use member::{Contact, Member};
 use owners::Owner;
@@ -205,7 +205,7 @@ impl Tracker {
         let own_deletes =
             meta.pending_deletes.iter().filter(|delete| delete.remaining.contains(&self.local_node));
         let pending = pending.chain(own_deletes.map(|delete| delete.version.0));
-        // Reads wait for an acknowledged delete that is pending on this node, and need no other.
+        // Reads avoid a replica on which an acknowledged delete is pending, and need no other delete.
         let excused = meta.pending_deletes.iter();
         let excused =
             excused.filter(|delete| !delete.is_acknowledged || delete.remaining.contains(&self.local_node));
@@ -386,6 +386,7 @@ impl Tracker {
     fn progress(&self, local_health: ReplicaHealth) -> ClusterProgress {
         let reported = self.members.iter().filter_map(|(node, member)| Some((*node, member.fresh_status()?)));
         let mut health = BTreeMap::<NodeId, ReplicaHealth>::new();
+        let availability = reported.clone().map(|(node, status)| (node, status.availability));
         health.extend(reported.map(|(node, status)| (node, status.health.clone())));
         health.insert(self.local_node, local_health);
         let mut oldest_missing = Vec::new();
@@ -413,6 +414,7 @@ impl Tracker {
             complete_until: self.complete_until,
             behind: health.iter().filter(|(_, health)| is_behind(health)).map(|(node, _)| *node).collect(),
             health,
+            availability: availability.filter(|(_, it)| *it != Availability::Normal).collect(),
             reachable_applied_index: reachable.map(Member::index).min().unwrap_or(0),
             applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.members.values().map(Member::index).max().unwrap_or(0),

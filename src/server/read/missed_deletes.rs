@@ -1,0 +1,106 @@
+//! The replicas that must not be read, because their node has yet to apply an acknowledged delete.
+//!
+//! The metadata lists those nodes with each delete, so every node derives the same replicas without a
+//! message.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tidemark_engine::model::{NodeId, ShardGroupId, TimeRange};
+use tidemark_meta::ClusterMeta;
+
+/// A read that needs a replica with missed deletes fails once its node has applied none for this long.
+pub(super) const DELETE_STALL_MAX: Duration = Duration::from_secs(4);
+
+/// The missed deletes in one version of the metadata. It is empty in a healthy cluster.
+#[derive(Default)]
+pub(super) struct MissedDeletes {
+    pub meta_index: u64,
+    counts: BTreeMap<NodeId, usize>,
+    covered: BTreeSet<(NodeId, ShardGroupId)>,
+}
+
+impl MissedDeletes {
+    /// The cost follows the sum of the deletes and the covered groups, not their product.
+    pub(super) fn new(meta: &ClusterMeta) -> Self {
+        let mut missed = Self { meta_index: meta.index, ..Self::default() };
+        let mut ranges = BTreeMap::<_, Vec<TimeRange>>::new();
+        for delete in meta.pending_deletes.iter().filter(|delete| delete.is_acknowledged) {
+            let target = &delete.target;
+            for node in &delete.remaining {
+                *missed.counts.entry(*node).or_default() += 1;
+                ranges
+                    .entry((*node, target.database, target.retention_policy))
+                    .or_default()
+                    .push(target.time);
+            }
+        }
+        for ((node, database, policy_id), ranges) in ranges {
+            let Some(database) = meta.database_by_id(database) else { continue };
+            let (policies, ranges) = (database.retention_policies.iter(), without_overlaps(ranges));
+            for policy in policies.filter(|policy| policy_id.is_none_or(|id| id == policy.id)) {
+                let groups = ranges.iter().flat_map(|range| policy.groups_in(*range));
+                missed.covered.extend(groups.map(|group| (node, group.id)));
+            }
+        }
+        missed
+    }
+
+    /// Returns whether `node` has missed a delete that covers part of `group`.
+    pub(super) fn covers(&self, node: NodeId, group: ShardGroupId) -> bool {
+        self.covered.contains(&(node, group))
+    }
+
+    /// Returns how many deletes `node` has yet to apply, in all databases.
+    pub(super) fn count(&self, node: NodeId) -> usize {
+        self.counts.get(&node).copied().unwrap_or(0)
+    }
+}
+
+/// The fewest deletes that a read has had to wait for, and since when. Only a new minimum counts as progress,
+/// so the wait ends even if further deletes keep arriving.
+#[derive(Default)]
+pub(super) struct DeleteWait(Option<(usize, u64)>);
+
+impl DeleteWait {
+    pub(super) fn has_stalled(&mut self, awaited: usize, now_ns: u64) -> bool {
+        self.0.take_if(|(fewest, _)| awaited < *fewest);
+        let (_, since_ns) = *self.0.get_or_insert((awaited, now_ns));
+        now_ns >= since_ns + DELETE_STALL_MAX.as_nanos() as u64
+    }
+}
+
+/// Returns disjoint ranges that cover the same times.
+fn without_overlaps(mut ranges: Vec<TimeRange>) -> Vec<TimeRange> {
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, merged| {
+        let overlaps = next.start < merged.end;
+        if overlaps {
+            merged.end = merged.end.max(next.end);
+        }
+        overlaps
+    });
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_lasts_while_the_missed_deletes_become_fewer() {
+        let mut wait = DeleteWait::default();
+        let seen = [(500, 0), (400, 3), (300, 6), (310, 8), (305, 9), (300, 10)];
+        let stalled = seen.map(|(awaited, seconds)| wait.has_stalled(awaited, seconds * 1_000_000_000));
+        assert_eq!(stalled, [false, false, false, false, false, true]);
+    }
+
+    #[test]
+    fn merged_ranges_cover_the_same_times() {
+        let ranges = |bounds: &[(i64, i64)]| {
+            Vec::from_iter(bounds.iter().map(|(start, end)| TimeRange::new(*start, *end)))
+        };
+        let merged = without_overlaps(ranges(&[(20, 30), (0, 10), (2, 4), (9, 12), (20, 21)]));
+        assert_eq!(merged, ranges(&[(0, 12), (20, 30)]));
+    }
+}
