@@ -26,6 +26,7 @@ pub(super) struct ConnectionTable {
     pub open_connections: RefCell<HashMap<u64, Rc<Connection>>>,
     pub stats: Cell<Stats>,
     pub is_stopping: Cell<bool>,
+    pub is_keep_alive_disabled: Cell<bool>,
 }
 
 impl ConnectionTable {

@@ -67,9 +67,17 @@ pub struct Connections(Rc<ConnectionTable>);
 impl Connections {
     /// Creates an empty set. `clock` returns the time in milliseconds.
     pub fn new(budget: Budget, clock: impl Fn() -> u64 + 'static) -> Self {
-        let (next_id, open_connections, stats, is_stopping) = Default::default();
+        let (next_id, open_connections, stats, is_stopping, is_keep_alive_disabled) = Default::default();
         let clock = Box::new(clock);
-        Self(Rc::new(ConnectionTable { clock, budget, next_id, open_connections, stats, is_stopping }))
+        Self(Rc::new(ConnectionTable {
+            clock,
+            budget,
+            next_id,
+            open_connections,
+            stats,
+            is_stopping,
+            is_keep_alive_disabled,
+        }))
     }
 
     pub fn budget(&self) -> &Budget {
@@ -143,6 +151,12 @@ impl Connections {
             connection.parking.set(Parking::Shed);
             connection.wake();
         }
+    }
+
+    /// Adds `Connection: close` to all further responses, so that clients move to another server. Unlike
+    /// closing an idle connection, this cannot cross a request that the client has just sent.
+    pub fn disable_keep_alive(&self) {
+        self.0.is_keep_alive_disabled.set(true);
     }
 
     /// Starts a graceful shutdown. Each open connection closes after its current request, and a connection
@@ -256,7 +270,10 @@ where
                 connection.memory.begin_compressing();
             }
             // If no connection is idle long enough to be shed, the busy ones have to make room.
-            if !connection.drain_unread_body(expects_continue).await || !budget.has_room(Usage::HttpSocket) {
+            if !connection.drain_unread_body(expects_continue).await
+                || !budget.has_room(Usage::HttpSocket)
+                || connection.table.is_keep_alive_disabled.get()
+            {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response.map(|response| response.start(active, version)))

@@ -25,9 +25,9 @@ pub(crate) enum ControlCommand {
     ReloadCertificates(Certificates),
     /// Use this certificate and CA for new connections between nodes.
     ReloadNodeTls(NodeTls),
-    /// Fail `/ready`, but keep serving requests.
+    /// Fail `/ready` and send clients and peers elsewhere, but keep serving requests.
     FailReadiness,
-    /// Stop accepting client requests and points, and finish those in flight.
+    /// Stop accepting client requests, points and scans, and finish those in flight.
     Drain,
     /// Stop accepting RPCs from other nodes.
     StopRpc,

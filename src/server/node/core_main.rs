@@ -5,13 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::zip;
 use tidemark_config::Config;
 use tidemark_engine::disk::reserve::Reserves;
 use tidemark_engine::disk::system::SystemDisk;
 use tidemark_meta::MetaStore;
 use tidemark_net::budget::Budget;
-use tidemark_net::http1::Connections;
 use tidemark_net::socket::system::{SocketConnector, SocketListener};
 use tidemark_runtime::{Priority, Runtime};
 
@@ -22,6 +20,7 @@ use super::process::recent_logs::RecentWarnings;
 use super::registry::ServiceRegistry;
 use super::rpc_dispatch::{MetaRpcChannel, RpcDispatcher};
 use super::services::{Services, attach_to_cluster};
+use super::shutdown::{self, LATE_RANGES_TIMEOUT};
 use super::sockets::Sockets;
 use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{accept, inputs, rpc_listener};
@@ -34,16 +33,6 @@ use crate::http::log_queue::LogQueue;
 use crate::http::{AccessLog, Http};
 use crate::input::shutdown::Shutdown;
 use crate::service::continuous_query;
-
-/// How long shutdown waits for in-flight requests.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a store may spend flushing its caches at shutdown.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How long shutdown waits for late ranges to be persisted. It takes one metadata commit, which cannot
-/// succeed if the other nodes have already stopped.
-const LATE_RANGES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A core's startup state, which is moved to its thread.
 pub(crate) struct CoreMain {
@@ -166,25 +155,28 @@ impl CoreMain {
             match self.commands.recv_async().await {
                 Ok(ControlCommand::ReloadCertificates(reloaded)) => certificates.replace(reloaded),
                 Ok(ControlCommand::ReloadNodeTls(reloaded)) => handshaker.replace_tls(reloaded),
-                Ok(ControlCommand::FailReadiness) => services.cores.set_stopping(),
+                Ok(ControlCommand::FailReadiness) => {
+                    cores.set_stopping();
+                    connections.disable_keep_alive();
+                }
                 _ => break,
             }
         }
         drop(stop);
-        executor.tracker().cancel_all();
-        connections.begin_shutdown();
-        zip(drain(&runtime, connections), drain_inputs(&runtime, &input_shutdown)).await;
+        let stopping_since_ns = runtime.monotonic_ns();
+        shutdown::drain(&services, &input_shutdown).await;
         let _ = self.events.send(Event::Drained);
 
         // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
         // group, and Raft messages may arrive on any core.
         let _ = self.commands.recv_async().await;
         persist_late_ranges(&runtime, &registry).await;
-        rpc_server.begin_shutdown();
+        shutdown::stop_rpc(&runtime, &rpc_server).await;
         let _ = self.events.send(Event::RpcStopped);
 
         let _ = self.commands.recv_async().await;
-        if let Err(error) = core.close(CLOSE_TIMEOUT).await {
+        let elapsed = Duration::from_nanos(runtime.monotonic_ns() - stopping_since_ns);
+        if let Err(error) = core.close(shutdown::flush_timeout(elapsed)).await {
             tracing::warn!(%error, "failed to close the store cleanly; the next startup will replay the WAL");
         }
         hints.close().await.map_err(error_text)?;
@@ -228,24 +220,5 @@ async fn persist_late_ranges(runtime: &Runtime, registry: &ServiceRegistry) {
     };
     if runtime.timeout(LATE_RANGES_TIMEOUT, persisted).await.is_none() {
         tracing::warn!("timed out persisting continuous query progress; the last late points may be ignored");
-    }
-}
-
-/// Waits up to `DRAIN_TIMEOUT` for all connections to close.
-async fn drain(runtime: &Runtime, connections: &Connections) {
-    let finished = async {
-        while connections.open_count() > 0 {
-            runtime.sleep(Duration::from_millis(5)).await;
-        }
-    };
-    if runtime.timeout(DRAIN_TIMEOUT, finished).await.is_none() {
-        tracing::warn!(open = connections.open_count(), "timed out waiting for connections to close");
-    }
-}
-
-/// Waits up to `DRAIN_TIMEOUT` for the listeners to write what they received.
-async fn drain_inputs(runtime: &Runtime, shutdown: &Shutdown) {
-    if runtime.timeout(DRAIN_TIMEOUT, shutdown.finish()).await.is_none() {
-        tracing::warn!("timed out waiting for listeners to write their last points; some may be lost");
     }
 }

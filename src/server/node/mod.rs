@@ -20,13 +20,14 @@ mod registry;
 pub mod rpc_dispatch;
 pub mod rpc_listener;
 pub mod services;
+mod shutdown;
 mod sockets;
 mod tls;
 
 use std::cell::Cell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_lite::future::{block_on, or};
 use tidemark_calendar::time_zone;
@@ -51,14 +52,12 @@ use process::pidfile::Pidfile;
 use process::progress::ReplayProgressReporter;
 use process::recent_logs::RecentWarnings;
 use process::signals::Signals;
+use shutdown::SHUTDOWN_TIMEOUT;
 use sockets::Sockets;
 use tls::certificates::Certificates;
 use tls::node::NodeCertificate;
 
 pub use bootstrap::resources::wals_replayed;
-
-/// Time limit for a clean shutdown, after which the process exits.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;

@@ -8,4 +8,5 @@ mod health;
 mod nodes;
 mod partitions;
 mod rebalancing;
+mod shutdown;
 mod stalled_peer;

@@ -124,6 +124,10 @@ impl Server {
         self.for_each_connection(server::Server::begin_shutdown);
     }
 
+    pub(crate) fn connection_count(&self) -> usize {
+        self.connections.borrow().iter().filter(|open| open.strong_count() > 0).count()
+    }
+
     fn for_each_connection(&self, mut action: impl FnMut(&server::Server)) {
         self.connections.borrow_mut().retain(|open| open.strong_count() > 0);
         let open: Vec<_> = self.connections.borrow().iter().filter_map(Weak::upgrade).collect();

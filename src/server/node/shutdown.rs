@@ -1,0 +1,92 @@
+//! The time limits of a shutdown, and the steps in which a core waits for its work to finish.
+//!
+//! ```text
+//! signal   drain period   0 s                       20 s                                   30 s
+//!   │ fail /ready, serve  │ finish requests, scans  │ cancel │ deliver │ close RPC │ flush │ exit
+//! ```
+//!
+//! Each step ends as soon as its work is done. Until the RPC port closes, the node stores the writes of other
+//! nodes and takes part in Raft.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark_runtime::Runtime;
+
+use super::services::Services;
+use crate::cluster::Server;
+use crate::input::shutdown::Shutdown;
+
+/// Time limit for a clean shutdown, after which the process exits.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long running requests, and the scans of other nodes, may take to finish.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The limit for each of three steps that normally take one round trip: sending the errors of canceled
+/// queries, delivering acknowledged writes, and the peers' closing of their connections.
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long shutdown waits for late ranges to be persisted. It takes one metadata commit, which cannot
+/// succeed if the other nodes have already stopped.
+pub(super) const LATE_RANGES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a store may spend flushing its caches, and the time that it must leave for closing the journals.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+const CLOSE_RESERVE: Duration = Duration::from_secs(3);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const _: () = assert!(
+    DRAIN_TIMEOUT.as_secs()
+        + 3 * ROUND_TRIP_TIMEOUT.as_secs()
+        + LATE_RANGES_TIMEOUT.as_secs()
+        + CLOSE_RESERVE.as_secs()
+        < SHUTDOWN_TIMEOUT.as_secs()
+);
+
+/// Takes no new work, and waits for this core's requests, inputs and scans. The listeners must be closed.
+pub(super) async fn drain(services: &Services, inputs: &Shutdown) {
+    let Services { cores, executor, connections, .. } = services;
+    let (runtime, remote_reads) = (cores.runtime(), executor.fan_out().remote_reads());
+    remote_reads.close();
+    connections.begin_shutdown();
+    let requests = async {
+        let is_idle = || connections.open_count() == 0 && remote_reads.running() == 0;
+        if !wait_until(runtime, DRAIN_TIMEOUT, is_idle).await {
+            let (connections, scans) = (connections.open_count(), remote_reads.running());
+            tracing::warn!(connections, scans, "timed out waiting for requests to finish; canceling them");
+        }
+        executor.tracker().cancel_all();
+        wait_until(runtime, ROUND_TRIP_TIMEOUT, || connections.open_count() == 0).await;
+    };
+    let inputs = async {
+        if runtime.timeout(DRAIN_TIMEOUT, inputs.finish()).await.is_none() {
+            tracing::warn!("timed out waiting for listeners to write their last points; some may be lost");
+        }
+    };
+    zip(requests, inputs).await;
+    // A write is acknowledged before every replica has it. The others would lack it until this node is back.
+    wait_until(runtime, ROUND_TRIP_TIMEOUT, || cores.in_flight().is_idle()).await;
+}
+
+/// Closes the RPC port. A peer closes its connections once it has received all its responses.
+pub(super) async fn stop_rpc(runtime: &Runtime, server: &Server) {
+    server.begin_shutdown();
+    wait_until(runtime, ROUND_TRIP_TIMEOUT, || server.connection_count() == 0).await;
+}
+
+/// Returns how long a store may flush its caches, `elapsed` after the drain began.
+pub(super) fn flush_timeout(elapsed: Duration) -> Duration {
+    SHUTDOWN_TIMEOUT.saturating_sub(elapsed + CLOSE_RESERVE).min(FLUSH_TIMEOUT)
+}
+
+/// Polls until `condition` is true. Returns `false` on timeout.
+async fn wait_until(runtime: &Runtime, timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let polling = async {
+        while !condition() {
+            runtime.sleep(POLL_INTERVAL).await;
+        }
+    };
+    runtime.timeout(timeout, polling).await.is_some()
+}
