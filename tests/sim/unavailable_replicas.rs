@@ -69,6 +69,26 @@ fn missed_delete_affects_only_the_replicas_that_it_covers() {
     });
 }
 
+#[test]
+fn node_that_returns_with_missed_deletes_neither_fails_nor_warns() {
+    for replicas in [1, 3] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, replicas).await;
+            let absent = *owners(&world).last().expect("the shard has no owner");
+            world.kill(absent, false);
+            sleep(&world, 6).await;
+            for row in 0..50 {
+                let delete = format!("DELETE FROM m WHERE time = {}", row * 1_000);
+                cells(&node(&world, (absent + 1) % NODES), &delete).await;
+            }
+            world.start(absent, 1).await.expect("failed to start the node");
+            let result = node(&world, absent).query(0, "SELECT v FROM m").await.expect("query failed");
+            assert_eq!(warnings(&result), [""; 0], "{replicas} replicas");
+            assert_eq!(result.series.iter().map(|series| series.rows() as i64).sum::<i64>(), ROWS - 50);
+        });
+    }
+}
+
 /// Waits until the shard of `m` is in a file on both owners, and returns them.
 async fn flushed_owners(world: &World) -> Vec<usize> {
     let owners = owners(world);

@@ -12,6 +12,9 @@ use tidemark_meta::ClusterMeta;
 /// A read that needs a replica with missed deletes fails once its node has applied none for this long.
 pub(super) const DELETE_STALL_MAX: Duration = Duration::from_secs(4);
 
+/// It also fails after this long in total, because it holds query memory. Grafana gives up at the same time.
+const DELETE_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// The missed deletes in one version of the metadata. It is empty in a healthy cluster.
 #[derive(Default)]
 pub(super) struct MissedDeletes {
@@ -21,7 +24,8 @@ pub(super) struct MissedDeletes {
 }
 
 impl MissedDeletes {
-    /// The cost follows the sum of the deletes and the covered groups, not their product.
+    /// Must cover the same groups as `DeleteTarget::groups`. The cost here follows the sum of the deletes and
+    /// the groups, not their product.
     pub(super) fn new(meta: &ClusterMeta) -> Self {
         let mut missed = Self { meta_index: meta.index, ..Self::default() };
         let mut ranges = BTreeMap::<_, Vec<TimeRange>>::new();
@@ -57,16 +61,21 @@ impl MissedDeletes {
     }
 }
 
-/// The fewest deletes that a read has had to wait for, and since when. Only a new minimum counts as progress,
-/// so the wait ends even if further deletes keep arriving.
+/// One read's wait for a node to apply its missed deletes.
 #[derive(Default)]
-pub(super) struct DeleteWait(Option<(usize, u64)>);
+pub(super) struct DeleteWait {
+    started_ns: Option<u64>,
+    /// The fewest deletes that were left, and since when. New deletes do not count as progress.
+    fewest: Option<(usize, u64)>,
+}
 
 impl DeleteWait {
-    pub(super) fn has_stalled(&mut self, awaited: usize, now_ns: u64) -> bool {
-        self.0.take_if(|(fewest, _)| awaited < *fewest);
-        let (_, since_ns) = *self.0.get_or_insert((awaited, now_ns));
-        now_ns >= since_ns + DELETE_STALL_MAX.as_nanos() as u64
+    pub(super) fn has_timed_out(&mut self, awaited: usize, now_ns: u64) -> bool {
+        self.fewest.take_if(|(fewest, _)| awaited < *fewest);
+        let (_, progress_ns) = *self.fewest.get_or_insert((awaited, now_ns));
+        let elapsed = |since_ns: u64| Duration::from_nanos(now_ns - since_ns);
+        elapsed(progress_ns) >= DELETE_STALL_MAX
+            || elapsed(*self.started_ns.get_or_insert(now_ns)) >= DELETE_WAIT_MAX
     }
 }
 
@@ -89,10 +98,13 @@ mod tests {
 
     #[test]
     fn wait_lasts_while_the_missed_deletes_become_fewer() {
-        let mut wait = DeleteWait::default();
-        let seen = [(500, 0), (400, 3), (300, 6), (310, 8), (305, 9), (300, 10)];
-        let stalled = seen.map(|(awaited, seconds)| wait.has_stalled(awaited, seconds * 1_000_000_000));
-        assert_eq!(stalled, [false, false, false, false, false, true]);
+        let timeout_second = |awaited: fn(u64) -> u64| {
+            let mut wait = DeleteWait::default();
+            (0..60).find(|second| wait.has_timed_out(awaited(*second) as usize, second * 1_000_000_000))
+        };
+        assert_eq!(timeout_second(|second| 500 + second), Some(4));
+        assert_eq!(timeout_second(|second| 500 - second.min(10)), Some(14));
+        assert_eq!(timeout_second(|second| 500 - second), Some(30));
     }
 
     #[test]

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
 use tidemark_engine::{Error, Result};
-use tidemark_meta::RetentionPolicyInfo;
+use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 use tidemark_query::source::PolicyName;
 
 use super::failover::is_local_fault;
 use super::messages::NOT_SERVING;
-use super::missed_deletes::DeleteWait;
+use super::missed_deletes::{DeleteWait, MissedDeletes};
 use super::remote::{RemoteShards, unavailable_error};
 use super::replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use super::{FanOut, STALE_REPLICA_ERROR, ShardsByCore, freshness};
+use crate::cores::ClusterProgress;
 
 /// The longest that a read waits for any replica of a shard to store this node's acknowledged writes. The
 /// wait normally takes less than one disk sync, so the polling interval is short.
@@ -33,7 +34,7 @@ pub(super) struct ShardRouting {
     pub remote: RemoteShards,
     /// The time range that covers the stale shards in `local`.
     stale_range: Option<TimeRange>,
-    /// The shards in `local` that this node is about to compare with their other replicas.
+    /// The shards without a current replica whose local one is about to be compared with the others.
     uncompared: Vec<ShardRef>,
     /// Whether some shard will have a current replica only once its in-flight writes are stored.
     awaits_writes: bool,
@@ -68,7 +69,7 @@ impl FanOut {
                 may_wait_for_comparison,
             );
             if let Some(blocked_range) = shards.blocked_range {
-                if delete_wait.has_stalled(shards.awaited_deletes, runtime.monotonic_ns()) {
+                if delete_wait.has_timed_out(shards.awaited_deletes, runtime.monotonic_ns()) {
                     let reason = "every reachable replica has yet to apply a delete; retry later";
                     return Err(unavailable_error(blocked_range, reason));
                 }
@@ -138,76 +139,107 @@ impl FanOut {
         selector: &ReplicaSelector,
         may_wait: bool,
     ) -> ShardRouting {
-        let (progress, missed) = (self.cores.cluster_progress(), self.missed_deletes());
-        let local_node = self.local_node();
-        let has_local_failed = self.failed_nodes.contains(local_node);
-        let is_reachable = |node: NodeId| node == local_node || self.peers.is_reachable(node);
+        let (progress, missed) = (&*self.cores.cluster_progress(), &*self.missed_deletes());
+        let router =
+            Router { fan_out: self, progress, missed, selector, local_node: self.local_node(), may_wait };
         let mut shards = ShardRouting::default();
-        shards.remote.meta_index = missed.meta_index;
-        let Some(policy) = policy else { return shards };
-        for group in policy.groups_in(time) {
-            let with_group =
-                |range: Option<TimeRange>| covering_range(range.into_iter().chain([group.range()]));
-            for info in &group.shards {
-                let shard = ShardRef { shard: info.id, group: group.id };
-                let expected = |node: NodeId| match missed.covers(node, group.id) {
-                    true => NOT_SERVING,
-                    false => progress
-                        .replica_staleness(node, info)
-                        .max(u64::from(node != local_node && progress.has_outdated_metadata(node))),
-                };
-                let owners = || info.serving_replicas().map(|node| (node, expected(node)));
-                let others = || owners().filter(|(node, _)| *node != local_node);
-                let has_remote_better_than = |staleness: Option<u64>| {
-                    others().any(|(node, expected)| {
-                        selector.is_candidate(info.id, (node, expected), staleness)
-                            && is_reachable(node)
-                            && !self.failed_nodes.contains(node)
-                    })
-                };
-                let core = self.cores.core_of(info).filter(|_| {
-                    freshness::serves(info, local_node)
-                        && !missed.covers(local_node, group.id)
-                        && !(has_local_failed && has_remote_better_than(None))
-                });
-                let staleness =
-                    core.map(|_| expected(local_node).max(selector.staleness_min(info.id, local_node)));
-                let is_uncompared =
-                    may_wait && staleness.is_some_and(|staleness| staleness > 0) && self.expects_comparison();
-                let local_staleness = if is_uncompared { Some(1) } else { staleness };
-                if staleness != Some(0) {
-                    shards.awaits_writes |=
-                        selector.should_wait(info.id, owners().filter(|(node, _)| is_reachable(*node)));
-                }
-                match core {
-                    Some(core) if staleness == Some(0) => shards.local.entry(core).or_default().push(shard),
-                    Some(core) if !has_remote_better_than(local_staleness) => {
-                        shards.local.entry(core).or_default().push(shard);
-                        shards.uncompared.extend(is_uncompared.then_some(shard));
-                        shards.stale_range = with_group(shards.stale_range);
-                    }
-                    _ => {
-                        let deleting = info
-                            .serving_replicas()
-                            .filter(|node| missed.covers(*node, group.id) && is_reachable(*node));
-                        if let Some(count) = deleting.map(|node| missed.count(node)).min()
-                            && !has_remote_better_than(None)
-                        {
-                            shards.blocked_range = with_group(shards.blocked_range);
-                            shards.awaited_deletes = shards.awaited_deletes.max(count);
-                        }
-                        if progress.are_owners_cut_off(info) {
-                            shards.stale_range = with_group(shards.stale_range);
-                        }
-                        let (owners, time) = (others().collect(), group.range());
-                        shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
-                    }
-                }
-            }
+        for group in policy.into_iter().flat_map(|policy| policy.groups_in(time)) {
+            group.shards.iter().for_each(|info| router.route(group, info, &mut shards));
         }
+        shards.remote.meta_index = missed.meta_index;
         if !shards.remote.shards.is_empty() {
             shards.remote.steady.clone_from(&progress.steady);
         }
         shards
+    }
+}
+
+/// What this node knows about the replicas while it routes one read.
+struct Router<'a> {
+    fan_out: &'a FanOut,
+    progress: &'a ClusterProgress,
+    missed: &'a MissedDeletes,
+    selector: &'a ReplicaSelector,
+    local_node: NodeId,
+    may_wait: bool,
+}
+
+impl Router<'_> {
+    fn route(&self, group: &ShardGroupInfo, info: &ShardInfo, shards: &mut ShardRouting) {
+        let (shard, time) = (ShardRef { shard: info.id, group: group.id }, group.range());
+        let with_group = |range: Option<TimeRange>| covering_range(range.into_iter().chain([time]));
+        let local = self.local_replica(group, info);
+        if let Some((core, 0)) = local {
+            return shards.local.entry(core).or_default().push(shard);
+        }
+        let reachable = self.owners(group, info).filter(|(node, _)| self.is_reachable(*node));
+        shards.awaits_writes |= self.selector.should_wait(info.id, reachable);
+        let is_uncompared = self.may_wait && local.is_some() && self.fan_out.expects_comparison();
+        let local = local.filter(|(_, staleness)| *staleness < NOT_SERVING);
+        let local_staleness = if is_uncompared { Some(1) } else { local.map(|(_, staleness)| staleness) };
+        if !self.has_remote_better_than(group, info, local_staleness) {
+            shards.uncompared.extend(is_uncompared.then_some(shard));
+            if let Some((core, _)) = local {
+                shards.stale_range = with_group(shards.stale_range);
+                return shards.local.entry(core).or_default().push(shard);
+            }
+            let deleting = info
+                .serving_replicas()
+                .filter(|node| self.missed.covers(*node, group.id) && self.is_reachable(*node));
+            if !is_uncompared && let Some(count) = deleting.map(|node| self.missed.count(node)).min() {
+                shards.blocked_range = with_group(shards.blocked_range);
+                shards.awaited_deletes = shards.awaited_deletes.max(count);
+            }
+        }
+        if self.progress.are_owners_cut_off(info) {
+            shards.stale_range = with_group(shards.stale_range);
+        }
+        let owners = self.owners(group, info).filter(|(node, _)| *node != self.local_node).collect();
+        shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
+    }
+
+    /// Returns the core and the staleness of the local replica, unless it has failed and there is another.
+    fn local_replica(&self, group: &ShardGroupInfo, info: &ShardInfo) -> Option<(usize, u64)> {
+        let node = self.local_node;
+        let core = self.fan_out.cores.core_of(info).filter(|_| freshness::serves(info, node))?;
+        if self.fan_out.failed_nodes.contains(node) && self.has_remote_better_than(group, info, None) {
+            return None;
+        }
+        Some((
+            core,
+            self.expected_staleness(node, group, info).max(self.selector.staleness_min(info.id, node)),
+        ))
+    }
+
+    fn has_remote_better_than(
+        &self,
+        group: &ShardGroupInfo,
+        info: &ShardInfo,
+        staleness: Option<u64>,
+    ) -> bool {
+        self.owners(group, info).any(|(node, expected)| {
+            node != self.local_node
+                && self.selector.is_candidate(info.id, (node, expected), staleness)
+                && self.is_reachable(node)
+                && !self.fan_out.failed_nodes.contains(node)
+        })
+    }
+
+    /// Returns the nodes that serve a shard, each with its expected staleness.
+    fn owners(&self, group: &ShardGroupInfo, info: &ShardInfo) -> impl Iterator<Item = (NodeId, u64)> {
+        info.serving_replicas().map(move |node| (node, self.expected_staleness(node, group, info)))
+    }
+
+    fn expected_staleness(&self, node: NodeId, group: &ShardGroupInfo, info: &ShardInfo) -> u64 {
+        if self.missed.covers(node, group.id) {
+            return NOT_SERVING;
+        }
+        // If this node's own metadata is outdated, the statement warns whichever replica it reads.
+        let is_outdated = node != self.local_node && self.progress.has_outdated_metadata(node);
+        self.progress.replica_staleness(node, info).max(u64::from(is_outdated))
+    }
+
+    fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.local_node || self.fan_out.peers.is_reachable(node)
     }
 }
