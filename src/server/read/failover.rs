@@ -31,18 +31,13 @@ impl FailedNodes {
 
     /// Adds a node. Returns false if it had failed before.
     pub(super) fn insert(&self, node: NodeId) -> bool {
-        self.0.nodes.borrow_mut().insert(node)
+        let is_new = self.0.nodes.borrow_mut().insert(node);
+        self.0.has_grown.update(|has_grown| has_grown || is_new);
+        is_new
     }
 
-    /// Adds a node whose stream has failed, which ends the statement's current attempt.
-    pub(super) fn record_broken_stream(&self, node: NodeId) {
-        if self.insert(node) {
-            self.0.has_grown.set(true);
-        }
-    }
-
-    /// Returns whether a stream of the current attempt was the first to fail on its node. Another attempt
-    /// would then choose other replicas, so a statement starts over at most once per node.
+    /// Returns whether a node has failed for the first time in the current attempt. Another attempt would
+    /// then choose other replicas, so a statement starts over at most once per node.
     pub(crate) fn has_grown(&self) -> bool {
         self.0.has_grown.get()
     }
@@ -71,7 +66,7 @@ impl ChunkStream for ReplicaStream {
         if let (Err(error), Some((node, failed))) = (&next, &self.local)
             && is_local_fault(error)
         {
-            failed.record_broken_stream(*node);
+            failed.insert(*node);
         }
         next
     }

@@ -549,7 +549,7 @@ impl PeerScan {
                 Err(RemoteError::Stale(_)) => "replica has not caught up".to_owned(),
                 Err(RemoteError::Unavailable(reason)) => reason,
             };
-            self.shared.failed_nodes.record_broken_stream(self.node);
+            self.shared.failed_nodes.insert(self.node);
             return Err(unavailable_error(self.time, &format!("node {}: {reason}", self.node)));
         }
     }

@@ -184,9 +184,9 @@ impl ReplicaSelector {
         })?;
         let others = candidates.filter(|((node, _), _)| *node != best && is_reachable(*node));
         // Of two equally stale replicas, the one that was current a moment ago may be so again soon, so it is
-        // asked last. It has refused, or it would be `best`, so the subtraction cannot overflow.
+        // asked last.
         let others = others.map(|((node, expected), _)| {
-            self.staleness_min(shard, node) - u64::from(expected < best_expected)
+            self.staleness_min(shard, node).saturating_sub(u64::from(expected < best_expected))
         });
         // A candidate is less stale than the local replica, so the subtraction cannot overflow.
         let better_than_local = remote.local_staleness.map(|local| local - 1);
