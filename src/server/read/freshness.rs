@@ -58,14 +58,13 @@ impl FanOut {
             return Ok(stale);
         }
         // The coordinator may know of shards and owners that this node has not heard of yet.
-        let index = limits.meta_index.max(self.cores.cluster_progress().newest_index);
-        self.wait_for_recent_change(index, META_GRACE).await;
+        self.wait_for_recent_change(limits.meta_index, META_GRACE).await;
         // A limit that allows this much means that no other replica can be better, so waiting costs nothing.
         let is_last_resort = staleness().iter().all(|(shard, staleness)| {
             staleness.min(ClusterProgress::MAX_STALENESS) <= limits.staleness_max.of(shard)
         });
         if is_last_resort {
-            self.wait_for_recent_change(index, META_WAIT_MAX).await;
+            self.wait_for_recent_change(limits.meta_index, META_WAIT_MAX).await;
             self.wait_for_comparison(shards).await;
             self.wait_for_current_meta().await;
             self.cores.confirm_lease().await;
@@ -116,24 +115,26 @@ impl FanOut {
         self.wait_until(META_WAIT_MAX, || self.cores.view().current().index >= index).await
     }
 
-    /// Like [`Self::wait_for_meta_index`], but only until the metadata has been behind for `lag_max`.
-    async fn wait_for_recent_change(&self, index: u64, lag_max: Duration) {
+    /// Waits until the metadata is as new as `index_min` and as that of every peer, or has been behind for
+    /// `lag_max`.
+    async fn wait_for_recent_change(&self, index_min: u64, lag_max: Duration) {
+        let index = || index_min.max(self.cores.cluster_progress().newest_index);
         let (applied, now_ns) = (self.cores.view().current().index, self.cores.runtime().monotonic_ns());
-        if applied >= index {
+        if applied >= index() {
             return;
         }
         let lag = &self.metadata_lag.0;
         lag.update(
-            |(awaited, since_ns)| if applied < awaited { (awaited, since_ns) } else { (index, now_ns) },
+            |(awaited, since_ns)| if applied < awaited { (awaited, since_ns) } else { (index(), now_ns) },
         );
         let timeout = lag_max.saturating_sub(Duration::from_nanos(now_ns - lag.get().1));
-        self.wait_until(timeout, || self.cores.view().current().index >= index).await;
+        self.wait_until(timeout, || self.cores.view().current().index >= index()).await;
     }
 
     /// Waits until this node has recently polled the other nodes and has metadata at least as new as theirs.
     async fn wait_for_current_meta(&self) {
         self.wait_until(COMPARISON_WAIT_MAX, || !self.cores.is_progress_expired()).await;
-        self.wait_for_recent_change(self.cores.cluster_progress().newest_index, META_WAIT_MAX).await;
+        self.wait_for_recent_change(0, META_WAIT_MAX).await;
     }
 
     /// Waits for this node to apply the deletes that it has missed in `shards`. Only a coordinator that runs
