@@ -191,6 +191,12 @@ impl World {
         slot.disk = if is_power_loss { slot.disk.crash() } else { slot.disk.kill() };
     }
 
+    /// Returns a running node for a clean shutdown, after which the caller must [`kill`](Self::kill) it.
+    pub fn take_node(&self, node_index: usize) -> Rc<Node> {
+        let slot = &mut self.slots.borrow_mut()[node_index];
+        slot.process.as_mut().and_then(|process| process.running.take()).expect("node is not running").node
+    }
+
     /// Waits until every shard is fully replicated and no node is lagging.
     pub async fn wait_for_replication(&self) -> Result<(), String> {
         for _ in 0..REPLICATION_TIMEOUT.as_secs() {
