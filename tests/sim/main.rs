@@ -29,6 +29,7 @@ mod recovery;
 mod repair;
 mod repair_command;
 mod replica_safety;
+mod restart_order;
 mod restores;
 mod rollbacks;
 mod salvage;

@@ -243,7 +243,7 @@ impl Cores {
     }
 
     /// Returns the persisted HLC upper bound, which no promise may pass. See
-    /// `cluster/meta/clock_sync.rs`.
+    /// `cluster/meta/ceiling.rs`.
     pub(crate) fn hlc_upper_bound(&self) -> u64 {
         self.0.gauges.hlc_upper_bound.max()
     }

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::future::zip;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Corruption, Progress, ReplayReport};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
@@ -24,7 +25,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::directory_kind::VERSIONS_MARKER;
 use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
 use tidemark_net::socket::system::AcceptedConnection;
-use tidemark_runtime::{Priority, Runtime, SharedAtomics};
+use tidemark_runtime::{LocalFuture, Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;
 use super::serve::{
@@ -178,6 +179,8 @@ pub struct Core<D: Disk> {
     pub barrier: StartupBarrier,
     /// Receives a message when the store's WAL commit loop has exited.
     commit_ended: flume::Receiver<()>,
+    /// Work of a higher layer that runs while the store closes.
+    pub(crate) on_close: LocalFuture<()>,
 }
 
 /// Runs startup steps 1 and 2. Only core 0 passes `bootstrap`, which holds the meta store and the initial
@@ -216,8 +219,11 @@ pub(crate) async fn open<D: Disk>(
     if store.replays().iter().any(|wal| !wal.report.corruptions.is_empty()) {
         losses::record_and_report(&cores, &disk, LossCause::CorruptWal).await;
     }
-    // The last node has no peer to tell it the time, and has stopped saving its clock.
-    cores.observe_timestamp(if is_last_node { store.stored_until() } else { store.max_replayed_hlc() });
+    cores.observe_timestamp(store.max_replayed_hlc());
+    if cores.needs_versions() {
+        // There may be no peer that knows the time, and the ceiling bounds only this node's promises.
+        cores.observe_timestamp(store.stored_until());
+    }
     log_replays(&store);
     log_field_corruption(&store);
 
@@ -254,13 +260,14 @@ pub(crate) async fn open<D: Disk>(
     runtime.spawn(Priority::Background, run_background_work(store.clone(), runtime.clone()));
     runtime.spawn(Priority::Control, watch_for_corruption(store.clone(), cores.clone()));
     runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
-    Ok(Core { cores, store, runtime, connections, barrier, commit_ended })
+    Ok(Core { cores, store, runtime, connections, barrier, commit_ended, on_close: Box::pin(async {}) })
 }
 
 impl<D: Disk> Core<D> {
     /// Shuts the core down (step 4). All writers must have stopped.
     pub async fn close(self, timeout: Duration) -> Result<()> {
-        let Some(closed) = self.runtime.timeout(timeout, self.store.close(true)).await else {
+        let closing = self.runtime.timeout(timeout, self.store.close(true));
+        let (Some(closed), _) = zip(closing, self.runtime.timeout(timeout, self.on_close)).await else {
             // No data is lost. Nothing has stopped the commit loop, so do not wait for it.
             tracing::info!("ran out of time to flush the caches; the next startup will replay the WAL");
             return Ok(());

@@ -4,6 +4,7 @@
 //! Raft itself is in `tidemark_meta`. This module must not know about shard data, replication or hints.
 
 pub(crate) mod apply_barrier;
+pub(crate) mod ceiling;
 pub(crate) mod clock_sync;
 pub(crate) mod discovery;
 pub(crate) mod join;

@@ -9,7 +9,7 @@ use tidemark_meta::MetaStore;
 use tidemark_runtime::{Priority, Runtime};
 
 use super::join::{BootstrapPeers, NodeDescriptor, open_meta};
-use crate::cluster::meta::clock_sync;
+use crate::cluster::meta::{ceiling, clock_sync};
 use crate::cluster::replication::last_node;
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{self, Core, CoreSetup};
@@ -57,7 +57,7 @@ pub async fn start<D: Disk>(
         _ => None,
     };
     let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());
-    let core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
+    let mut core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
         .await
         .map_err(error_text)?;
     if meta.is_some() {
@@ -69,7 +69,7 @@ pub async fn start<D: Disk>(
     if let Some((nodes, meta_service)) = &cluster_handles {
         clock_sync::initialize(&core.cores, &**nodes, meta_service, &state_disk).await.map_err(error_text)?;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
-        runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), state_disk));
+        core.on_close = ceiling::start(&core.cores, state_disk);
     }
     if meta.is_some() {
         core.cores.record_start();

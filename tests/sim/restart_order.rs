@@ -1,0 +1,100 @@
+//! Tests that versions follow real time when a node restarts without reaching its peers.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tidemark::write::Consistency::{All, One, Quorum};
+
+use crate::cluster::{NODES, World};
+use crate::field_types::cells;
+use crate::outages::{node, start_stable_cluster};
+use crate::repair::simulate_cluster;
+
+async fn sleep(world: &World, seconds: u64) {
+    world.simulation.runtime().sleep(Duration::from_secs(seconds)).await;
+}
+
+/// Starts a cluster in which every node has just saved a ceiling.
+async fn start_written_cluster(world: &World) {
+    start_stable_cluster(world, 3).await;
+    sleep(world, 60).await;
+    for index in 0..NODES {
+        node(world, index).write_with_consistency(All, 0, "n v=0i 0").await.expect("write failed");
+    }
+    sleep(world, 2).await;
+}
+
+/// Starts a node, and returns how many milliseconds that took.
+async fn start(world: &World, index: usize) -> u64 {
+    let started_ms = world.simulation.runtime().monotonic_ms();
+    world.start(index, 1).await.expect("failed to start the node");
+    world.simulation.runtime().monotonic_ms() - started_ms
+}
+
+async fn stop_cleanly(world: &World, index: usize) {
+    let node = world.take_node(index);
+    Rc::into_inner(node).expect("the node is in use").close().await.expect("failed to close the node");
+    world.kill(index, false);
+}
+
+async fn assert_values(world: &World, expected: &str) {
+    sleep(world, 15).await;
+    for index in 0..NODES {
+        assert_eq!(cells(&node(world, index), "SELECT v FROM n").await, expected, "node {}", index + 1);
+    }
+}
+
+#[test]
+fn drop_removes_an_earlier_write_of_a_node_that_restarted_cut_off() {
+    for clock_ms in [0, -100_000] {
+        simulate_cluster(async move |world| {
+            start_written_cluster(&world).await;
+            world.kill(2, true);
+            world.set_clock(2, clock_ms);
+            let while_cut_off = async {
+                assert!(start(&world, 2).await < 8_000);
+                let written = node(&world, 2).write_with_consistency(One, 0, "n v=1i 1\nn v=1i 2").await;
+                written.expect("write failed");
+                world.simulation.runtime().sleep(Duration::from_millis(10)).await;
+                cells(&node(&world, 0), "DROP MEASUREMENT n").await;
+                node(&world, 0).write_with_consistency(Quorum, 0, "n v=2i 2").await.expect("write failed");
+            };
+            world.partition(&world.links_of(2), while_cut_off).await;
+            assert_values(&world, "2i").await;
+        });
+    }
+}
+
+#[test]
+fn later_write_of_a_cut_off_node_survives_a_drop_after_a_power_failure_of_all() {
+    simulate_cluster(async |world| {
+        start_written_cluster(&world).await;
+        (0..NODES).for_each(|index| world.kill(index, true));
+        let while_cut_off = async {
+            futures_lite::future::zip(start(&world, 0), start(&world, 1)).await;
+            sleep(&world, 30).await;
+            start(&world, 2).await;
+            cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
+            node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+        };
+        world.partition(&world.links_of(2), while_cut_off).await;
+        assert_values(&world, "0i 1i").await;
+    });
+}
+
+#[test]
+fn clean_restart_without_peers_neither_waits_nor_goes_back() {
+    for clock_ms in [0, -100_000] {
+        simulate_cluster(async move |world| {
+            start_written_cluster(&world).await;
+            (0..2).for_each(|index| world.kill(index, false));
+            let before = node(&world, 2).cores().next_version().0;
+            stop_cleanly(&world, 2).await;
+            world.set_clock(2, clock_ms);
+            let elapsed_ms = start(&world, 2).await;
+            assert!(elapsed_ms < 2_000, "the start took {elapsed_ms} ms");
+            let now = world.simulation.runtime().wall_ns() as u64 + 1_000_000;
+            assert!((before..now).contains(&node(&world, 2).cores().start_timestamp()));
+        });
+    }
+}
