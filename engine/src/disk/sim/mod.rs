@@ -20,12 +20,16 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
 
 use super::{AlignedBuffer, BLOCK_BYTES, Claim, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use state::{DirChange, Entry, Inode, Outcome, Random, State, apply_to_entries, normalize_path, parent_of};
+
+/// Starts a wait on the simulation's clock, which the engine does not have.
+pub type Delay = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
 
 /// The initial settings of a simulated disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -154,6 +158,11 @@ impl SimDisk {
     /// Delays each later operation by up to `delay_polls_max` polls.
     pub fn set_max_delay_polls(&self, delay_polls_max: u32) {
         self.state.borrow_mut().options.delay_polls_max = delay_polls_max;
+    }
+
+    /// Makes each later write wait for `delay`.
+    pub fn set_write_delay(&self, delay: Option<Delay>) {
+        self.state.borrow_mut().write_delay = delay;
     }
 
     /// Blocks operations until [`SimDisk::resume`] is called.
@@ -560,6 +569,10 @@ impl DiskFile for SimFile {
         assert!(self.mode != OpenMode::Read, "BUG: write to {}, opened for reading", self.path);
         assert!(offset.is_multiple_of(BLOCK_BYTES as u64), "BUG: write to {} is not aligned", self.path);
         assert!(buffer.len().is_multiple_of(BLOCK_BYTES), "BUG: write to {} is not whole blocks", self.path);
+        let delay = self.disk.state.borrow().write_delay.clone();
+        if let Some(delay) = delay {
+            delay().await;
+        }
         self.disk.check_running("write", &self.path).await?;
         let offset = offset as usize;
         let bytes = buffer.as_slice();

@@ -70,6 +70,7 @@ pub(super) struct State {
     /// Whether an operation has returned an injected EIO.
     pub(super) has_failed: bool,
     pub(super) is_paused: bool,
+    pub(super) write_delay: Option<super::Delay>,
     /// Tasks that are waiting for the disk to resume or stop.
     pub(super) wakers: Vec<Waker>,
 }
