@@ -26,6 +26,7 @@ use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::recovery::{Status, Survey};
+use super::slow_disk::{ElectionBackoff, LeaderGrace};
 use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
@@ -96,6 +97,8 @@ pub(crate) struct Driver<D: Disk> {
     /// Monotonic time of the last message from each member.
     pub(super) last_contact_ns: HashMap<u64, u64>,
     last_tick_ns: u64,
+    backoff: ElectionBackoff,
+    pub(super) leader_grace: LeaderGrace,
     pub(super) last_membership_check_ns: u64,
     /// The pending stop request and the time it arrived.
     stop_request: Option<(flume::Sender<Result<()>>, u64)>,
@@ -139,6 +142,8 @@ impl<D: Disk> Driver<D> {
             routes: HashMap::new(),
             last_contact_ns: HashMap::new(),
             last_tick_ns: now_ns,
+            backoff: ElectionBackoff::default(),
+            leader_grace: LeaderGrace::default(),
             last_membership_check_ns: now_ns,
             stop_request: None,
             shared,
@@ -164,7 +169,7 @@ impl<D: Disk> Driver<D> {
             self.send_proposals();
             self.reads.start_round(&mut self.raw_node);
             while !self.has_failed() && self.raw_node.has_ready() {
-                if let Err(error) = self.process_ready().await {
+                if let Err(error) = self.process_ready_with_keepalive().await {
                     self.handle_error(error);
                 }
                 self.send_proposals();
@@ -268,7 +273,7 @@ impl<D: Disk> Driver<D> {
             Input::Forwarded(proposal) => {
                 self.campaign_if_only_voter();
                 // If the proposal is dropped, its proposer retries it.
-                if self.is_leader() && binary::decode_exact::<Proposal>(&proposal).is_ok() {
+                if self.is_leader() && self.is_new_proposal(&proposal) {
                     let _ = self.raw_node.propose(Vec::new(), proposal);
                 }
             }
@@ -284,6 +289,18 @@ impl<D: Disk> Driver<D> {
             Input::Survey { last_applied, reply } => _ = reply.send(self.status(last_applied)),
             Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
         }
+    }
+
+    /// Returns whether `bytes` is a valid proposal that is not in the log yet. On a slow disk, the writes for
+    /// resent proposals would cause further resends.
+    fn is_new_proposal(&self, bytes: &[u8]) -> bool {
+        let stored = self.raw_node.store().all_entries().iter().rev();
+        let mut unapplied = stored
+            .take_while(|entry| entry.index > self.applied)
+            .chain(self.raw_node.raft.raft_log.unstable_entries());
+        !unapplied.any(|entry| entry.data[..] == *bytes)
+            && binary::decode_exact::<Proposal>(bytes)
+                .is_ok_and(|proposal| self.state_machine.find_committed(proposal.id).is_none())
     }
 
     /// Decodes a message from another member and passes it to the Raft library.
@@ -331,6 +348,9 @@ impl<D: Disk> Driver<D> {
     }
 
     fn tick(&mut self) {
+        if self.raw_node.raft.leader_id != 0 {
+            self.backoff = ElectionBackoff::default();
+        }
         if !self.is_leader() && !self.is_log_persisted() {
             return;
         }
@@ -348,8 +368,14 @@ impl<D: Disk> Driver<D> {
         }
         // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
         // must not mistake its own stall for a leader failure.
-        let ticks =
-            elapsed_ticks.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.idle_ticks() });
+        let ticks = match self.raw_node.raft.state {
+            StateRole::Leader => elapsed_ticks.min(ELECTION_TICKS as u64),
+            // A pre-vote needs no disk write.
+            StateRole::PreCandidate => 1,
+            StateRole::Follower | StateRole::Candidate => {
+                self.backoff.scale(elapsed_ticks.min(self.idle_ticks()))
+            }
+        };
         for _ in 0..ticks {
             self.raw_node.tick();
             self.randomize_election_timeout();
@@ -399,6 +425,23 @@ impl<D: Disk> Driver<D> {
 
     pub(super) fn node_for_member(&self, member: u64) -> Option<NodeId> {
         self.state_machine.node_for_member(member).or_else(|| self.routes.get(&member).copied())
+    }
+
+    /// Runs [`Self::process_ready`], and allows for a [slow disk](super::slow_disk).
+    async fn process_ready_with_keepalive(&mut self) -> Result<()> {
+        let saved = |log: &Log| (log.hard_state.clone(), log.last());
+        let (before, started_ns) = (saved(self.raw_node.store()), self.now_ns());
+        let (result, covered_ticks) = self.keepalive().during(self.process_ready()).await;
+        let (after, write) = (saved(self.raw_node.store()), Duration::from_nanos(self.now_ns() - started_ns));
+        if after.0.term > before.0.term {
+            self.backoff.record_term(write);
+            self.leader_grace = LeaderGrace::after_candidacy(write);
+        } else if after != before {
+            self.leader_grace.record_write(write);
+        }
+        // The peers have heard from this member, so these ticks say nothing about its contact with them.
+        self.last_tick_ns = self.now_ns().min(self.last_tick_ns + nanos(TICK * covered_ticks));
+        result
     }
 
     /// Persists and applies the library's current `Ready` (steps 2 and 3).

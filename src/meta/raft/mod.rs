@@ -15,6 +15,7 @@ mod proposals;
 mod reads;
 mod recovery;
 mod rollback;
+mod slow_disk;
 pub(crate) mod state_machine;
 mod status;
 mod survey;

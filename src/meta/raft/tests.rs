@@ -17,6 +17,9 @@ use tidemark_runtime::sim::Simulation;
 use super::*;
 use crate::{DeleteTarget, NodeInfo};
 
+#[path = "slow_disk_tests.rs"]
+mod slow_disks;
+
 /// How long the sender of a lost message waits.
 const RPC_TIMEOUT: Duration = Duration::from_millis(800);
 
