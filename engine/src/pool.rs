@@ -54,7 +54,7 @@ impl MemoryCharge {
 
 impl Pool {
     /// Creates a pool with a limit of `max` bytes. `name` appears in the error when the pool is full.
-    pub(crate) fn new(name: &'static str, max: u64) -> Self {
+    pub fn new(name: &'static str, max: u64) -> Self {
         Self(Rc::new(State { name, max, used: Cell::new(0), peak: Cell::new(0), rejections: Cell::new(0) }))
     }
 

@@ -93,6 +93,7 @@ impl RpcDispatcher {
             RpcMethod::Lease => self.forward_to_raft(from, RaftRpc::Lease, body).await?,
             RpcMethod::LeaseReport => self.forward_to_raft(from, RaftRpc::LeaseReport, body).await?,
             RpcMethod::Survey => self.forward_to_raft(from, RaftRpc::Survey, body).await?,
+            RpcMethod::SnapshotPiece => self.forward_to_raft(from, RaftRpc::SnapshotPiece, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
             RpcMethod::Identify => self.forward(async |meta| Some(meta.serve_identify())).await?,
             RpcMethod::Discover => self.forward(async move |meta| meta.serve_discover(&body)).await?,

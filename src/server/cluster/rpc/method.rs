@@ -47,6 +47,8 @@ rpc_methods! {
     LeaseReport = 0x009, Control;
     /// Returns the node's position in Raft to a member that was rolled back.
     Survey = 0x00b, Control;
+    /// Delivers a part of a large snapshot of the metadata.
+    SnapshotPiece = 0x010, Control;
     /// Returns whether the process at an address is empty or belongs to a cluster.
     Discover = 0x00c, Control;
     /// Exchanges what two nodes know of a recovery from a lost majority.
