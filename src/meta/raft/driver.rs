@@ -17,8 +17,9 @@ use ::raft::{RawNode, SnapshotStatus, StateRole, Storage};
 use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
+use tidemark_engine::pool::Reservation;
 use tidemark_engine::{Error, Result};
-use tidemark_runtime::Priority;
+use tidemark_runtime::{LocalFuture, Priority};
 
 use super::config::{ELECTION_TICKS, HEARTBEAT_TICKS, TICK, is_only_voter, new_raw_node, stable_voters};
 use super::log::Log;
@@ -27,6 +28,7 @@ use super::proposals::Proposals;
 use super::reads::Reads;
 use super::recovery::{Status, Survey};
 use super::slow_disk::{ElectionBackoff, LeaderGrace};
+use super::snapshot_transfer::{self, PIECE_BYTES, PIECES_LEVEL};
 use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
@@ -51,6 +53,16 @@ pub(crate) enum Input {
     Messages {
         from: NodeId,
         messages: Vec<Vec<u8>>,
+    },
+    /// A snapshot message that has arrived in pieces.
+    Snapshot {
+        from: NodeId,
+        message: Vec<u8>,
+        charge: Reservation,
+    },
+    /// A leader has offered a snapshot that exceeds this node's memory.
+    OversizedSnapshot {
+        bytes: u64,
     },
     /// Requests the read index. The sender is dropped if this node cannot provide one.
     ReadIndex(flume::Sender<u64>),
@@ -90,6 +102,9 @@ pub(crate) struct Driver<D: Disk> {
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
     reads: Reads,
+    /// The memory of the snapshots that the library has yet to hand back for installation.
+    snapshot_charges: Vec<Reservation>,
+    has_logged_oversized_snapshot: bool,
     /// The survey in progress, during the recovery from a rollback.
     pub(super) survey: Option<Survey>,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
@@ -138,6 +153,8 @@ impl<D: Disk> Driver<D> {
             deliveries: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             reads: Reads::default(),
+            snapshot_charges: Vec::new(),
+            has_logged_oversized_snapshot: false,
             survey: None,
             routes: HashMap::new(),
             last_contact_ns: HashMap::new(),
@@ -174,6 +191,8 @@ impl<D: Disk> Driver<D> {
                 }
                 self.send_proposals();
             }
+            self.snapshot_charges.clear();
+            self.shared.assembler.borrow_mut().expire(self.now_ns());
             self.publish_status();
             let leader_term = self.is_leader().then_some(self.raw_node.raft.term);
             self.reads.reply(leader_term, self.applied, self.state_machine.meta.index);
@@ -278,6 +297,11 @@ impl<D: Disk> Driver<D> {
                 }
             }
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
+            Input::Snapshot { from, message, charge } => {
+                self.step(from, &message);
+                self.snapshot_charges.push(charge);
+            }
+            Input::OversizedSnapshot { bytes } => self.report_oversized_snapshot(bytes),
             Input::ReadIndex(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
             Input::RolledBack { member, reply } => {
@@ -288,6 +312,21 @@ impl<D: Disk> Driver<D> {
             }
             Input::Survey { last_applied, reply } => _ = reply.send(self.status(last_applied)),
             Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
+        }
+    }
+
+    /// Fails the startup of a node without metadata. Any other node serves on, like one that is cut off.
+    fn report_oversized_snapshot(&mut self, bytes: u64) {
+        let error = Error::Invalid(format!(
+            "the cluster metadata has {} MiB, but this node has memory for only {} MiB; raise [engine] memory \
+             and restart it",
+            bytes.div_ceil(1 << 20),
+            self.shared.transport.snapshot_bytes_max() >> 20
+        ));
+        if self.applied == 0 {
+            self.halt(error);
+        } else if !std::mem::replace(&mut self.has_logged_oversized_snapshot, true) {
+            tracing::error!(%error, "this node cannot catch up with the leader");
         }
     }
 
@@ -520,9 +559,17 @@ impl<D: Disk> Driver<D> {
             let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered: false });
             return;
         };
-        let response = self.shared.transport.call(node, RaftRpc::Messages, message::bundle(&messages));
+        let is_large = is_snapshot && messages[0].len() > PIECE_BYTES;
+        let delivery: LocalFuture<bool> = if is_large && self.state_machine.meta.feature_level >= PIECES_LEVEL
+        {
+            let shared = Rc::clone(&self.shared);
+            Box::pin(async move { snapshot_transfer::send(&shared, node, &messages[0]).await })
+        } else {
+            let response = self.shared.transport.call(node, RaftRpc::Messages, message::bundle(&messages));
+            Box::pin(async move { response.await.is_some() })
+        };
         self.shared.runtime.spawn(Priority::Control, async move {
-            let is_delivered = response.await.is_some();
+            let is_delivered = delivery.await;
             let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered });
         });
     }

@@ -16,6 +16,7 @@ mod reads;
 mod recovery;
 mod rollback;
 mod slow_disk;
+mod snapshot_transfer;
 pub(crate) mod state_machine;
 mod status;
 mod survey;
@@ -39,6 +40,7 @@ use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
 use recovery::Recovery;
+use snapshot_transfer::{Assembler, Received};
 pub use status::RaftStatus;
 
 /// Delay between attempts to get the read index from the leader.
@@ -55,6 +57,11 @@ pub trait RaftTransport: 'static {
     /// Sends a request to [`MetaStore::handle_rpc`] on `node`. Returns `None` if no response arrives, in
     /// which case the request may still have been delivered.
     fn call(&self, node: NodeId, rpc: RaftRpc, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
+
+    /// Returns the memory for snapshots that arrive in pieces.
+    fn snapshot_bytes_max(&self) -> u64 {
+        0
+    }
 
     /// Implements [`MetaStore::wait_applied`]. The default returns immediately, for stores that have no cores
     /// to notify.
@@ -83,6 +90,8 @@ pub enum RaftRpc {
     LeaseReport,
     /// Requests the node's position in Raft, for a member that was rolled back.
     Survey,
+    /// Delivers a part of a large snapshot.
+    SnapshotPiece,
 }
 
 /// A transport that reaches no other node.
@@ -160,6 +169,7 @@ struct Shared {
     awaits_peer: Cell<bool>,
     recovery: Cell<Option<Recovery>>,
     rollbacks: Cell<u64>,
+    assembler: RefCell<Assembler>,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
 }
@@ -193,6 +203,7 @@ impl MetaStore {
             awaits_peer: Cell::new(false),
             recovery: Cell::new(None),
             rollbacks: Cell::new(0),
+            assembler: RefCell::new(Assembler::new(transport.snapshot_bytes_max())),
             transport,
             runtime: runtime.clone(),
         });
@@ -374,6 +385,7 @@ impl MetaStore {
                 }
                 Vec::new()
             }
+            RaftRpc::SnapshotPiece => binary::encode(&self.receive_piece(from, &body)),
             RaftRpc::Propose => {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
@@ -390,6 +402,23 @@ impl MetaStore {
             }
             RaftRpc::ReadIndex => {
                 self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))
+            }
+        }
+    }
+
+    /// Returns whether the piece was accepted.
+    fn receive_piece(&self, from: NodeId, body: &[u8]) -> bool {
+        let is_follower = !self.is_single_node() && self.fatal_error().is_none();
+        let Some(piece) = binary::decode_prefix(body).ok().filter(|_| is_follower) else { return false };
+        match self.shared.assembler.borrow_mut().receive(&piece, self.shared.runtime.monotonic_ns()) {
+            Received::Partial => true,
+            Received::Complete(message, charge) => {
+                self.inbox.send(Input::Snapshot { from, message, charge }).is_ok()
+            }
+            Received::Refused => false,
+            Received::TooLarge(bytes) => {
+                let _ = self.inbox.send(Input::OversizedSnapshot { bytes });
+                false
             }
         }
     }

@@ -19,12 +19,17 @@ use crate::{DeleteTarget, NodeInfo};
 
 #[path = "slow_disk_tests.rs"]
 mod slow_disks;
+#[path = "snapshot_tests.rs"]
+mod snapshots;
 
 /// How long the sender of a lost message waits.
 const RPC_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Time allowed for recovery after all faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+const SNAPSHOT_BYTES_MAX: usize = 3 << 20;
 
 /// Number of faults injected per seed.
 const FAULTS: u64 = 14;
@@ -62,7 +67,7 @@ impl RaftTransport for SimTransport {
         let (net, from, incarnation) = (Rc::clone(&self.net), self.from, self.incarnation);
         Box::pin(async move {
             let is_alive = net.nodes.borrow().get(&from).is_some_and(|(current, _)| *current == incarnation);
-            if !is_alive || net.should_drop(from, node) {
+            if !is_alive || body.len() > REQUEST_BYTES_MAX || net.should_drop(from, node) {
                 net.runtime.sleep(RPC_TIMEOUT).await;
                 return None;
             }
@@ -79,6 +84,10 @@ impl RaftTransport for SimTransport {
             }
             Some(response)
         })
+    }
+
+    fn snapshot_bytes_max(&self) -> u64 {
+        SNAPSHOT_BYTES_MAX as u64
     }
 }
 

@@ -36,6 +36,9 @@ pub(crate) struct MemoryShares {
 
     /// Requests from other nodes.
     pub rpc_requests: u64,
+    /// The core's part of the node's buffer for a snapshot of the metadata. Installing a snapshot briefly
+    /// takes about four times its size.
+    pub meta_snapshot: u64,
     /// Batches on their way to their owners, and the copies that are sent.
     pub deliveries: u64,
     pub pending_hints: u64,
@@ -70,6 +73,7 @@ impl MemoryShares {
             rejects: (bytes / 64).min(4 * MIB),
             statements: (2 * (bytes / MIB)).min(500) as usize,
             rpc_requests: bytes / 8,
+            meta_snapshot: bytes / 4,
             deliveries: bytes / 16 * 3,
             pending_hints: (bytes / 32).min(32 * MIB),
             hint_segment: (bytes / 64).min(4 * MIB).next_multiple_of(block),

@@ -83,6 +83,11 @@ impl MeshEndpoint {
         receivers.into_iter().enumerate().map(endpoint).collect()
     }
 
+    /// Returns the node's memory for receiving a snapshot of the metadata.
+    pub(crate) fn meta_snapshot_bytes(&self) -> u64 {
+        self.memory.meta_snapshot * self.senders.len() as u64
+    }
+
     /// Returns this core's index.
     pub(crate) fn core(&self) -> usize {
         self.core

@@ -34,11 +34,12 @@ const LARGE_REQUEST_BYTES: usize = 128 * 1024;
 pub(crate) struct RpcRaftTransport {
     nodes: Rc<dyn Nodes>,
     barrier: Rc<ApplyBarrier>,
+    snapshot_bytes_max: u64,
 }
 
 impl RpcRaftTransport {
-    pub(crate) fn new(nodes: Rc<dyn Nodes>) -> Self {
-        Self { nodes, barrier: Rc::default() }
+    pub(crate) fn new(nodes: Rc<dyn Nodes>, snapshot_bytes_max: u64) -> Self {
+        Self { nodes, barrier: Rc::default(), snapshot_bytes_max }
     }
 }
 
@@ -51,10 +52,16 @@ impl RaftTransport for RpcRaftTransport {
             RaftRpc::Lease => RpcMethod::Lease,
             RaftRpc::LeaseReport => RpcMethod::LeaseReport,
             RaftRpc::Survey => RpcMethod::Survey,
+            RaftRpc::SnapshotPiece => RpcMethod::SnapshotPiece,
         };
-        let timeout = if body.len() > LARGE_REQUEST_BYTES { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
+        let is_large = body.len() > LARGE_REQUEST_BYTES || kind == RaftRpc::SnapshotPiece;
+        let timeout = if is_large { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
         let response = self.nodes.call(node, method, body, timeout);
         Box::pin(async move { response.await.ok() })
+    }
+
+    fn snapshot_bytes_max(&self) -> u64 {
+        self.snapshot_bytes_max
     }
 
     fn has_applied(&self, node: NodeId, index: u64) -> LocalFuture<bool> {

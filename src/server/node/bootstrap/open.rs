@@ -52,8 +52,9 @@ pub async fn start<D: Disk>(
         .map(|cluster_handles| (Rc::clone(&cluster_handles.nodes), Rc::clone(&cluster_handles.meta_service)));
     let meta_disk = disks.meta.with_claim(Some(Claim::Metadata));
     let state_disk = disks.data.with_claim(Some(Claim::NodeState));
+    let snapshot_bytes_max = setup.endpoint.meta_snapshot_bytes();
     let bootstrap = match setup.endpoint.core() {
-        0 => Some(open_meta(runtime, meta_disk, &state_disk, descriptor, peers).await?),
+        0 => Some(open_meta(runtime, meta_disk, &state_disk, descriptor, peers, snapshot_bytes_max).await?),
         _ => None,
     };
     let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());

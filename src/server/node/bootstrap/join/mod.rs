@@ -83,13 +83,14 @@ pub(crate) async fn open_meta<D: Disk>(
     data_disk: &D,
     descriptor: &NodeDescriptor,
     peers: Option<BootstrapPeers>,
+    snapshot_bytes_max: u64,
 ) -> Result<(MetaStore, start::InitialState)> {
     if is_marked_removed(data_disk).await.map_err(error_text)? {
         return Err(recovery::REMOVED.to_owned());
     }
     let joins = peers.as_ref().is_some_and(|peers| !peers.join.is_empty());
     let transport: Rc<dyn RaftTransport> = match &peers {
-        Some(peers) => Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes))),
+        Some(peers) => Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes), snapshot_bytes_max)),
         None => Rc::new(NoTransport),
     };
     let start_mode = if joins { StartMode::Join } else { StartMode::Bootstrap };
@@ -130,7 +131,8 @@ pub(crate) async fn open_meta<D: Disk>(
         Progress::Started { node, is_current } => (node, is_current),
         Progress::MustRestart => {
             peers.iter().for_each(|peers| drop(peers.meta_service.take()));
-            return Box::pin(open_meta(runtime, meta_disk, data_disk, descriptor, peers)).await;
+            return Box::pin(open_meta(runtime, meta_disk, data_disk, descriptor, peers, snapshot_bytes_max))
+                .await;
         }
         Progress::MustBootstrap(peers) => {
             let found = startup.found;

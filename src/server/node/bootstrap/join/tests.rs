@@ -153,7 +153,8 @@ impl TestCluster {
         let peers =
             BootstrapPeers { nodes, join, meta_service, on_removed: Rc::new(|reason| panic!("{reason}")) };
         let started =
-            open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &descriptor, Some(peers)).await?;
+            open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &descriptor, Some(peers), 16 << 20)
+                .await?;
         // Propagate metadata changes, as the core services do in production.
         let (updates, local_node) = (started.0.updates(), started.1.node);
         self.runtime.spawn(Priority::Control, async move {
