@@ -83,7 +83,7 @@ pub(crate) async fn execute(
         Statement::CreateContinuousQuery(create) => {
             let limits = tidemark_query::Limits { budget_bytes: context.budget_bytes, ..Default::default() };
             Box::pin(tidemark_query::check_stored_types(source, &create.select, context.now, limits)).await?;
-            ddl::create_continuous_query(environment, create, context.now, sink).await
+            ddl::create_continuous_query(environment, &meta, create, context.now, sink).await
         }
         Statement::DropContinuousQuery { name, database } => {
             ddl::drop_continuous_query(environment, database, name).await

@@ -96,7 +96,11 @@ impl Deletes {
         self.run_on_cluster(target.clone(), name).await?;
         let freed = async {
             for types in emptied::types_to_free(&source, &target, affected?).await? {
-                self.run_on_cluster(types, name).await?;
+                // The types belong to the rows that were deleted, even after a rename.
+                let meta = self.cores.view().current();
+                let Some(database) = meta.database_by_id(types.database) else { break };
+                let name = ContainerName { database: database.name.clone(), retention_policy: None };
+                self.run_on_cluster(types, &name).await?;
             }
             Ok::<(), QueryError>(())
         };
@@ -127,8 +131,6 @@ impl Deletes {
         let id = self.cores.propose(start_command).await?.id;
         let meta = self.cores.view().current();
         let is_single_node = meta.nodes.len() < 2;
-        // This node may have been cut off while the database was dropped and created again. The error makes
-        // the statement run once more.
         if meta.database_by_id(target.database).is_none() {
             return Err(QueryError::statement("database not found: it was dropped during the statement"));
         }
