@@ -6,6 +6,7 @@
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
+use super::binding::{Binding, BoundCommand};
 use super::catch_up::CatchUp;
 use super::data::{
     ContinuousQueryRun, DeleteTarget, FEATURE_LEVEL, NodeInfo, OPERATIONS_LEVEL, Privilege, Removal,
@@ -410,6 +411,11 @@ pub enum Command {
     /// Like [`Self::ChangeOwners`], but does nothing while rebalancing is paused.
     Rebalance {
         changes: Vec<OwnerChange>,
+    },
+    /// Applies `command`, unless one of `names` has changed its meaning. See [`Self::bind`].
+    Bound {
+        names: Vec<Binding>,
+        command: BoundCommand,
     },
 }
 

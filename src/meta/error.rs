@@ -59,6 +59,8 @@ pub enum MetaError {
     UpgradeIncomplete,
     /// The command was prepared from metadata that has changed since.
     Conflict,
+    /// A concurrent statement has changed the meaning of this name of a database or retention policy.
+    NameChanged(String),
     /// The meta store could not commit the command. Contains the reason.
     Unavailable(String),
 }
@@ -121,6 +123,12 @@ impl fmt::Display for MetaError {
                 f.write_str("some nodes run a release that does not support this; upgrade them first")
             }
             Self::Conflict => f.write_str("the cluster metadata changed concurrently; try again"),
+            Self::NameChanged(name) => {
+                write!(
+                    f,
+                    "{name} was renamed, dropped or replaced during the statement, which has changed nothing"
+                )
+            }
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }
     }

@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod apply;
 mod backup_point;
+mod binding;
 mod catch_up;
 mod changes;
 pub mod codec;

@@ -4,6 +4,8 @@
 //! proposer rewrites the continuous queries, because the state machine must not depend on the parser's
 //! version.
 
+use std::fmt;
+
 use tidemark_engine::binary_struct;
 use tidemark_engine::model::binary::BinaryCodec;
 use tidemark_engine::model::series_key;
@@ -18,6 +20,13 @@ use crate::error::MetaError;
 pub struct ContainerName {
     pub database: String,
     pub retention_policy: Option<String>,
+}
+
+impl fmt::Display for ContainerName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.database)?;
+        self.retention_policy.iter().try_for_each(|policy| write!(f, ".{policy}"))
+    }
 }
 
 /// The arguments of [`Command::Rename`](crate::Command::Rename).

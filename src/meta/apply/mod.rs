@@ -50,6 +50,10 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
 /// A command that yields an id or drops shards returns early. All others have an empty outcome.
 fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     match command {
+        Command::Bound { names, command } => {
+            names.iter().try_for_each(|name| name.check(meta))?;
+            return dispatch(meta, &command.0);
+        }
         Command::Bootstrap { cluster_id } => {
             if meta.cluster_id == 0 {
                 meta.cluster_id = *cluster_id;

@@ -79,10 +79,11 @@ pub(super) fn check_target(
     target: &DeleteTarget,
 ) -> Result<(), MetaError> {
     let database = meta.database(&name.database).filter(|database| database.id == target.database);
-    let database = database.ok_or_else(|| MetaError::DatabaseNotFound(name.database.clone()))?;
+    let changed = || MetaError::NameChanged(name.to_string());
+    let database = database.ok_or_else(changed)?;
     match &name.retention_policy {
         Some(name) if database.retention_policy(name).map(|policy| policy.id) != target.retention_policy => {
-            Err(MetaError::RetentionPolicyNotFound(name.clone()))
+            Err(changed())
         }
         _ => Ok(()),
     }
@@ -183,10 +184,10 @@ mod tests {
         let outdated = delete(&meta, "a", (1, 1));
         run_rename(&mut meta, name("a", Some("r")), "t");
         run_rename(&mut meta, name("a", Some("s")), "r");
-        assert_eq!(apply(&mut meta, &outdated), Err(MetaError::RetentionPolicyNotFound("r".into())));
+        assert_eq!(apply(&mut meta, &outdated), Err(MetaError::NameChanged("a.r".into())));
         run_rename(&mut meta, name("a", None), "c");
         run_rename(&mut meta, name("b", None), "a");
-        assert_eq!(apply(&mut meta, &outdated), Err(MetaError::DatabaseNotFound("a".into())));
+        assert_eq!(apply(&mut meta, &outdated), Err(MetaError::NameChanged("a.r".into())));
     }
 
     #[test]

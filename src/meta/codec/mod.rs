@@ -333,6 +333,7 @@ binary_command! {
     83 => RestoreContinuousQueries { queries, now },
     84 => RevokePrivilege { user, database, privilege },
     85 => ReportMisdirectedWrites { node, shards, now },
+    86 => Bound { names, command },
 }
 
 #[cfg(test)]

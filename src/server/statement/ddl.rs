@@ -1,4 +1,7 @@
 //! DDL statements for databases, retention policies, continuous queries and subscriptions.
+//!
+//! A statement [binds](Command::bind) its names in the metadata in which it was authorized. That is the
+//! current one until the statement first waits.
 
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::ast::{
@@ -7,7 +10,7 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    ClusterMeta, Command, ContainerName, DropTarget, MetaError, OwnerState, RenamePlan,
+    ClusterMeta, Command, ContainerName, DropTarget, MetaError, Outcome, OwnerState, RenamePlan,
     RetentionPolicyChange, RetentionPolicySpec, ShardOwner, SubscriptionMode as MetaSubscriptionMode,
     WriteLimitsChange,
 };
@@ -24,15 +27,24 @@ const RENAME_ATTEMPTS_MAX: usize = 3;
 /// The feature level from which every node can run maximum ages and casts in ORDER BY.
 const NEWER_SYNTAX_LEVEL: u32 = 5;
 
-/// Proposes a command and discards its outcome.
+/// Proposes a command whose names have their current meaning.
+pub(crate) async fn propose_bound(
+    environment: &impl Environment,
+    command: Command,
+) -> std::result::Result<Outcome, MetaError> {
+    environment.propose(command.bind(&environment.meta(), Vec::new())).await
+}
+
+/// Like [`propose_bound`], but discards the outcome.
 pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
-    environment.propose(command).await?;
+    propose_bound(environment, command).await?;
     Ok(())
 }
 
 /// Proposes a drop, then removes any shards that it dropped.
 pub(crate) async fn propose_drop(environment: &impl Environment, target: DropTarget) -> Result<()> {
-    let outcome = environment.propose(Command::Drop { version: environment.next_version(), target }).await?;
+    let outcome =
+        propose_bound(environment, Command::Drop { version: environment.next_version(), target }).await?;
     if outcome.dropped_shards.is_empty() {
         return Ok(());
     }
@@ -177,9 +189,10 @@ pub(crate) async fn rename(
         return Err(QueryError::statement("a rename cannot involve the database _internal"));
     }
     let from = ContainerName { database: database.to_owned(), retention_policy: policy.map(str::to_owned) };
+    let names = environment.meta();
     for _ in 0..RENAME_ATTEMPTS_MAX {
         let plan = RenamePlan::new(&environment.meta(), from.clone(), new_name)?;
-        match environment.propose(Command::Rename { plan }).await {
+        match environment.propose(Command::Rename { plan }.bind(&names, Vec::new())).await {
             Err(MetaError::Conflict) => {}
             outcome => return Ok(outcome.map(drop)?),
         }
@@ -205,14 +218,14 @@ pub(crate) async fn warn_of_single_replica(
 }
 
 /// Stores the query as canonical text with fully qualified names, so that changing the default retention
-/// policy later does not affect it.
+/// policy later does not affect it. The statement was authorized in `meta`.
 pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
+    meta: &ClusterMeta,
     create: &CreateContinuousQuery,
     now: i64,
     sink: &mut dyn ResultSink,
 ) -> Result<()> {
-    let meta = environment.meta();
     if meta.database(&create.database).is_none() {
         return Err(MetaError::DatabaseNotFound(create.database.clone()).into());
     }
@@ -222,10 +235,11 @@ pub(crate) async fn create_continuous_query(
     }
     let warning = tidemark_query::check_continuous_query(&create.select, now)?;
     let mut create = create.clone();
-    normalize::pin_policies(&mut create.select, &meta)?;
+    let policies = normalize::pin_policies(&mut create.select, meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());
     let query = Statement::CreateContinuousQuery(create).to_string();
-    propose(environment, Command::CreateContinuousQueryAt { database, name, query, now }).await?;
+    let command = Command::CreateContinuousQueryAt { database, name, query, now };
+    environment.propose(command.bind(meta, policies)).await?;
     match warning {
         Some(warning) => sink.message("warning", &warning).await,
         None => Ok(()),
@@ -250,7 +264,7 @@ pub(crate) async fn drop_continuous_query(
     name: &str,
 ) -> Result<()> {
     let command = Command::DropContinuousQuery { database: database.to_owned(), name: name.to_owned() };
-    match environment.propose(command).await {
+    match propose_bound(environment, command).await {
         Ok(_) | Err(MetaError::DatabaseNotFound(_)) => Ok(()),
         Err(error) => Err(error.into()),
     }

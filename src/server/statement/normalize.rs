@@ -2,7 +2,7 @@
 //! defaults have already been filled in.
 
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, ContainerName};
 use tidemark_query::error::{QueryError, Result};
 
 /// Checks that the database of every source and target exists, and has a default retention policy if needed.
@@ -17,25 +17,30 @@ pub(crate) fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> 
     select.target.iter().try_for_each(|target| database_and_policy(&target.measurement, meta).map(|_| ()))
 }
 
-/// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
-/// query with a missing policy would fail on every run, and only the log would show it.
-pub(crate) fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> Result<()> {
+/// Sets an explicit retention policy on every source and target, and returns those policies. They must exist,
+/// or else a continuous query would fail on every run, and only the log would show it.
+pub(crate) fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> Result<Vec<ContainerName>> {
+    let mut policies = Vec::new();
     for source in &mut select.sources {
         match source {
-            Source::Measurement(measurement) => pin_policy(measurement, meta)?,
-            Source::Subquery(inner) => pin_policies(inner, meta)?,
+            Source::Measurement(measurement) => policies.push(pin_policy(measurement, meta)?),
+            Source::Subquery(inner) => policies.extend(pin_policies(inner, meta)?),
         }
     }
-    select.target.iter_mut().try_for_each(|target| pin_policy(&mut target.measurement, meta))
+    if let Some(target) = &mut select.target {
+        policies.push(pin_policy(&mut target.measurement, meta)?);
+    }
+    Ok(policies)
 }
 
-fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<()> {
+fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<ContainerName> {
     let (database, policy) = database_and_policy(measurement, meta)?;
     if meta.retention_policy(database, policy).is_none() {
         return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
     }
-    measurement.retention_policy = Some(policy.to_owned());
-    Ok(())
+    let name = ContainerName { database: database.to_owned(), retention_policy: Some(policy.to_owned()) };
+    measurement.retention_policy.clone_from(&name.retention_policy);
+    Ok(name)
 }
 
 /// Returns the database and the retention policy of a measurement. The policy may not exist.

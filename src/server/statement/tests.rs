@@ -24,6 +24,8 @@ struct Server {
     /// Whether to simulate a node of a cluster.
     is_clustered: bool,
     lagging: Option<NodeId>,
+    /// Statements of another client, which commit just before the next command.
+    concurrent: RefCell<Vec<&'static str>>,
 }
 
 impl Server {
@@ -34,6 +36,7 @@ impl Server {
             removed_shards: RefCell::default(),
             is_clustered: false,
             lagging: None,
+            concurrent: RefCell::default(),
         };
         let node = NodeInfo {
             id: tidemark_engine::model::NodeId(1),
@@ -80,6 +83,7 @@ impl Environment for Server {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
+        self.concurrent.take().into_iter().for_each(|text| self.check(&[(text, "")]));
         let mut meta = self.source.meta.borrow().clone();
         apply::apply(&mut meta, &command).inspect(|_| *self.source.meta.borrow_mut() = meta)
     }
@@ -473,4 +477,71 @@ fn pattern_delete_during_an_upgrade_spares_unrelated_continuous_queries() {
     server.source.meta.borrow_mut().feature_level = DeleteTarget::PATTERN_LEVEL;
     server.check(&[("DELETE FROM /^cp/", "")]);
     assert_eq!(server.deletes.take().len(), 1);
+}
+
+#[test]
+fn concurrent_rename_does_not_redirect_a_statement() {
+    let swap = ["ALTER DATABASE a RENAME TO old", "ALTER DATABASE b RENAME TO a"];
+    let policy_swap = [
+        "ALTER RETENTION POLICY autogen ON a RENAME TO old",
+        "ALTER RETENTION POLICY r ON a RENAME TO autogen",
+    ];
+    let query =
+        "CREATE CONTINUOUS QUERY q ON db0 BEGIN SELECT max(v) INTO a.autogen.n FROM m GROUP BY time(1h) END";
+    let check = |statement: &str, concurrent: &[&'static str], changed_name: &str| {
+        let [server, expected] = [(); 2].map(|()| {
+            let server = Server::new();
+            server.source.meta.borrow_mut().feature_level = tidemark_meta::FEATURE_LEVEL;
+            server.check(&[
+                ("CREATE DATABASE a", ""),
+                ("CREATE DATABASE b", ""),
+                ("CREATE RETENTION POLICY r ON a DURATION 1d REPLICATION 1", ""),
+                ("CREATE USER u WITH PASSWORD 'example'", ""),
+            ]);
+            server
+        });
+        server.concurrent.replace(concurrent.to_vec());
+        server.check(&[(statement, &format!("error: {}", MetaError::NameChanged(changed_name.to_owned())))]);
+        concurrent.iter().for_each(|text| expected.check(&[(text, "")]));
+        assert_eq!(server.meta(), expected.meta(), "{statement}");
+    };
+    for statement in [
+        "DROP DATABASE a",
+        "ALTER DATABASE a RENAME TO c",
+        "CREATE RETENTION POLICY s ON a DURATION 1d REPLICATION 1",
+        "DROP CONTINUOUS QUERY q ON a",
+        "GRANT ALL ON a TO u",
+        "REVOKE ALL ON a FROM u",
+    ] {
+        check(statement, &swap, "a");
+        check(statement, &swap[..1], "a");
+        check(statement, &["DROP DATABASE a", "CREATE DATABASE a"], "a");
+    }
+    for statement in [
+        "DROP RETENTION POLICY autogen ON a",
+        "ALTER RETENTION POLICY autogen ON a DURATION 30d",
+        "ALTER RETENTION POLICY autogen ON a RENAME TO s",
+        "CREATE SUBSCRIPTION s ON a.autogen DESTINATIONS ALL 'udp://h:1'",
+        "DROP SUBSCRIPTION s ON a.autogen",
+        query,
+    ] {
+        check(statement, &swap, "a");
+        check(statement, &policy_swap, "a.autogen");
+    }
+    check("DROP DATABASE c", &["ALTER DATABASE b RENAME TO c"], "c");
+}
+
+#[test]
+fn concurrent_repetition_of_a_statement_succeeds() {
+    let server = Server::new();
+    server.source.meta.borrow_mut().feature_level = tidemark_meta::FEATURE_LEVEL;
+    for statement in [
+        "CREATE DATABASE a",
+        "CREATE RETENTION POLICY r ON a DURATION 1d REPLICATION 1",
+        "DROP RETENTION POLICY r ON a",
+        "DROP DATABASE a",
+    ] {
+        server.concurrent.replace(vec![statement]);
+        server.check(&[(statement, "")]);
+    }
 }

@@ -58,7 +58,7 @@ pub(crate) async fn revoke(
     let privilege = to_meta_privilege(revoked);
     let command =
         Command::RevokePrivilege { user: user.to_owned(), database: database.to_owned(), privilege };
-    match environment.propose(command).await {
+    match ddl::propose_bound(environment, command).await {
         // Revoking must remain possible during an upgrade.
         Err(MetaError::UpgradeIncomplete) => {
             let remaining = environment.meta().privilege_without(user, database, privilege);
