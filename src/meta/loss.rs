@@ -65,6 +65,21 @@ impl LossCause {
             Self::MisdirectedWrites => "misdirected writes",
         }
     }
+
+    /// Returns which of a shard's points can be affected, as `SHOW LOSS` prints it.
+    pub fn impact(self) -> &'static str {
+        match self {
+            Self::LostShard => "all points are lost",
+            Self::CorruptFile => "the file's unreadable points",
+            Self::DroppedHints => "none, unless written at consistency any",
+            Self::MisdirectedWrites => "writes under an outdated name",
+            Self::LostDataDirectory
+            | Self::LostWal
+            | Self::CorruptWal
+            | Self::RolledBack
+            | Self::RemovedNode => "writes that only this node had",
+        }
+    }
 }
 
 impl Losses {

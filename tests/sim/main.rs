@@ -26,6 +26,7 @@ mod owners;
 mod peers;
 mod read_your_writes;
 mod recovery;
+mod removal_reports;
 mod repair;
 mod repair_command;
 mod replica_safety;
