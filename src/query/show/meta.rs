@@ -231,6 +231,7 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
                 integer(report.node.0),
                 Cell::text(report.cause.name()),
                 Cell::text(format_time(report.detected_at)),
+                Cell::text(report.cause.impact()),
             ]
         })
     });
@@ -244,6 +245,7 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
         "node",
         "cause",
         "detected_at",
+        "impact",
     ];
     send(sink, "loss", &columns, rows.collect()).await
 }
