@@ -43,6 +43,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+pub use clock::Uptime;
+
 /// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
 /// to 150 µs to wake up and respond to a short request.
 pub(crate) const SPIN_WAIT_MAX: Duration = Duration::from_micros(150);
@@ -125,6 +127,10 @@ pub trait RuntimeBackend {
     }
     fn wall_ns(&self) -> i64;
     fn monotonic_ns(&self) -> u64;
+    /// See [`Runtime::uptime`].
+    fn uptime(&self) -> Option<Uptime> {
+        None
+    }
     fn random(&self) -> u64;
     /// Runs blocking work outside the cores.
     fn offload(&self, work: Box<dyn FnOnce() + Send>);
@@ -311,6 +317,11 @@ impl Runtime {
     #[inline]
     pub fn monotonic_ns(&self) -> u64 {
         self.0.monotonic_ns()
+    }
+
+    /// Returns the time since the machine booted, or `None` if the system does not identify its boots.
+    pub fn uptime(&self) -> Option<Uptime> {
+        self.0.uptime()
     }
 
     #[inline]

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::{LocalFuture, Priority, Runtime, RuntimeBackend, next_random};
+use super::{LocalFuture, Priority, Runtime, RuntimeBackend, Uptime, next_random};
 
 /// If this many polls happen without time advancing, the tasks are assumed to be busy-waiting forever.
 const POLLS_MAX: u64 = 2_000_000;
@@ -44,6 +44,7 @@ struct Inner {
     rng_state: Cell<u64>,
     now_ns: Cell<u64>,
     next_id: Cell<u64>,
+    boot_id: Cell<Option<u64>>,
     /// Maps each task ID to its machine ID and future.
     tasks: RefCell<BTreeMap<u64, (u64, LocalFuture<()>)>>,
     killed_machines: RefCell<BTreeSet<u64>>,
@@ -80,6 +81,11 @@ impl Simulation {
     pub fn add_machine(&self) -> SimMachine {
         let (ahead_ns, frozen) = Default::default();
         SimMachine { simulation: self.clone(), id: self.allocate_id() + 1, ahead_ns, frozen }
+    }
+
+    /// Sets the boot id of all machines. They have none at first, so every restart looks like a reboot.
+    pub fn set_boot_id(&self, boot_id: u64) {
+        self.0.boot_id.set(Some(boot_id));
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -242,6 +248,10 @@ impl RuntimeBackend for SimMachine {
 
     fn monotonic_ns(&self) -> u64 {
         self.simulation.now_ns()
+    }
+
+    fn uptime(&self) -> Option<Uptime> {
+        self.simulation.0.boot_id.get().map(|boot_id| Uptime { boot_id, ns: self.simulation.now_ns() })
     }
 
     fn random(&self) -> u64 {

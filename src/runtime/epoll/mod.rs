@@ -150,6 +150,10 @@ impl RuntimeBackend for Rc<Core> {
         clock::monotonic_ns()
     }
 
+    fn uptime(&self) -> Option<clock::Uptime> {
+        clock::uptime()
+    }
+
     fn random(&self) -> u64 {
         crate::next_random(&self.rng_state)
     }

@@ -201,6 +201,10 @@ impl RuntimeBackend for Core {
         clock::monotonic_ns()
     }
 
+    fn uptime(&self) -> Option<clock::Uptime> {
+        clock::uptime()
+    }
+
     fn random(&self) -> u64 {
         crate::next_random(&self.rng_state)
     }
