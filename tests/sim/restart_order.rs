@@ -83,6 +83,33 @@ fn later_write_of_a_cut_off_node_survives_a_drop_after_a_power_failure_of_all() 
 }
 
 #[test]
+fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clock() {
+    for is_clean in [true, false] {
+        simulate_cluster(async move |world| {
+            world.simulation.set_boot_id(1);
+            start_written_cluster(&world).await;
+            world.kill(1, true);
+            world.set_clock(1, 60_000);
+            start(&world, 1).await;
+            world.set_clock(1, 0);
+            sleep(&world, 20).await;
+            match is_clean {
+                true => stop_cleanly(&world, 2).await,
+                false => world.kill(2, false),
+            }
+            let while_cut_off = async {
+                sleep(&world, 20).await;
+                cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
+                start(&world, 2).await;
+                node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+            };
+            world.partition(&world.links_of(2), while_cut_off).await;
+            assert_values(&world, "0i 1i").await;
+        });
+    }
+}
+
+#[test]
 fn clean_restart_without_peers_neither_waits_nor_goes_back() {
     for clock_ms in [0, -100_000] {
         simulate_cluster(async move |world| {

@@ -3,17 +3,16 @@
 //! While the cluster is being written, the ceiling is kept a few seconds ahead of the clock, so that promises
 //! do not wait for the disk. A clean stop replaces it with the clock's last reading.
 //!
-//! A record of the journal is a ceiling, or else a 0 followed by the lead of the ceilings after it, in
-//! nanoseconds. Release b23b4cde skips the second kind.
-
-use std::time::Duration;
+//! A record of the journal is a ceiling, or else a 0 followed by the [`Header`] of the ceilings after it.
+//! Release b23b4cde skips the second kind.
 
 use futures_lite::future::or;
-use tidemark_engine::Result;
 use tidemark_engine::disk::{BLOCK_BYTES, Disk};
 use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::model::binary::{decode_exact, encode};
-use tidemark_runtime::{LocalFuture, Priority};
+use tidemark_engine::{Result, binary_struct};
+use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
+use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cores::Cores;
 
@@ -22,38 +21,72 @@ const DIR: &str = "ceiling";
 
 /// How far ahead of the clock a ceiling is saved. A node may have to wait this long after a crash, while a
 /// shorter lead costs more disk writes.
-const LEAD: Duration = Duration::from_secs(3);
+const LEAD_NS: u64 = 3_000_000_000;
 
 /// The ceiling is raised when a node needs a promise this close to it: one housekeeping tick, and a second
 /// for the write. A slower disk only delays the watermarks. An idle cluster needs no promises.
-const MARGIN: Duration = Duration::from_secs(2);
+const MARGIN_NS: u64 = 2_000_000_000;
 
 /// The lead of release b23b4cde, which does not record it.
-const UNSTATED_LEAD: Duration = Duration::from_secs(30);
+const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
+
+/// A smaller advance of [`Boot::timestamp`] is not saved. Writes that are closer than this have no guaranteed
+/// order.
+const DRIFT_MAX_NS: u64 = 10_000_000;
 
 /// Size at which the journal is replaced by its last record: after 256 records.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
+/// Relates a ceiling to the clocks at the time when it was saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Header {
+    /// How far the ceiling was ahead of the HLC. Zero after a clean stop.
+    lead_ns: u64,
+    boot: Option<Boot>,
+}
+
+/// A boot of the machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Boot {
+    id: u64,
+    /// The HLC minus the uptime. It advances when the node observes a clock that is ahead.
+    timestamp: u64,
+}
+
+binary_struct!(Header { lead_ns, boot });
+binary_struct!(Boot { id, timestamp });
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Ceiling {
     pub timestamp: u64,
-    /// How far `timestamp` was ahead of the clock when it was saved.
-    lead: Duration,
+    /// `None` if release b23b4cde saved the ceiling, or if there is none.
+    header: Option<Header>,
 }
 
 impl Ceiling {
-    fn ahead_of_clock(cores: &Cores, lead: Duration) -> Self {
-        Self { timestamp: cores.next_version().0.saturating_add(lead.as_nanos() as u64), lead }
-    }
-
     pub(super) fn is_from_previous_release(self) -> bool {
-        self.lead == UNSTATED_LEAD
+        self.header.is_none()
     }
 
-    /// Returns what the clock read when this ceiling was saved.
+    /// Returns what the HLC read when this ceiling was saved.
     pub(super) fn saved_at(self) -> u64 {
-        self.timestamp.saturating_sub(self.lead.as_nanos() as u64)
+        self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
     }
+
+    /// Returns what the HLC would read now if the node had kept running, unless the machine has rebooted. The
+    /// wall clock cannot tell, because it may have been set meanwhile.
+    pub(super) fn extrapolate(self, runtime: &Runtime) -> Option<u64> {
+        let (boot, uptime) = (self.header?.boot?, runtime.uptime()?);
+        // A container's time namespace can shift the uptime by any amount.
+        let limit = (runtime.wall_ns().max(0) as u64).saturating_add(CLOCK_SKEW_MAX_NS);
+        (boot.id == uptime.boot_id).then(|| boot.timestamp.saturating_add(uptime.ns).min(limit))
+    }
+}
+
+/// Reads the HLC and then the uptime, so that a delay in between can only lower the boot's timestamp.
+fn read_clock(cores: &Cores) -> (u64, Option<Boot>) {
+    let (now, uptime) = (cores.next_version().0, cores.runtime().uptime());
+    (now, uptime.map(|uptime| Boot { id: uptime.boot_id, timestamp: now.saturating_sub(uptime.ns) }))
 }
 
 /// Returns the saved ceiling, which is 0 if there is none.
@@ -83,17 +116,24 @@ pub(crate) fn start<D: Disk>(cores: &Cores, disk: D) -> LocalFuture<()> {
 }
 
 async fn maintain<D: Disk>(cores: &Cores, disk: &D, stopped: &flume::Receiver<()>) {
-    let (mut journal, mut has_failed) = (None, false);
+    let (mut journal, mut has_failed, mut saved_boot) = (None, false, None);
     loop {
         let meta = cores.view().current();
         let (has_peers, next_index) = (meta.nodes.len() > 1, meta.index + 1);
         drop(meta);
-        let wanted = cores.promise_wanted().min(cores.next_version().0);
-        if has_peers && cores.hlc_upper_bound() < wanted.saturating_add(MARGIN.as_nanos() as u64) {
-            let ceiling = Ceiling::ahead_of_clock(cores, LEAD);
-            let saved = save(disk, &mut journal, ceiling).await;
+        let (now, boot) = read_clock(cores);
+        let timestamp = |boot: Option<Boot>| boot.map_or(0, |boot| boot.timestamp);
+        let has_drifted = timestamp(boot).saturating_sub(timestamp(saved_boot)) > DRIFT_MAX_NS;
+        let is_due = cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(MARGIN_NS);
+        if has_peers && (is_due || has_drifted) {
+            let boot = if has_drifted { boot } else { saved_boot };
+            let ceiling = now.saturating_add(LEAD_NS);
+            let saved = save(disk, &mut journal, ceiling, Header { lead_ns: LEAD_NS, boot }).await;
             match &saved {
-                Ok(()) => cores.set_hlc_upper_bound(ceiling.timestamp),
+                Ok(()) => {
+                    cores.set_hlc_upper_bound(ceiling);
+                    saved_boot = boot;
+                }
                 Err(_) if has_failed => {}
                 Err(error) => {
                     tracing::warn!(
@@ -119,43 +159,47 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, stopped: &flume::Receiver<()
     if cores.hlc_upper_bound() > 0 {
         // This comes first, so that every promise precedes the reading of the clock.
         cores.set_hlc_upper_bound(0);
+        let (now, boot) = read_clock(cores);
         // If this fails, the previous ceiling remains valid.
-        let _ = save(disk, &mut journal, Ceiling::ahead_of_clock(cores, Duration::ZERO)).await;
+        let _ = save(disk, &mut journal, now, Header { lead_ns: 0, boot }).await;
     }
 }
 
 /// Appends a ceiling to the journal, which usually writes one disk block. `cached` keeps the journal open
-/// between calls, with the lead that it states. After an error, the next call reopens it.
+/// between calls, with its last header. After an error, the next call reopens it.
 async fn save<D: Disk>(
     disk: &D,
-    cached: &mut Option<(Journal<D>, Duration)>,
-    ceiling: Ceiling,
+    cached: &mut Option<(Journal<D>, Header)>,
+    ceiling: u64,
+    header: Header,
 ) -> Result<()> {
-    let (journal, stated_lead) = match cached.take() {
-        Some((journal, lead)) => (journal, Some(lead)),
+    let (journal, stated_header) = match cached.take() {
+        Some((journal, header)) => (journal, Some(header)),
         None => (open(disk).await?.0, None),
     };
-    let (lead, timestamp) = (encode(&(0_u64, ceiling.lead.as_nanos() as u64)), encode(&ceiling.timestamp));
+    let (record, timestamp) = (encode(&(0_u64, header)), encode(&ceiling));
     if journal.live_bytes() + 2 * BLOCK_BYTES as u64 > JOURNAL_BYTES_MAX || disk.is_nearly_full().await {
-        journal.rewrite(&[&lead, &timestamp]).await?;
+        journal.rewrite(&[&record, &timestamp]).await?;
     } else {
-        if stated_lead != Some(ceiling.lead) {
-            journal.append(&lead).await?;
+        if stated_header != Some(header) {
+            journal.append(&record).await?;
         }
         journal.append(&timestamp).await?;
     }
-    *cached = Some((journal, ceiling.lead));
+    *cached = Some((journal, header));
     Ok(())
 }
 
 /// Opens the journal. Also returns the last ceiling in it.
 async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, Ceiling)> {
-    let (mut ceiling, mut lead) = (Ceiling::default(), UNSTATED_LEAD);
+    let (mut ceiling, mut header) = (Ceiling::default(), None::<Header>);
     let on_record = |_, body: &[u8]| {
         if let Ok(timestamp) = decode_exact(body) {
-            ceiling = Ceiling { timestamp, lead };
-        } else if let Ok((0, lead_ns)) = decode_exact::<(u64, u64)>(body) {
-            lead = Duration::from_nanos(lead_ns);
+            ceiling = Ceiling { timestamp, header };
+            // After a clean stop, the next ceiling is from another process, which may write no header.
+            header.take_if(|header| header.lead_ns == 0);
+        } else if let Ok((0, stated)) = decode_exact::<(u64, Header)>(body) {
+            header = Some(stated);
         }
         Ok(())
     };
@@ -182,25 +226,27 @@ mod tests {
     fn saving_ceiling_takes_one_write_and_bounded_space() {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
-            for timestamp in 1..=600 {
-                let ceiling = Ceiling { timestamp, lead: LEAD };
-                save(&disk, &mut journal, ceiling).await.expect("failed to save the ceiling");
+            let header = Header { lead_ns: LEAD_NS, boot: Some(Boot { id: 4, timestamp: 5 }) };
+            for ceiling in 1..=600 {
+                save(&disk, &mut journal, ceiling, header).await.expect("failed to save the ceiling");
                 assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
             }
             assert!(disk.changes() < 650, "{} changes", disk.changes());
             let loaded = load(&disk.crash()).await.expect("failed to load the ceiling");
-            assert_eq!(loaded, Ceiling { timestamp: 600, lead: LEAD });
+            assert_eq!(loaded, Ceiling { timestamp: 600, header: Some(header) });
         });
     }
 
     #[test]
-    fn ceiling_of_the_previous_release_has_its_lead() {
+    fn ceiling_of_the_previous_release_does_not_inherit_the_header_of_a_clean_stop() {
         futures_lite::future::block_on(async {
-            let disk = SimDisk::new(1);
-            let (journal, _) = open(&disk).await.expect("failed to open the journal");
+            let (disk, mut cached) = (SimDisk::new(1), None);
+            let header = Header { lead_ns: 0, boot: None };
+            save(&disk, &mut cached, 6, header).await.expect("failed to save the ceiling");
+            let (journal, _) = cached.expect("the journal is closed");
             journal.append(&encode(&7_u64)).await.expect("failed to append");
             let loaded = load(&disk.crash()).await.expect("failed to load the ceiling");
-            assert_eq!(loaded, Ceiling { timestamp: 7, lead: UNSTATED_LEAD });
+            assert_eq!(loaded, Ceiling { timestamp: 7, header: None });
         });
     }
 }

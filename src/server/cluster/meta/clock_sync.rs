@@ -5,7 +5,8 @@
 //! therefore adopts the clock of any peer whose clock is initialized, and passes its own saved [`ceiling`].
 //!
 //! The clock never jumps to a ceiling that is still in the future. The node's writes would then outlive later
-//! deletes on other nodes, and its deletes would remove their later writes.
+//! deletes on other nodes, and its deletes would remove their later writes. Nor may it fall behind the peers'
+//! clocks, so a node that reaches none of them adds its downtime, if the machine's uptime shows that.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.
@@ -40,6 +41,9 @@ pub(crate) async fn initialize<D: Disk>(
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
     let has_peer = exchange(cores, nodes, &addresses).await;
+    if !has_peer && let Some(timestamp) = ceiling.extrapolate(cores.runtime()) {
+        cores.observe_timestamp(timestamp);
+    }
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
         wait_until(cores, ceiling.timestamp).await;
