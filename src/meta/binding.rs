@@ -1,7 +1,7 @@
 //! Binds the names in a command to the objects that they meant when its statement was authorized.
 //!
 //! Commands refer to databases and retention policies by name, and another command may commit first. A bound
-//! command then fails instead of acting on whatever has taken the name.
+//! command never acts on whatever has taken the name.
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
@@ -24,7 +24,7 @@ pub struct Binding {
 
 /// The command inside [`Command::Bound`], which is not bound again.
 #[derive(Debug, Clone, PartialEq)]
-pub struct BoundCommand(pub(crate) Box<Command>);
+pub struct BoundCommand(Box<Command>);
 
 binary_struct!(Binding { name, id });
 
@@ -49,20 +49,35 @@ fn id_of(meta: &ClusterMeta, name: &ContainerName) -> Option<u64> {
     }
 }
 
-impl Binding {
-    /// Fails if the name has a new meaning, or its object has a new name. If the object was only dropped, the
-    /// command has its usual outcome for a missing object.
-    pub(crate) fn check(&self, meta: &ClusterMeta) -> Result<(), MetaError> {
-        // Databases and policies share one sequence of ids.
-        let exists = |id| {
-            meta.database_by_id(DatabaseId(id)).is_some()
-                || meta.policy_by_id(RetentionPolicyId(id)).is_some()
-        };
-        let is_intact = match id_of(meta, &self.name) {
-            None => !self.id.is_some_and(exists),
-            current => current == self.id,
-        };
-        if is_intact { Ok(()) } else { Err(MetaError::NameChanged(self.name.to_string())) }
+fn exists(meta: &ClusterMeta, id: u64) -> bool {
+    // Databases and policies share one sequence of ids.
+    meta.database_by_id(DatabaseId(id)).is_some() || meta.policy_by_id(RetentionPolicyId(id)).is_some()
+}
+
+impl BoundCommand {
+    /// Returns the command to apply. Fails if an object has a new name, or a name has a new object.
+    ///
+    /// A drop whose name has a new object is skipped instead. The name was free at some time during the
+    /// statement, and the drop would have succeeded then, without effect.
+    pub(crate) fn resolve(
+        &self,
+        names: &[Binding],
+        meta: &ClusterMeta,
+    ) -> Result<Option<&Command>, MetaError> {
+        let is_drop = matches!(*self.0, Command::Drop { .. } | Command::DropContinuousQuery { .. });
+        let mut command = Some(&*self.0);
+        for Binding { name, id } in names {
+            let current = id_of(meta, name);
+            if current == *id {
+                continue;
+            }
+            let is_renamed = id.is_some_and(|id| exists(meta, id));
+            if is_renamed || (current.is_some() && !is_drop) {
+                return Err(MetaError::NameChanged(name.to_string()));
+            }
+            command = command.filter(|_| current.is_none());
+        }
+        Ok(command)
     }
 }
 
@@ -128,6 +143,22 @@ mod tests {
         assert_eq!(decode_command(&encode_command(&command)).as_ref(), Ok(&command));
         let nested = Command::Bound { names: Vec::new(), command: BoundCommand(Box::new(command)) };
         assert!(decode_command(&encode_command(&nested)).is_err());
+    }
+
+    #[test]
+    fn bound_drop_spares_a_new_database_of_the_same_name() {
+        let mut meta = cluster(2);
+        let of_existing = bound_drop(&mut meta);
+        apply(&mut meta, &of_existing).expect("failed to apply the command");
+        let of_missing = bound_drop(&mut meta);
+        let create = Command::CreateDatabase { name: "db".to_owned(), spec: None, autocreate: true };
+        apply(&mut meta, &create).expect("failed to apply the command");
+        for command in [of_existing, of_missing] {
+            let mut expected = meta.clone();
+            expected.index += 1;
+            assert!(apply(&mut meta, &command).is_ok());
+            assert_eq!(meta, expected);
+        }
     }
 
     #[test]

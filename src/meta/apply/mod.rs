@@ -51,8 +51,9 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
 fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     match command {
         Command::Bound { names, command } => {
-            names.iter().try_for_each(|name| name.check(meta))?;
-            return dispatch(meta, &command.0);
+            if let Some(command) = command.resolve(names, meta)? {
+                return dispatch(meta, command);
+            }
         }
         Command::Bootstrap { cluster_id } => {
             if meta.cluster_id == 0 {

@@ -78,7 +78,10 @@ fn removed_by(meta: &ClusterMeta, command: &Command) -> Vec<Removal> {
             }
             DropTarget::Shard { id, .. } => Vec::from_iter(of_shard(meta, *version, *id)),
         },
-        Command::Bound { command, .. } => removed_by(meta, &command.0),
+        Command::Bound { names, command } => match command.resolve(names, meta) {
+            Ok(Some(command)) => removed_by(meta, command),
+            Ok(None) | Err(_) => Vec::new(),
+        },
         Command::AbandonNode { id, version, .. } => of_only_replicas(meta, *version, *id),
         _ => Vec::new(),
     }

@@ -515,7 +515,9 @@ fn concurrent_rename_does_not_redirect_a_statement() {
     ] {
         check(statement, &swap, "a");
         check(statement, &swap[..1], "a");
-        check(statement, &["DROP DATABASE a", "CREATE DATABASE a"], "a");
+        if !statement.starts_with("DROP") {
+            check(statement, &["DROP DATABASE a", "CREATE DATABASE a"], "a");
+        }
     }
     for statement in [
         "DROP RETENTION POLICY autogen ON a",
@@ -528,7 +530,6 @@ fn concurrent_rename_does_not_redirect_a_statement() {
         check(statement, &swap, "a");
         check(statement, &policy_swap, "a.autogen");
     }
-    check("DROP DATABASE c", &["ALTER DATABASE b RENAME TO c"], "c");
 }
 
 #[test]
