@@ -27,7 +27,7 @@ use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::recovery::{Status, Survey};
-use super::slow_disk::{ElectionBackoff, LeaderGrace};
+use super::slow_disk::{ElectionBackoff, Keepalive, LeaderGrace};
 use super::snapshot_transfer::{self, PIECE_BYTES, PIECES_LEVEL};
 use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
@@ -113,7 +113,7 @@ pub(crate) struct Driver<D: Disk> {
     pub(super) last_contact_ns: HashMap<u64, u64>,
     last_tick_ns: u64,
     backoff: ElectionBackoff,
-    pub(super) leader_grace: LeaderGrace,
+    leader_grace: LeaderGrace,
     pub(super) last_membership_check_ns: u64,
     /// The pending stop request and the time it arrived.
     stop_request: Option<(flume::Sender<Result<()>>, u64)>,
@@ -318,8 +318,8 @@ impl<D: Disk> Driver<D> {
     /// Fails the startup of a node without metadata. Any other node serves on, like one that is cut off.
     fn report_oversized_snapshot(&mut self, bytes: u64) {
         let error = Error::Invalid(format!(
-            "the cluster metadata has {} MiB, but this node has memory for only {} MiB; raise [engine] memory \
-             and restart it",
+            "the cluster metadata has {} MiB, but this node has memory for only {} MiB; raise [engine] \
+             memory and restart it, or remove it with `tidemarkd cluster remove`",
             bytes.div_ceil(1 << 20),
             self.shared.transport.snapshot_bytes_max() >> 20
         ));
@@ -421,6 +421,9 @@ impl<D: Disk> Driver<D> {
         }
         if self.is_leader() {
             self.change_members(now_ns);
+            if self.leader_grace.tick(ticks) {
+                let _ = self.raw_node.propose(Vec::new(), Vec::new());
+            }
         }
     }
 
@@ -470,7 +473,10 @@ impl<D: Disk> Driver<D> {
     async fn process_ready_with_keepalive(&mut self) -> Result<()> {
         let saved = |log: &Log| (log.hard_state.clone(), log.last());
         let (before, started_ns) = (saved(self.raw_node.store()), self.now_ns());
-        let (result, covered_ticks) = self.keepalive().during(self.process_ready()).await;
+        let keepalive = Keepalive::new(&self.raw_node, &self.state_machine.nodes, &self.leader_grace);
+        let shared = Rc::clone(&self.shared);
+        let (result, covered_ticks) =
+            keepalive.during(&*shared.transport, &shared.runtime, self.process_ready()).await;
         let (after, write) = (saved(self.raw_node.store()), Duration::from_nanos(self.now_ns() - started_ns));
         if after.0.term > before.0.term {
             self.backoff.record_term(write);
@@ -563,7 +569,9 @@ impl<D: Disk> Driver<D> {
         let delivery: LocalFuture<bool> = if is_large && self.state_machine.meta.feature_level >= PIECES_LEVEL
         {
             let shared = Rc::clone(&self.shared);
-            Box::pin(async move { snapshot_transfer::send(&shared, node, &messages[0]).await })
+            Box::pin(async move {
+                snapshot_transfer::send(&*shared.transport, &shared.runtime, node, &messages[0]).await
+            })
         } else {
             let response = self.shared.transport.call(node, RaftRpc::Messages, message::bundle(&messages));
             Box::pin(async move { response.await.is_some() })

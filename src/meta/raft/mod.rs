@@ -20,6 +20,7 @@ mod snapshot_transfer;
 pub(crate) mod state_machine;
 mod status;
 mod survey;
+mod transport;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -32,7 +33,7 @@ use tidemark_engine::journal::ReplayReport;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::task::notify::Signal;
 use tidemark_engine::{Error, Result};
-use tidemark_runtime::{LocalFuture, Priority, Runtime};
+use tidemark_runtime::{Priority, Runtime};
 
 use super::apply::placement;
 use super::lease::Grants;
@@ -42,6 +43,7 @@ use driver::{Driver, Input};
 use recovery::Recovery;
 use snapshot_transfer::{Assembler, Received};
 pub use status::RaftStatus;
+pub use transport::{NoTransport, RaftRpc, RaftTransport};
 
 /// Delay between attempts to get the read index from the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -51,57 +53,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// How often shards are placed again because the nodes or the retention policy changed in the meantime.
 const REPLANS_MAX: usize = 8;
-
-/// Sends Raft RPCs to other nodes.
-pub trait RaftTransport: 'static {
-    /// Sends a request to [`MetaStore::handle_rpc`] on `node`. Returns `None` if no response arrives, in
-    /// which case the request may still have been delivered.
-    fn call(&self, node: NodeId, rpc: RaftRpc, body: Vec<u8>) -> LocalFuture<Option<Vec<u8>>>;
-
-    /// Returns the memory for snapshots that arrive in pieces.
-    fn snapshot_bytes_max(&self) -> u64 {
-        0
-    }
-
-    /// Implements [`MetaStore::wait_applied`]. The default returns immediately, for stores that have no cores
-    /// to notify.
-    fn wait_applied(&self, _members: Vec<NodeId>, _index: u64, _applied_index: u64) -> LocalFuture<()> {
-        Box::pin(std::future::ready(()))
-    }
-
-    /// Waits briefly for all cores of `node` to apply `index`, and returns whether they have.
-    fn has_applied(&self, _node: NodeId, _index: u64) -> LocalFuture<bool> {
-        Box::pin(std::future::ready(false))
-    }
-}
-
-/// The RPC methods between Raft members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RaftRpc {
-    /// Delivers Raft messages. The empty response confirms delivery.
-    Messages,
-    /// Forwards a proposal to the leader. The empty response confirms delivery.
-    Propose,
-    /// Requests the leader's read index. The response is empty if the node cannot provide one.
-    ReadIndex,
-    /// Requests a metadata lease.
-    Lease,
-    /// Asks how long the leases that the node granted may still last.
-    LeaseReport,
-    /// Requests the node's position in Raft, for a member that was rolled back.
-    Survey,
-    /// Delivers a part of a large snapshot.
-    SnapshotPiece,
-}
-
-/// A transport that reaches no other node.
-pub struct NoTransport;
-
-impl RaftTransport for NoTransport {
-    fn call(&self, _: NodeId, _: RaftRpc, _: Vec<u8>) -> LocalFuture<Option<Vec<u8>>> {
-        Box::pin(std::future::ready(None))
-    }
-}
 
 /// A metadata update to distribute to the cores.
 pub struct MetaUpdate {

@@ -4,20 +4,18 @@
 //! which [`ElectionBackoff`] corrects, and a leader and its followers take each other for dead, which
 //! [`Keepalive`] prevents. Neither changes how soon the followers notice that a leader has stopped.
 
-use std::rc::Rc;
 use std::time::Duration;
 
-use ::raft::StateRole;
 use ::raft::eraftpb::{Message, MessageType};
+use ::raft::{RawNode, StateRole};
 use futures_lite::future::or;
-use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
-use tidemark_runtime::Priority;
+use tidemark_runtime::{Priority, Runtime};
 
 use super::config::{ELECTION_TICKS, TICK};
-use super::driver::Driver;
+use super::log::Log;
 use super::message::{bundle, encode_message};
-use super::{RaftRpc, Shared};
+use super::transport::{RaftRpc, RaftTransport};
 
 /// Enough for writes of about 5 s. A command needs at least two, and times out after 10 s.
 const STRETCH_MAX: u64 = 8;
@@ -27,6 +25,10 @@ const KEEPALIVE_MAX: Duration = Duration::from_secs(10);
 
 /// How many times longer than its slowest write a leader may take. Saving a snapshot takes several writes.
 const GRACE_FACTOR: u32 = 4;
+
+/// A leader that has a grace period logs an empty entry after this long without a write, to learn whether its
+/// disk has recovered.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stretches the election timeout after a failed election, until there is a leader.
 #[derive(Default)]
@@ -65,11 +67,13 @@ pub(super) struct LeaderGrace {
     /// Zero once the disk has been fast.
     slowest_write: Duration,
     was_last_write_fast: bool,
+    /// The time since the last write or probe.
+    idle: Duration,
 }
 
 impl LeaderGrace {
     pub(super) fn after_candidacy(write: Duration) -> Self {
-        Self { slowest_write: if write < TICK { Duration::ZERO } else { write }, was_last_write_fast: false }
+        Self { slowest_write: if write < TICK { Duration::ZERO } else { write }, ..Self::default() }
     }
 
     pub(super) fn record_write(&mut self, write: Duration) {
@@ -77,6 +81,17 @@ impl LeaderGrace {
         let has_ended = self.slowest_write.is_zero() || is_fast && self.was_last_write_fast;
         self.slowest_write = if has_ended { Duration::ZERO } else { self.slowest_write.max(write) };
         self.was_last_write_fast = is_fast;
+        self.idle = Duration::ZERO;
+    }
+
+    /// Counts elapsed ticks, and returns whether it is time to probe the disk.
+    pub(super) fn tick(&mut self, ticks: u64) -> bool {
+        self.idle += TICK * ticks as u32;
+        let is_due = self.idle >= PROBE_INTERVAL;
+        if is_due {
+            self.idle = Duration::ZERO;
+        }
+        is_due && !self.slowest_write.is_zero()
     }
 
     fn duration(&self) -> Duration {
@@ -84,58 +99,58 @@ impl LeaderGrace {
     }
 }
 
-/// Empty heartbeats, or responses to them, that a member sends while it writes. They carry no commit index and
-/// no read request, so they commit nothing and confirm no lease.
+/// Empty heartbeats, or responses to them, that a member sends while it writes. They carry no commit index
+/// and no read request, so they commit nothing and confirm no lease.
 pub(super) struct Keepalive {
-    shared: Rc<Shared>,
     message: Message,
     recipients: Vec<(u64, NodeId)>,
     duration: Duration,
 }
 
 impl Keepalive {
+    /// Returns the keepalive for the next write. `nodes` maps members to their nodes.
+    pub(super) fn new(raw_node: &RawNode<Log>, nodes: &[(u64, NodeId)], grace: &LeaderGrace) -> Self {
+        let raft = &raw_node.raft;
+        let is_leader = raft.state == StateRole::Leader;
+        let (msg_type, duration) = match is_leader {
+            true => (MessageType::MsgHeartbeat, grace.duration()),
+            false => (MessageType::MsgHeartbeatResponse, KEEPALIVE_MAX),
+        };
+        // No message may be sent in a term that a crash could undo.
+        let is_term_saved = raft.term == raw_node.store().hard_state.term;
+        let is_recipient = |(member, _): &(u64, NodeId)| {
+            is_term_saved && *member != raft.id && (is_leader || *member == raft.leader_id)
+        };
+        Self {
+            message: Message { msg_type, from: raft.id, term: raft.term, ..Message::default() },
+            recipients: nodes.iter().copied().filter(is_recipient).collect(),
+            duration,
+        }
+    }
+
     /// Runs `work`. Returns its output, and for how many ticks of it keepalives were sent.
-    pub(super) async fn during<T>(self, work: impl Future<Output = T>) -> (T, u32) {
+    pub(super) async fn during<T>(
+        self,
+        transport: &dyn RaftTransport,
+        runtime: &Runtime,
+        work: impl Future<Output = T>,
+    ) -> (T, u32) {
         let mut ticks = 0;
         let send_all = async {
             while !self.recipients.is_empty() && TICK * (ticks + 1) <= self.duration {
-                self.shared.runtime.sleep(TICK).await;
-                self.recipients.iter().for_each(|(member, node)| self.send(*member, *node));
+                runtime.sleep(TICK).await;
+                for &(to, node) in &self.recipients {
+                    let messages = Vec::from_iter(encode_message(&Message { to, ..self.message.clone() }));
+                    let response = transport.call(node, RaftRpc::Messages, bundle(&messages));
+                    runtime.spawn(Priority::Control, async move {
+                        response.await;
+                    });
+                }
                 ticks += 1;
             }
             std::future::pending().await
         };
         (or(work, send_all).await, ticks)
-    }
-
-    fn send(&self, to: u64, node: NodeId) {
-        let messages = Vec::from_iter(encode_message(&Message { to, ..self.message.clone() }));
-        let response = self.shared.transport.call(node, RaftRpc::Messages, bundle(&messages));
-        self.shared.runtime.spawn(Priority::Control, async move {
-            response.await;
-        });
-    }
-}
-
-impl<D: Disk> Driver<D> {
-    /// Returns the keepalive for the next write.
-    pub(super) fn keepalive(&self) -> Keepalive {
-        let raft = &self.raw_node.raft;
-        let (msg_type, duration) = match raft.state {
-            StateRole::Leader => (MessageType::MsgHeartbeat, self.leader_grace.duration()),
-            _ => (MessageType::MsgHeartbeatResponse, KEEPALIVE_MAX),
-        };
-        // No message may be sent in a term that a crash could undo.
-        let is_term_saved = raft.term == self.raw_node.store().hard_state.term;
-        let is_recipient = |(member, _): &(u64, NodeId)| {
-            is_term_saved && *member != raft.id && (self.is_leader() || *member == raft.leader_id)
-        };
-        Keepalive {
-            shared: Rc::clone(&self.shared),
-            message: Message { msg_type, from: raft.id, term: raft.term, ..Message::default() },
-            recipients: self.state_machine.nodes.iter().copied().filter(is_recipient).collect(),
-            duration,
-        }
     }
 }
 

@@ -95,6 +95,27 @@ fn stall_of_all_disks_does_not_slow_the_next_failover() {
 }
 
 #[test]
+fn idle_leader_that_was_elected_during_a_stall_is_replaced_quickly() {
+    simulate(3, |world, seed| async move {
+        set_write_latency(&world, 2..=3, 1_200);
+        world.stop(NodeId(1), true);
+        wait_for_leader(&world, None).await;
+        world.runtime().sleep(Duration::from_secs(5)).await;
+        set_write_latency(&world, 2..=3, 0);
+        world.runtime().sleep(Duration::from_secs(15)).await;
+        let (leader, _) = wait_for_leader(&world, None).await;
+        // A fast election needs a majority of the voters besides this leader.
+        world.start(NodeId(1)).await;
+        world.runtime().sleep(Duration::from_secs(2)).await;
+        let store = world.node(leader).expect("the node is down");
+        world.disks.borrow()[&leader].pause();
+        world.runtime().timeout(Duration::from_millis(1), store.propose(marked_command("hung"))).await;
+        let (_, elapsed) = wait_for_leader(&world, Some(leader)).await;
+        assert!(elapsed < Duration::from_millis(2_500), "seed {seed}: the failover took {elapsed:?}");
+    });
+}
+
+#[test]
 fn keepalives_confirm_no_leader() {
     simulate(3, |world, seed| async move {
         let leader = world.node(NodeId(1)).expect("the node is down");

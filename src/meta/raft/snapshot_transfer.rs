@@ -9,8 +9,9 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::pool::{Pool, Reservation};
+use tidemark_runtime::Runtime;
 
-use super::{RaftRpc, Shared};
+use super::transport::{RaftRpc, RaftTransport};
 
 /// The feature level from which every node accepts pieces.
 pub(super) const PIECES_LEVEL: u32 = 5;
@@ -35,15 +36,20 @@ pub(super) struct Piece {
 binary_struct!(Piece { transfer, total_bytes, offset, bytes });
 
 /// Sends an encoded message, and returns whether all of it was accepted.
-pub(super) async fn send(shared: &Shared, node: NodeId, message: &[u8]) -> bool {
-    let (transfer, total_bytes) = (shared.runtime.random(), message.len() as u64);
+pub(super) async fn send(
+    transport: &dyn RaftTransport,
+    runtime: &Runtime,
+    node: NodeId,
+    message: &[u8],
+) -> bool {
+    let (transfer, total_bytes) = (runtime.random(), message.len() as u64);
     for (offset, bytes) in (0..).step_by(PIECE_BYTES).zip(message.chunks(PIECE_BYTES)) {
         let piece = encode(&Piece { transfer, total_bytes, offset, bytes: bytes.to_vec() });
-        let Some(response) = shared.transport.call(node, RaftRpc::SnapshotPiece, piece).await else {
+        let Some(response) = transport.call(node, RaftRpc::SnapshotPiece, piece).await else {
             return false;
         };
         if decode_prefix(&response) != Ok(true) {
-            shared.runtime.sleep(REFUSAL_DELAY).await;
+            runtime.sleep(REFUSAL_DELAY).await;
             return false;
         }
     }

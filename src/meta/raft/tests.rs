@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::sim::{SimDisk, StopMode};
 use tidemark_engine::model::{DatabaseId, TimeRange};
+use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
 
 use super::*;
