@@ -71,13 +71,12 @@ impl LossCause {
         match self {
             Self::LostShard => "all points are lost",
             Self::CorruptFile => "the file's unreadable points",
-            Self::DroppedHints => "none, unless written at consistency any",
+            Self::DroppedHints => "only writes at any, which include continuous queries, INTO and collectd",
             Self::MisdirectedWrites => "writes under an outdated name",
-            Self::LostDataDirectory
-            | Self::LostWal
-            | Self::CorruptWal
-            | Self::RolledBack
-            | Self::RemovedNode => "writes that only this node had",
+            Self::LostDataDirectory => "writes that only this node had: all, if it had the only replica",
+            Self::LostWal | Self::CorruptWal | Self::RolledBack | Self::RemovedNode => {
+                "writes that only this node had"
+            }
         }
     }
 }

@@ -25,6 +25,6 @@ fn rows_for_shards_of_other_nodes_say_that_only_writes_at_any_are_affected() {
         let (own, all) = (before.shards_on(id).count(), before.live_shards().count());
         assert!(own > 0 && all > own);
         assert_eq!(listed.matches("all points are lost").count(), own, "{listed}");
-        assert_eq!(listed.matches("none, unless written at consistency any").count(), all - own, "{listed}");
+        assert_eq!(listed.matches("only writes at any").count(), all - own, "{listed}");
     });
 }
