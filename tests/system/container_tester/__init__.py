@@ -1,1 +1,1 @@
-"""Tests of the container image that need no container engine. Run them with scripts/checks/test-container."""
+"""Tests of the container image and its entry point. Run them with scripts/checks/test-container."""

@@ -1,15 +1,15 @@
-"""A simulated container.
+"""A container for the tests.
 
-If CONTAINER_ROOT names the image's root, commands run there as process 1. Otherwise they run on this machine,
+If CONTAINER_ROOT names the image's root, runc runs the commands there. Otherwise they run on this machine,
 from a copy of the scripts whose paths lead into a temporary directory.
 """
 
 import contextlib
+import json
 import os
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import unittest
 from collections.abc import Callable
@@ -19,10 +19,12 @@ from system_harness.client import Client, query_path
 from system_harness.ports import reserve_ports
 from system_harness.waiting import NotYet, retry, wait_for
 
-from . import image, sandbox
+from . import runc
+from .runc import ROOT
 
-ROOT = os.environ.get("CONTAINER_ROOT")
-DATA, INFLUXDB, CONFIG, INIT = sandbox.VOLUMES
+PACKAGING = Path(__file__).resolve().parents[3] / "scripts" / "packaging"
+VOLUMES = ["/var/lib/tidemark", "/var/lib/influxdb", "/etc/influxdb", "/docker-entrypoint-initdb.d"]
+DATA, INFLUXDB, CONFIG, INIT = VOLUMES
 TIMEOUT_SECONDS, POLL_SECONDS = 60, 0.02
 FIRST_PORT = 22000
 ADMIN = {
@@ -41,25 +43,28 @@ class Container:
         self.dir = tempfile.mkdtemp()
         test.addCleanup(shutil.rmtree, self.dir)
         test.addCleanup(self.kill)
-        self.user = image.argument("USER")
+        self.name = Path(self.dir).name
+        self.user = runc.image()["User"] if ROOT else ""
+        self.network: Path | None = None
         self.variables = {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
             "INFLUXDB_HTTP_BIND_ADDRESS": f"127.0.0.1:{self.port}",
             "INFLUXDB_BIND_ADDRESS": f"127.0.0.1:{rpc_port}",
             "TIDEMARK_ENGINE_CORES": "1",
             "TIDEMARK_ENGINE_MEMORY": "256m",
-            **{name: value for name, value in os.environ.items() if name.startswith("CONTAINER_")},
             **variables,
         }
         self.mount(DATA)
-        if not ROOT:
+        if ROOT:
+            self.write("/etc/hosts", "127.0.0.1 localhost\n")
+        else:
             self._install_scripts()
 
     def _install_scripts(self) -> None:
-        for script in (image.PACKAGING / "container").iterdir():
+        for script in (PACKAGING / "container").iterdir():
             self.write(f"/{script.name}", script.read_text()).chmod(0o755)
         self.path("/init-influxdb.sh").symlink_to("entrypoint.sh")
-        self.write("/.tidemark/tidemark.conf", (image.PACKAGING / "tidemark.conf").read_text())
+        self.write("/.tidemark/tidemark.conf", (PACKAGING / "tidemark.conf").read_text())
         self.write("/bin/mountpoint", '#!/bin/sh\ntest -d "$2"\n').chmod(0o755)
         self.path("/tidemarkd").symlink_to(f"{os.environ['CONTAINER_BINARIES']}/tidemarkd")
         for name in ["influxd", "tidemarkd"]:
@@ -69,7 +74,7 @@ class Container:
 
     def localize(self, text: str) -> str:
         if not ROOT:
-            for path in [*sandbox.VOLUMES, "/entrypoint.sh", "/init-influxdb.sh", "/proc/1/cmdline"]:
+            for path in [*VOLUMES, "/entrypoint.sh", "/init-influxdb.sh", "/proc/1/cmdline"]:
                 text = text.replace(path, self.dir + path)
         return text
 
@@ -91,11 +96,15 @@ class Container:
         return file
 
     def start(self, *arguments: str) -> None:
-        words = [*image.command("ENTRYPOINT"), *(arguments or image.command("CMD"))]
         if ROOT:
-            launcher = ["unshare", "--mount", "--pid", "--fork", sys.executable, sandbox.__file__]
-            words = [*launcher, ROOT, self.dir, self.user, *words]
+            words = [*runc.image()["Entrypoint"], *(arguments or runc.image()["Cmd"])]
+            mounts = {path: self.path(path) for path in [*VOLUMES, "/etc/hosts"] if self.path(path).exists()}
+            spec = runc.spec(words, self.variables, self.user, mounts, self.network)
+            self.write("/config.json", json.dumps(spec))
+            self.path("/pid").unlink(missing_ok=True)
+            words = runc.command("run", "--bundle", self.dir, "--pid-file", f"{self.dir}/pid", self.name)
         else:
+            words = ["/entrypoint.sh", *(arguments or ["tidemarkd"])]
             self.write("/proc/1/cmdline", "\0".join(words))
         with self.path("/log").open("wb") as log:
             self.process = subprocess.Popen(
@@ -140,27 +149,36 @@ class Container:
         """Returns the id of the container's first process."""
         if not ROOT:
             return self.process.pid
-        children = [child for child, parent in self.processes().items() if parent == self.process.pid]
-        assert children, f"the container has exited:\n{self.log()}"
-        return children[0]
+        wait_for("runc to start", self.path("/pid").exists, TIMEOUT_SECONDS, POLL_SECONDS)
+        return int(self.path("/pid").read_text())
 
-    def processes(self) -> dict[int, int]:
-        """Returns the parent of each live process in the container's session."""
-        found = {}
+    def processes(self) -> list[int]:
+        """Returns the live processes in the session. In the image that is only runc, which exits last."""
+        found = []
         for pid in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):
                 if os.getsid(int(pid)) == self.process.pid:
-                    state, parent = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[:2]
+                    state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
                     if state != "Z":
-                        found[int(pid)] = int(parent)
+                        found.append(int(pid))
         return found
 
+    def execute(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Runs another command in the running container. Its errors are part of its output."""
+        command = runc.command("exec", self.name, *words) if ROOT else list(words)
+        return subprocess.run(
+            command,
+            env=self.variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+
     def is_healthy(self) -> bool:
-        words = [f"{self.dir}/healthcheck.sh"]
-        if ROOT:
-            enter = ["nsenter", f"--target={self.pid()}", "--mount", "--pid", "--root", "--wd"]
-            words = [*enter, *sandbox.as_user(self.user), *image.command("HEALTHCHECK")]
-        return subprocess.run(words, env=self.variables, capture_output=True, check=False).returncode == 0
+        words = runc.image()["Healthcheck"]["Test"][1:] if ROOT else [f"{self.dir}/healthcheck.sh"]
+        return self.execute(*words).returncode == 0
 
     def stop(self, status: int = 0) -> None:
         os.kill(self.pid(), signal.SIGTERM)
@@ -169,6 +187,8 @@ class Container:
 
     def kill(self) -> None:
         if hasattr(self, "process"):
+            if ROOT:
+                subprocess.run(runc.command("delete", "--force", self.name), capture_output=True, check=False)
             while processes := self.processes():
                 for pid in processes:
                     with contextlib.suppress(ProcessLookupError):

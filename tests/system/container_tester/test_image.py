@@ -1,5 +1,6 @@
 """Tests that need the image's files, its users or a private network."""
 
+import os
 import re
 import socket
 import unittest
@@ -22,6 +23,11 @@ class Image(unittest.TestCase):
         node.stop()
         node.user = "999:999"
         node.run(status=1, message="--user 1000710000:4321")
+
+    def test_backend_follows_the_seccomp_profile(self) -> None:
+        node = Container(self)
+        node.serve()
+        self.assertEqual("epoll" in node.log(), "CONTAINER_ALLOW_IO_URING" not in os.environ, node.log())
 
     def test_port_8086_opens_to_other_addresses_after_initialization(self) -> None:
         node = Container(self)
