@@ -40,10 +40,9 @@ metadata:
 spec:
   serviceName: tidemark-nodes
   replicas: 3
-  # The first pod does not become ready until the others run.
+  # The first pod does not become ready until the others run. With this policy, Kubernetes before 1.34 ignores
+  # minReadySeconds, so the readiness probe alone tells a rollout when the next pod can stop.
   podManagementPolicy: Parallel
-  # Gives a restarted node time to receive its hints before a rollout stops the next one.
-  minReadySeconds: 30
   selector:
     matchLabels: {app: tidemark}
   template:
