@@ -84,6 +84,8 @@ spec:
               value: ":8088"
             - name: TIDEMARK_NODES_SHARED_SECRET
               valueFrom: {secretKeyRef: {name: tidemark, key: shared-secret}}
+            - name: TIDEMARK_NODES_ACCEPTED_SECRET
+              valueFrom: {secretKeyRef: {name: tidemark, key: accepted-secret, optional: true}}
             - name: TIDEMARK_HTTP_BIND_ADDRESS
               value: ":8086"
             - name: TIDEMARK_HTTP_AUTH_ENABLED
@@ -92,6 +94,13 @@ spec:
               value: admin
             - name: INFLUXDB_ADMIN_PASSWORD
               valueFrom: {secretKeyRef: {name: tidemark, key: admin-password}}
+            # For the tools in `kubectl exec`.
+            - name: INFLUX_USERNAME
+              value: admin
+            - name: INFLUX_PASSWORD
+              valueFrom: {secretKeyRef: {name: tidemark, key: admin-password}}
+            - name: MAINTENANCE_MODE
+              valueFrom: {configMapKeyRef: {name: tidemark-maintenance, key: enabled, optional: true}}
             - name: TIDEMARK_HTTP_SHUTDOWN_DRAIN_PERIOD
               value: "5s"
             - name: TIDEMARK_ENGINE_CORES

@@ -133,6 +133,19 @@ prepare_for_tool() {
     sync "$data_dir"
 }
 
+# Keeps the container running without a server, so that tools which need a stopped one can run in it.
+wait_if_in_maintenance() {
+    case ${MAINTENANCE_MODE:-false} in
+        false) return 0 ;;
+        true) log "the server stays stopped until the container restarts without MAINTENANCE_MODE" ;;
+        *) fail "MAINTENANCE_MODE must be true or false" ;;
+    esac
+    sleep infinity &
+    trap 'kill $!' EXIT
+    wait
+    exit 1
+}
+
 init_only=false
 if [[ ${0##*/} == init-influxdb.sh ]]; then
     init_only=true
@@ -159,6 +172,7 @@ case ${1:--} in
         ;;
 esac
 
+$init_only || wait_if_in_maintenance
 read_settings "$@"
 choose_directories
 check_volume

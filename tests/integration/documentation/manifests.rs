@@ -162,6 +162,7 @@ fn stateful_set_forms_a_cluster_that_passes_its_probes() {
             let value = match (pair[1].0.as_str(), &pair[1].1) {
                 ("value", value) => value.replace("$(POD_NAME)", &environment["POD_NAME"]),
                 ("valueFrom", source) if source.contains("metadata.name") => pod.clone(),
+                ("valueFrom", source) if source.contains("optional: true") => continue,
                 ("valueFrom", source) if source.contains("secretKeyRef") => SECRET.to_owned(),
                 _ => continue,
             };

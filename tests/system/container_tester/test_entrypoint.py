@@ -310,6 +310,18 @@ class Volumes(unittest.TestCase):
 
 
 class Cluster(unittest.TestCase):
+    def test_maintenance_mode_leaves_the_volume_to_tools(self) -> None:
+        node = Container(self, INFLUXDB_DB="d")
+        node.run("/init-influxdb.sh")
+        node.variables["MAINTENANCE_MODE"] = "yes"
+        node.run(status=1, message="must be true or false")
+        node.variables["MAINTENANCE_MODE"] = "true"
+        node.start()
+        node.wait_for_log("the server stays stopped")
+        self.assertIn("CREATE DATABASE d", node.execute("tidemarkd", "inspect", "export").stdout)
+        self.assertFalse(node.is_healthy())
+        node.stop(143)
+
     def test_cluster_is_initialized_once_with_three_replicas(self) -> None:
         variables = ADMIN | {"INFLUXDB_HTTP_PING_AUTH_ENABLED": "true", "INFLUXDB_DB": "d"}
         nodes = [Container(self, **variables, TIDEMARK_NODES_SHARED_SECRET="s" * 32) for _ in range(3)]
