@@ -114,13 +114,13 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-          # Allows an hour for the other nodes to start, and for WAL replay.
+          # Allows a day for the other nodes to start, for WAL replay, and for tools in maintenance mode.
           startupProbe:
             httpGet:
               path: /ping
               port: http
             periodSeconds: 5
-            failureThreshold: 720
+            failureThreshold: 17280
           livenessProbe:
             httpGet:
               path: /ping

@@ -52,6 +52,8 @@ class StatefulSet:
         # A container owns its volume, so these include the pods that are gone but have a claim.
         self.pods: dict[int, Container] = {}
         self.deleted_claims: set[int] = set()
+        # These pods stay down until their claims are deleted.
+        self.lost_volumes: set[int] = set()
         self.dir = Path(Container(test).dir)
         self._create_network()
 
@@ -89,7 +91,7 @@ class StatefulSet:
         for ordinal in range(self.replicas):
             if ordinal not in self.pods:
                 self.pods[ordinal] = Container(self.test)
-            elif self.pods[ordinal].process.poll() is None:
+            elif self.pods[ordinal].process.poll() is None or ordinal in self.lost_volumes:
                 continue
             pod = self.pods[ordinal]
             pod.network = self.dir / f"network-{ordinal}"
@@ -106,6 +108,7 @@ class StatefulSet:
             pod.process.wait(int(re.findall(r"terminationGracePeriodSeconds: (\d+)", MANIFEST)[0]))
         if ordinal in self.deleted_claims:
             self.deleted_claims.remove(ordinal)
+            self.lost_volumes.discard(ordinal)
             del self.pods[ordinal]
 
     def client(self, ordinal: int) -> Client:
@@ -134,7 +137,7 @@ class StatefulSet:
                 result = self.pods[ordinal_of(name)].execute(*command)
                 return result.returncode, result.stdout
             case ["get", "secret", name, "--output", path]:
-                value = self.objects[name][path.removeprefix("jsonpath={.data.").removesuffix("}")]
+                value = self.objects[name].get(path.removeprefix("jsonpath={.data.").removesuffix("}"), "")
                 return 0, base64.b64encode(value.encode()).decode()
             case ["create", "secret", "generic", name, *literals] | ["create", "configmap", name, *literals]:
                 self.objects[name] = {it.split("=")[1]: it.split("=")[2] for it in literals}
@@ -163,7 +166,7 @@ class StatefulSet:
                 for ordinal in map(ordinal_of, names):
                     self.pods[ordinal].kill()
                     self._delete_pod(ordinal)
-            case ["delete", "pods", "--selector", "app=tidemark"]:
+            case ["delete", "pods", "--selector", "app=tidemark", *_]:
                 for ordinal in range(self.replicas):
                     self._delete_pod(ordinal)
             case _:

@@ -61,15 +61,26 @@ class Runbooks(unittest.TestCase):
 
     def test_retained_volume_of_a_removed_pod_is_refused_until_it_is_deleted(self) -> None:
         self.cluster.run(commands("Add a pod"))
-        self.cluster.run(re.sub("kubectl delete pvc.*", "", commands("Remove a pod")))
+        self.cluster.run(re.sub("kubectl delete pvc.*", "true", commands("Remove a pod")))
         self.cluster.run("kubectl scale statefulset/tidemark --replicas 4")
         self.cluster.pods[3].expect_exit(1, "this node was removed from the cluster")
         self.cluster.run(commands("Remove a pod").split("\n", 1)[1] + commands("Add a pod"))
         self.check_data()
 
+    def test_unfinished_rotation_is_not_overwritten(self) -> None:
+        secret = self.cluster.objects["tidemark"]
+        secret["accepted-secret"] = "n" * 32
+        before = dict(secret)
+        self.cluster.run(commands("Rotate the shared secret") + "true")
+        self.assertEqual(secret, before)
+
     def test_one_survivor_recovers_the_cluster(self) -> None:
         self.cluster.run(STATUS)
-        for ordinal in [1, 2]:
+        [survivor] = set(re.findall(r'\[(\d+),"tidemark-1\.', self.query(1, "SHOW SERVERS")))
+        self.cluster.lost_volumes = {0, 2}
+        for ordinal in self.cluster.lost_volumes:
             self.cluster.pods[ordinal].kill()
-        self.assertIn("recovered the cluster", self.cluster.run(commands("Recover from a lost majority")))
+        variables = f"POD=tidemark-1 KEEP={survivor} LOST='tidemark-0 tidemark-2'\n"
+        output = self.cluster.run(variables + commands("Recover from a lost majority"))
+        self.assertIn("recovered the cluster", output)
         self.check_data()
