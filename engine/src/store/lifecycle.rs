@@ -65,6 +65,7 @@ impl<D: Disk> Store<D> {
             shard_files_lock: LocalMutex::new(),
             delete_lock: LocalMutex::new(),
             scrubbing: RefCell::default(),
+            corrupt_files: RefCell::default(),
             replaced_files: RefCell::new(Vec::new()),
             removals: Removals::default(),
             exports: RefCell::new(Vec::new()),

@@ -7,8 +7,7 @@ use super::Store;
 use super::state::scrub::ScrubState;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::ShardRef;
-use crate::shard::FileSet;
+use crate::model::{ShardId, ShardRef};
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
@@ -142,9 +141,27 @@ impl<D: Disk> Store<D> {
         if paths.is_empty() {
             return Vec::new();
         }
-        let is_corrupt = |set: FileSet<D>| set.files.iter().any(|file| paths.contains(file.path()));
-        let corrupt = shards.values().filter(|shard| shard.loaded_files().is_some_and(is_corrupt));
-        corrupt.map(|shard| shard.reference()).collect()
+        let (mut known, mut corrupt) = (self.0.corrupt_files.borrow_mut(), Vec::new());
+        for (id, shard) in shards.iter() {
+            let Some(set) = shard.loaded_files() else { continue };
+            let found = set.files.iter().filter_map(|file| paths.get(file.path()).cloned());
+            let found = Vec::from_iter(found);
+            if !found.is_empty() {
+                known.entry(*id).or_default().extend(found);
+                corrupt.push(shard.reference());
+            }
+        }
+        corrupt
+    }
+
+    /// Returns the shards in which corruption was found since the store opened, and has not been repaired.
+    pub fn corrupt_shards(&self) -> Vec<ShardId> {
+        let (mut known, shards) = (self.0.corrupt_files.borrow_mut(), self.0.shards.borrow());
+        known.retain(|id, paths| {
+            let Some(shard) = shards.get(id) else { return false };
+            shard.loaded_files().is_none_or(|set| set.files.iter().any(|file| paths.contains(file.path())))
+        });
+        known.keys().copied().collect()
     }
 
     /// Removes and returns the oldest unread error found by scrubbing.

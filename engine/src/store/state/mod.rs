@@ -11,7 +11,7 @@ pub(super) mod scrub;
 pub(super) mod space;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use hashbrown::HashSet;
@@ -77,6 +77,8 @@ pub(super) struct Inner<D: Disk> {
     /// Held by a delete, so that background work waits for at most one before it gets `shard_files_lock`.
     pub delete_lock: LocalMutex,
     pub scrubbing: RefCell<ScrubState<D>>,
+    /// The paths of the files in which a reader has found corruption, by shard.
+    pub corrupt_files: RefCell<BTreeMap<ShardId, BTreeSet<String>>>,
     /// Files that no manifest lists any more. They are removed once their last reader is gone.
     pub replaced_files: RefCell<Vec<Rc<ShardFile<D>>>>,
     pub removals: Removals<D>,
