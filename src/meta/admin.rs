@@ -1,20 +1,89 @@
 //! The JSON responses of the `/cluster/` routes, which `tidemarkd cluster` reads. Scripts depend on the field
 //! names. Times are in nanoseconds since the Unix epoch.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
+use tidemark_influxql::display::rfc3339;
+use tidemark_influxql::quote_ident;
 
 /// The most shards in one list. It keeps a response near 200 KB.
 const LISTED_SHARDS_MAX: usize = 1_000;
+
+/// Occurs in every response of a node that is not a working member yet.
+pub const WAITING_FOR_CLUSTER: &str = "is waiting for its cluster";
 
 /// Formats a count with a regular noun, as in "1 shard" and "2 shards".
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// An entry in the list of what is wrong with a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// A stable name, such as `disk_full`.
+    pub kind: String,
+    pub severity: Severity,
+    /// The affected nodes, by names that the `cluster` commands accept.
+    pub nodes: Vec<String>,
+    pub ranges: Vec<AffectedRange>,
+    /// How many further ranges are affected.
+    pub omitted_ranges: u64,
+    /// Names no database, because every user may see it.
+    pub cause: String,
+    pub next_step: String,
+}
+
+impl Problem {
+    /// Describes each range, and then the omitted ones.
+    pub fn range_texts(&self) -> Vec<String> {
+        let listed = self.ranges.iter().map(|range| {
+            let (database, policy) = (quote_ident(&range.database), quote_ident(&range.retention_policy));
+            format!("{database}.{policy} from {} to {}", rfc3339(range.start), rfc3339(range.end))
+        });
+        listed.chain((self.omitted_ranges > 0).then(|| counted(self.omitted_ranges, "more range"))).collect()
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.cause, self.next_step)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Requests fail, or data may be lost.
+    Critical,
+    /// The cluster has less redundancy than it should.
+    Warning,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AffectedRange {
+    pub database: String,
+    pub retention_policy: String,
+    pub start: i64,
+    pub end: i64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// Empty if the cluster is healthy.
+    /// The text of each entry of `problem_list`, except for loss and corruption, which waiting may not end.
     pub problems: Vec<String>,
+    /// Empty if the cluster is healthy. Absent below feature level 5.
+    #[serde(default)]
+    pub problem_list: Vec<Problem>,
     pub leader: Option<u64>,
     pub feature_level: u32,
     pub nodes: Vec<Node>,

@@ -114,8 +114,8 @@ impl Proposals {
     pub(crate) fn expire(&mut self, now_ns: u64) {
         let oldest_ns = now_ns.saturating_sub(PROPOSAL_TIMEOUT.as_nanos() as u64);
         for (_, pending) in self.pending.extract_if(.., |_, pending| pending.since_ns < oldest_ns) {
-            let reason = "timed out waiting for the Raft leader; the command may still be applied. Run \
-                          `tidemarkd cluster status` to find the cause";
+            let reason = "timed out waiting for the Raft leader; the command may still be applied. \
+                          `tidemarkd cluster status` gives the cause";
             let _ = pending.reply.send(ProposalResult::unavailable(reason));
         }
     }
