@@ -21,8 +21,9 @@ fn wrong_clock_is_outvoted_and_reported() {
             first.query(0, alter).await.expect("DDL statement failed");
             let line = format!("m v=1i {}", runtime.wall_ns());
             first.write_with_consistency(All, 0, &line).await.expect("write failed");
-            let problem =
-                format!("the clock of node 1 is 31536000 s {direction} the others; synchronize the clocks");
+            let problem = format!(
+                "the clock of node 10.0.0.1 is 31536000 s {direction} the others; synchronize the clocks"
+            );
             for (ahead_ms, problems) in [(ahead_ms, vec![problem]), (0, vec![])] {
                 world.set_clock(0, ahead_ms);
                 runtime.sleep(Duration::from_secs(5)).await;

@@ -51,6 +51,7 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | ShowShardGroups
         | ShowServers
         | ShowLoss
+        | ShowProblems
         | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }

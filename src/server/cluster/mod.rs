@@ -10,7 +10,7 @@
 //! | [`placement`] | Chooses the owners of shards | `rpc`, `repair` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
 //! | [`admin`] | Implements the operator's commands | `rpc`, `placement`, `health` |
-//! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |
+//! | [`health`] | Derives the list of problems, for health checks, metrics and the log | `rpc`, `admin` |
 //!
 //! This layer must not know about statements, client protocols or the write and read coordinators. It
 //! provides RPC handlers, but `node::rpc_dispatch` decides which one serves each method.

@@ -17,6 +17,7 @@ use tidemark_runtime::SharedAtomics;
 
 use super::Cores;
 use super::destination::Queue;
+use super::health::SharedReadiness;
 
 /// How long requests wait for a missing lease, which is normal after a start or a pause. It spans a
 /// reconnection and a leader election. Once renewals have been failing for this long, requests do not wait.
@@ -45,6 +46,7 @@ pub(super) struct Admission {
     /// When an expired lease was last renewed, in wall-clock time.
     regained_at: SharedAtomics,
     pub(super) unconfirmed_writes: Queue,
+    readiness: SharedReadiness,
 }
 
 impl Default for Admission {
@@ -61,6 +63,7 @@ impl Default for Admission {
             wait_until_ns: never(),
             regained_at: SharedAtomics::new(1),
             unconfirmed_writes: Queue::default(),
+            readiness: SharedReadiness::default(),
         }
     }
 }
@@ -108,6 +111,10 @@ impl Cores {
     /// Returns why this node is fenced, or `None` if it is not.
     pub(crate) fn fence_reason(&self) -> Option<&str> {
         self.admission().fence_reason.get().map(String::as_str)
+    }
+
+    pub(crate) fn readiness(&self) -> &SharedReadiness {
+        &self.admission().readiness
     }
 
     /// Records that a shutdown is about to begin. Requests are still served.

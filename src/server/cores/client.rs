@@ -11,16 +11,13 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
-use tidemark_runtime::{LocalFuture, Priority, host};
+use tidemark_runtime::{LocalFuture, Priority};
 
 use super::{
-    ClientRequestCount, CoreReply, CoreReport, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, Lag,
-    LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, Replica, ReportRequest, StatementStats,
-    TaggedStats, placement,
+    ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
+    FileRequest, KillOutcome, Lag, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, Replica,
+    ReportRequest, StatementStats, TaggedStats, placement,
 };
-
-/// A core that does not respond within this time is reported as unhealthy.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -208,20 +205,13 @@ impl Cores {
         payload!(self.call(0, CoreRequest::Rejects { database }).await?, Rejects)
     }
 
-    /// Returns the problems that prevent this node from writing: at most one for the process and one per
-    /// core.
-    pub(crate) async fn alerts(&self) -> Vec<String> {
-        let checks = (0..self.count()).map(|core| async move {
-            let check = self.execute(core, CoreRequest::CheckWritable);
-            match self.runtime().timeout(HEALTH_CHECK_TIMEOUT, check).await {
-                Some(Ok(())) => None,
-                Some(Err(error)) => Some(format!("core {core}: {error}")),
-                None => Some(format!("core {core} is not responding")),
-            }
-        });
-        let core_alerts = join_all(checks.collect()).await.into_iter().flatten();
-        let fence_reason = self.fence_reason().map(str::to_owned);
-        fence_reason.into_iter().chain(host::descriptor_shortage()).chain(core_alerts).collect()
+    pub(crate) async fn core_health(&self, core: usize) -> Result<CoreHealth> {
+        Ok(payload!(self.call(core, CoreRequest::CoreHealth).await?, CoreHealth))
+    }
+
+    /// Returns this node's last assessment of the cluster, which is a few seconds old at most.
+    pub(crate) async fn cluster_health(&self) -> Result<ClusterHealth> {
+        Ok(payload!(self.call(0, CoreRequest::ClusterHealth).await?, ClusterHealth))
     }
 
     /// Returns statistics for the given shards of a core.

@@ -19,6 +19,7 @@ use tidemark_runtime::Priority;
 use super::copies::CopyProgress;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
+use super::health::{ClusterHealth, CoreHealth};
 use super::lagging::{Lag, Replica};
 use super::progress::ClusterProgress;
 use super::report::{CoreReport, ReportRequest};
@@ -106,6 +107,9 @@ pub enum CoreRequest {
     Stats,
     /// Returns the error that a write would get now, if any.
     CheckWritable,
+    CoreHealth,
+    /// Returns the last assessment of the cluster. Core 0 only.
+    ClusterHealth,
     /// Lists the queries that are running on the core.
     Queries,
     KillQuery {
@@ -294,6 +298,8 @@ pub enum CoreReply {
     ReplicationReport(Option<CoreReport>),
     LaggingReplicas(Vec<(Replica, Lag)>),
     Stats(Box<CoreStats>),
+    CoreHealth(CoreHealth),
+    ClusterHealth(ClusterHealth),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
     Late(Option<LatePointsReport>),
@@ -341,6 +347,8 @@ impl CoreRequest {
             | Self::AdoptWalEntries(_)
             | Self::Stats
             | Self::CheckWritable
+            | Self::CoreHealth
+            | Self::ClusterHealth
             | Self::Queries
             | Self::KillQuery { .. }
             | Self::ExchangeLateWatches(_)

@@ -125,6 +125,10 @@ impl Environment for Server {
         }
     }
 
+    async fn problems(&self) -> Vec<tidemark_meta::admin::Problem> {
+        Vec::new()
+    }
+
     async fn running_queries(&self) -> Result<RunningQueries> {
         let running = |id, duration_ns| RunningQuery {
             id,

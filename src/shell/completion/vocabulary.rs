@@ -76,7 +76,7 @@ pub(super) const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
 ];
-pub(super) const AFTER_SHOW: [&str; 22] = [
+pub(super) const AFTER_SHOW: [&str; 23] = [
     "DATABASES",
     "MEASUREMENTS",
     "SERIES",
@@ -99,6 +99,7 @@ pub(super) const AFTER_SHOW: [&str; 22] = [
     "REPLICATION",
     "REJECTS",
     "LOSS",
+    "PROBLEMS",
 ];
 pub(super) const AFTER_CREATE: [&str; 5] =
     ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION"];

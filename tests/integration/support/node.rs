@@ -183,7 +183,9 @@ impl Node {
     pub fn restart(&mut self) {
         self.spawn();
         let started = Instant::now();
-        let has_started = |reply: Reply| reply.status < 300 || reply.body.contains("cannot reach a majority");
+        let lacks_peers =
+            |body: &str| body.contains("cannot reach a majority") || body.contains("this node is starting");
+        let has_started = |reply: Reply| reply.status < 300 || lacks_peers(&reply.body);
         while !self.client().try_request("GET", "/ready", &[], b"").is_some_and(has_started) {
             let exited = self
                 .child

@@ -287,6 +287,19 @@ impl World {
         self.block(links.iter().flat_map(hosts).collect(), during).await
     }
 
+    /// Keeps the `callers` from connecting to `target` while `during` runs, as outdated DNS records do. The
+    /// connections that `target` opens still work.
+    pub async fn refuse_calls_to<T>(
+        &self,
+        target: usize,
+        callers: &[usize],
+        during: impl Future<Output = T>,
+    ) -> T {
+        let links =
+            callers.iter().flat_map(|from| [1, 2].map(|subnet| (host(subnet, *from), host(0, target))));
+        self.block(links.collect(), during).await
+    }
+
     /// Holds back what the current process of `from` sends to `to` while `during` runs. The next process of
     /// `from` is not affected.
     pub(super) async fn delay_packets<T>(

@@ -9,6 +9,7 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::ClusterMeta;
 
+use crate::cluster::health::faults::{self, Fault};
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::{CoreReply, CoreRequest, Cores, FileRequest};
 
@@ -54,6 +55,6 @@ async fn local_usage(cores: &Cores) -> Option<Usage> {
         shard_bytes.extend(sizes);
     }
     let free_space = cores.run_file_request(0, FileRequest::FreeSpace).await.unwrap_or_default();
-    let is_writable = !cores.is_stopping() && cores.alerts().await.is_empty();
+    let is_writable = !faults::all(cores).await.iter().any(Fault::prevents_storing);
     Some(Usage { index, is_writable, free_bytes: decode_exact(&free_space).unwrap_or(u64::MAX), shard_bytes })
 }

@@ -28,7 +28,9 @@ use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
 use crate::cores::scans::{next_batch, send_batch};
-use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets};
+use crate::cores::{
+    CoreHealth, CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets,
+};
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -210,6 +212,11 @@ impl<D: Disk> Server<D> {
             CoreRequest::AdoptWalEntries(entries) => CoreReply::Done(self.store.adopt(entries).await),
             CoreRequest::Stats => CoreReply::Stats(Box::new(self.stats())),
             CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
+            CoreRequest::CoreHealth => CoreReply::CoreHealth(CoreHealth {
+                broken_links: self.services.broken_links(),
+                corrupt_shards: self.store.corrupt_shards(),
+            }),
+            CoreRequest::ClusterHealth => CoreReply::ClusterHealth(self.services.cluster_health()),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
             CoreRequest::KillQuery { id } => CoreReply::Killed(self.services.kill_query(id)),
             CoreRequest::ExchangeLateWatches(request) => {

@@ -7,16 +7,23 @@ use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
 use super::observer::WriteObserver;
-use crate::cores::CoreStats;
 use crate::cores::request::{
     ClientRequestCount, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
     StatementStats, TaggedStats,
 };
+use crate::cores::{ClusterHealth, CoreStats};
 
 /// Operations of the higher layers that other cores can request.
 pub trait NodeServices: 'static {
     /// Adds the higher layers' counters to `stats`.
     fn fill_stats(&self, stats: &mut CoreStats);
+    /// Returns the peers to which this core's connection has failed, each with the error.
+    fn broken_links(&self) -> Vec<(NodeId, String)> {
+        Vec::new()
+    }
+    fn cluster_health(&self) -> ClusterHealth {
+        ClusterHealth::default()
+    }
     /// Returns the queries that are running on this core.
     fn queries(&self) -> Vec<QueryInfo>;
     fn kill_query(&self, id: u64) -> KillOutcome;
