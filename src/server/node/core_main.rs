@@ -23,7 +23,7 @@ use super::services::{Services, attach_to_cluster};
 use super::shutdown::{self, LATE_RANGES_TIMEOUT};
 use super::sockets::Sockets;
 use super::tls::certificates::{ActiveCertificates, Certificates};
-use super::{accept, inputs, rpc_listener};
+use super::{accept, inputs, rpc_listener, waiting};
 use crate::cluster::health::event_log;
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::{Handshaker, RpcAuth};
@@ -98,9 +98,17 @@ impl CoreMain {
         let data_disk = SystemDisk::with_reserves(&self.data_dir, self.reserves.clone());
         let disks =
             Disks { data: data_disk.clone(), meta: SystemDisk::with_reserves(&self.meta_dir, self.reserves) };
-        let StartedCore { core, meta } =
-            start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, Rc::clone(&registry) as _)
-                .await?;
+        let waiting = waiting::serve(
+            runtime.clone(),
+            &self.config,
+            http_socket.as_ref(),
+            ActiveCertificates::new(self.certificates.clone()).http(),
+            self.descriptor.tcp_address.clone(),
+            bootstrap_peers.as_ref().map(|peers| Rc::clone(&peers.waiting_for)),
+        );
+        let started =
+            start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, Rc::clone(&registry) as _);
+        let StartedCore { core, meta } = futures_lite::future::or(started, waiting).await?;
 
         let access_log = self.access_log.map(|lines| AccessLog::new(lines, &self.config.http));
         let config = Rc::new(self.config);

@@ -23,6 +23,7 @@ pub mod services;
 mod shutdown;
 mod sockets;
 mod tls;
+mod waiting;
 
 use std::cell::Cell;
 use std::io::Write;

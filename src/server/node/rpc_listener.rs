@@ -118,5 +118,6 @@ pub fn bootstrap_peers(
         join: join.map(str::to_owned).collect(),
         meta_service,
         on_removed,
+        waiting_for: Rc::default(),
     }
 }

@@ -68,6 +68,8 @@ pub struct BootstrapPeers {
     pub meta_service: Rc<RefCell<Option<Rc<MetaService>>>>,
     /// Called with an error message if this node was removed while it was down, or its cluster was recovered.
     pub on_removed: Rc<dyn Fn(String)>,
+    /// Why the startup is waiting for other nodes, once it does.
+    pub waiting_for: Rc<RefCell<Option<String>>>,
 }
 
 type Result<T> = std::result::Result<T, String>;
@@ -237,6 +239,7 @@ impl<D: Disk> Startup<'_, D> {
                 Identity { cluster: meta.current().cluster_id, ..self.found.identity }
             }
         };
+        let waiting_for = peers.as_ref().map(|(peers, _)| Rc::clone(&peers.waiting_for)).unwrap_or_default();
         let registrar = peers.map(|(peers, service)| self.start_registrar(action, identity, peers, service));
         if let Some(registrar) = &registrar {
             match action {
@@ -245,14 +248,14 @@ impl<D: Disk> Startup<'_, D> {
                     registrar.wait_for(FIRST_CONTACT_TIMEOUT, Registrar::has_asked_peers).await?;
                     meta.set_starting(false);
                 }
-                _ => wait_until_registered(registrar, meta).await?,
+                _ => wait_until_registered(registrar, meta, &waiting_for).await?,
             }
         }
         self.complete_directories(action, identity).await?;
         let mut read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         if let Some(registrar) = registrar.filter(|_| meta.rollbacks() > 0 || is_member && is_unlisted) {
             // The metadata was rolled back, so it may have users and databases that were dropped long ago.
-            wait_until_registered(&registrar, meta).await?;
+            wait_until_registered(&registrar, meta, &waiting_for).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
         if is_unlisted {
@@ -467,7 +470,12 @@ impl<D: Disk> Startup<'_, D> {
     }
 }
 
-async fn wait_until_registered<D: Disk>(registrar: &Registrar<D>, meta: &MetaStore) -> Result<()> {
+async fn wait_until_registered<D: Disk>(
+    registrar: &Registrar<D>,
+    meta: &MetaStore,
+    waiting_for: &RefCell<Option<String>>,
+) -> Result<()> {
+    waiting_for.replace(Some("it needs current metadata from a majority of the voters".to_owned()));
     match registrar.wait_for(JOIN_TIMEOUT, Registrar::has_finished).await? {
         true => meta.fatal_error().map_or(Ok(()), |error| Err(error_text(error))),
         false => Err(format!(

@@ -150,8 +150,8 @@ impl TestCluster {
         };
         let join = join.iter().map(|address| (*address).to_owned()).collect();
         let (network, service_slot) = (Rc::clone(&nodes), Rc::clone(&meta_service));
-        let peers =
-            BootstrapPeers { nodes, join, meta_service, on_removed: Rc::new(|reason| panic!("{reason}")) };
+        let on_removed = Rc::new(|reason: String| panic!("{reason}"));
+        let peers = BootstrapPeers { nodes, join, meta_service, on_removed, waiting_for: Rc::default() };
         let started =
             open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &descriptor, Some(peers), 16 << 20)
                 .await?;
