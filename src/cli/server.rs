@@ -36,10 +36,10 @@ pub enum Command {
     Run(RunArgs),
     /// Print the effective configuration.
     Config(ConfigArgs),
-    /// Show the nodes of a cluster and the state of its shards.
+    /// Show the nodes, shards and problems of a cluster.
     ///
     /// The exit code is 0 if the cluster has a leader, every node works and every shard is fully replicated.
-    /// Otherwise it is 2, or 1 if the command fails.
+    /// Otherwise it is 2, or 1 if the command fails. Loss and corruption are listed, but do not change it.
     #[command(name = "cluster status")]
     ClusterStatus(ClusterArgs),
     /// Check whether a node can be stopped now.

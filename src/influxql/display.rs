@@ -235,6 +235,7 @@ impl Display for Statement {
             Self::ShowShardGroups => f.write_str("SHOW SHARD GROUPS"),
             Self::ShowReplication => f.write_str("SHOW REPLICATION"),
             Self::ShowLoss => f.write_str("SHOW LOSS"),
+            Self::ShowProblems => f.write_str("SHOW PROBLEMS"),
             Self::ShowServers => f.write_str("SHOW SERVERS"),
             Self::ShowStats { module: None } => f.write_str("SHOW STATS"),
             Self::ShowStats { module: Some(module) } => write!(f, "SHOW STATS FOR {}", quote_string(module)),

@@ -121,6 +121,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | ShowShardGroups
         | ShowServers
         | ShowLoss
+        | ShowProblems
         | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }

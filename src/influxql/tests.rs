@@ -155,6 +155,8 @@ fn syntax_extensions_round_trip() {
         "DROP LOSS 3",
         "DROP LOSS ALL",
         "SELECT loss FROM loss",
+        "SHOW PROBLEMS",
+        "SELECT problems FROM problems",
         "SHOW REJECTS",
         "SHOW REJECTS ON db",
         "SELECT a FROM b WHERE c = -9223372036854775808",

@@ -131,6 +131,10 @@ const REQUEST_BYTES: u64 = 32 << 20;
 impl NodeServices for CoreServices {
     fn fill_stats(&self, _: &mut CoreStats) {}
 
+    fn broken_links(&self) -> Vec<(NodeId, String)> {
+        self.peers.get().map(|(_, peers)| peers.broken_links()).unwrap_or_default()
+    }
+
     fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool> {
         schema_lease::revoke(self.executor.get().and_then(Executor::nodes), holder)
     }

@@ -135,6 +135,7 @@ pub enum Statement {
     ShowShardGroups,
     ShowServers,
     ShowLoss,
+    ShowProblems,
     ShowReplication,
     ShowRejects {
         database: Option<String>,

@@ -52,6 +52,7 @@ impl Parser<'_> {
             Token::Users => Ok(Statement::ShowUsers),
             // These are not keywords, so that they remain valid identifiers.
             Token::Ident if lexeme.text.eq_ignore_ascii_case("loss") => Ok(Statement::ShowLoss),
+            Token::Ident if lexeme.text.eq_ignore_ascii_case("problems") => Ok(Statement::ShowProblems),
             Token::Ident if lexeme.text.eq_ignore_ascii_case("servers") => Ok(Statement::ShowServers),
             Token::Ident if lexeme.text.eq_ignore_ascii_case("rejects") => {
                 Ok(Statement::ShowRejects { database: self.parse_on()? })

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
+use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
@@ -248,6 +249,21 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
         "impact",
     ];
     send(sink, "loss", &columns, rows.collect()).await
+}
+
+pub async fn problems(problems: &[Problem], sink: &mut dyn ResultSink) -> Result<()> {
+    let row = |problem: &Problem| {
+        vec![
+            Cell::text(problem.kind.as_str()),
+            Cell::text(problem.severity.name()),
+            Cell::text(problem.nodes.join(",")),
+            Cell::text(problem.range_texts().join("; ")),
+            Cell::text(problem.cause.as_str()),
+            Cell::text(problem.next_step.as_str()),
+        ]
+    };
+    let columns = ["kind", "severity", "nodes", "ranges", "cause", "next_step"];
+    send(sink, "problems", &columns, problems.iter().map(row).collect()).await
 }
 
 /// Live node status that is not part of the cluster metadata.

@@ -18,7 +18,7 @@ use crate::error::ApiError;
 
 impl Http {
     pub(crate) async fn cluster_status(self: &Rc<Self>, head: &Head) -> HttpResult {
-        json(&status::status(&self.overview(head).await?).await)
+        json(&status::status(&self.overview(head).await?, &self.config.monitor.store_database).await)
     }
 
     pub(crate) async fn rebalance(self: &Rc<Self>, head: &Head) -> HttpResult {
@@ -71,8 +71,8 @@ impl Http {
                 return Err(ApiError::new(
                     409,
                     format!(
-                        "removing node {node} loses {}, and may lose writes to {} more; \
-                         use force to accept that",
+                        "removing node {} loses {}, and may lose writes to {} more; use force to accept that",
+                        overview.name(node),
                         counted(removal.lost.count, "shard"),
                         removal.at_risk.count
                     ),

@@ -51,7 +51,7 @@ impl Http {
                 return Err(ApiError::bad_request(format!("invalid deprecated: {text}; use true or false")));
             }
         };
-        let node = node_stats::collect(&self.cores, &self.config, self.problems().await.is_empty()).await;
+        let node = node_stats::collect(&self.cores).await;
         let cores = stats::collect_core_stats(&self.cores).await;
         Ok(reply::with_body(200, PROMETHEUS, stats::prometheus_text(&cores, &node, names)))
     }

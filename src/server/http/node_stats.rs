@@ -1,16 +1,16 @@
 //! Collects the node-wide values of `/metrics`, without waiting for other nodes.
 
-use tidemark_config::Config;
 use tidemark_engine::model::NodeId;
 
 use crate::cluster::handoff::HH_PROCESSOR_STATISTIC;
+use crate::cluster::health::faults::{self, Fault};
+use crate::cluster::health::kind::Kind;
 use crate::cluster::health::majority;
-use crate::cluster::health::shards::ShardCounts;
 use crate::cores::Cores;
 use crate::stats::{NodeStats, PeerStats, Statistic, collect_tagged};
 
-/// Returns a snapshot of the node. `is_healthy` is the result of the health check.
-pub(super) async fn collect(cores: &Cores, config: &Config, is_healthy: bool) -> NodeStats {
+pub(super) async fn collect(cores: &Cores) -> NodeStats {
+    let (faults, cluster) = (faults::all(cores).await, cores.cluster_health().await.unwrap_or_default());
     let tagged = collect_tagged(cores).await;
     let samples = cores.history(i64::MAX).await.unwrap_or_default().samples;
     let (meta, progress) = (cores.view().current(), cores.cluster_progress());
@@ -22,16 +22,24 @@ pub(super) async fn collect(cores: &Cores, config: &Config, is_healthy: bool) ->
         hints: hint_queue_value(&tagged, id, "queueDepth"),
         hint_bytes: hint_queue_value(&tagged, id, "queueBytes"),
     };
-    let shards = ShardCounts::count(&meta, &progress, &config.monitor.store_database).await;
+    // This node's own problems count at once, before the next assessment lists them.
+    let count = |kind: Kind| {
+        let listed = cluster.problems.iter().filter(|problem| kind.matches(problem)).count() as u64;
+        listed.max(faults.iter().any(|fault| fault.kind == kind).into())
+    };
     NodeStats {
         id: cores.node(),
-        is_healthy,
+        is_healthy: !faults.iter().any(Fault::is_unhealthy),
+        problems: Kind::ALL
+            .iter()
+            .map(|kind| ((kind.name(), kind.severity().name()), count(*kind)))
+            .collect(),
         leader: majority::live_leader(cores).await,
         peers: meta.nodes.iter().map(|node| node.id).filter(|id| id.0 != cores.node()).map(peer).collect(),
-        under_replicated_shards: shards.under_replicated,
-        unavailable_shards: shards.unavailable,
-        unavailable_monitor_shards: shards.unavailable_monitor,
-        moving_shards: shards.moving,
+        under_replicated_shards: cluster.under_replicated_shards,
+        unavailable_shards: cluster.unavailable_shards,
+        unavailable_monitor_shards: cluster.unavailable_monitor_shards,
+        moving_shards: cluster.moving_shards,
         // Free disk space is the last column of a sample.
         disk_free_bytes: samples.last().and_then(|(_, values)| values.last()).copied(),
     }

@@ -6,7 +6,8 @@ use serde_json::json;
 
 use super::reply::{self, HttpResult, INFLUXDB_VERSION, JSON};
 use super::{Head, Http};
-use crate::cluster::health::majority;
+use crate::cluster::health::faults::{self, Fault};
+use crate::cluster::health::kind::Kind;
 use crate::cores::counters;
 use crate::error::ApiError;
 
@@ -26,25 +27,23 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Returns the name and message of each failing health check.
-    pub(super) async fn problems(&self) -> Vec<(&'static str, String)> {
-        let local = self.cores.alerts().await.into_iter().map(|alert| ("core", alert));
-        local.chain(majority::isolation(&self.cores).map(|message| ("cluster", message))).collect()
-    }
-
-    /// Responds with 200 if every core can write and the node is not cut off from the cluster, and otherwise
-    /// with 503 and a list of the problems.
+    /// Responds with 200, or with 503 and this node's own problems.
     pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_ping(head).await?;
-        let problems = self.problems().await;
-        let (status, status_text, message) = match problems.first() {
-            None => (200, "pass", "ready for queries and writes".to_owned()),
-            Some((_, problem)) => (503, "fail", problem.clone()),
+        let faults = Vec::from_iter(faults::all(&self.cores).await.into_iter().filter(Fault::is_unhealthy));
+        let (status, status_text, message) = match faults.first() {
+            None => (200, "pass", "ready for queries and writes"),
+            Some(fault) => (503, "fail", fault.cause.as_str()),
         };
-        let checks: Vec<_> = problems
-            .iter()
-            .map(|(name, problem)| json!({ "name": name, "status": "fail", "message": problem }))
-            .collect();
+        let checks = Vec::from_iter(faults.iter().map(|Fault { kind, cause }| {
+            json!({
+                "name": if matches!(kind, Kind::Isolated | Kind::Starting) { "cluster" } else { "core" },
+                "status": "fail",
+                "message": cause,
+                "kind": kind.name(),
+                "next_step": kind.next_step(),
+            })
+        }));
         let body = json!({
             "checks": checks,
             "message": message,
@@ -55,27 +54,22 @@ impl Http {
         Ok(reply::with_body(status, JSON, body.to_string()))
     }
 
-    /// Responds with 200 if the node can serve writes, and otherwise with 503. With `for=read`, it responds
-    /// with 200 even if the node cannot write, unless it is fenced, cut off or about to shut down.
+    /// Responds with 200 if this node has no problem of its own, and otherwise with 503. `for=read` ignores
+    /// the problems that affect only writes.
     pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> HttpResult {
         self.authorize_ping(head).await?;
-        self.refuse_if_fenced()?;
-        self.cores.refuse_if_draining().map_err(ApiError::overload)?;
-        if self.cores.is_stopping() {
-            return Err(ApiError::overload("this node is shutting down"));
-        }
-        let problem = match head.parameters.get("for") {
-            "read" => majority::isolation(&self.cores),
-            _ => self.problems().await.into_iter().next().map(|(_, message)| message),
+        let faults = match head.parameters.get("for") {
+            "read" => faults::of_serving(&self.cores),
+            _ => faults::all(&self.cores).await,
         };
         let up_seconds = (self.cores.runtime().wall_ns() - self.started_ns) / 1_000_000_000;
-        match problem {
+        match faults.into_iter().next() {
             None => Ok(reply::with_body(
                 200,
                 JSON,
                 json!({ "status": "ready", "up": format!("{up_seconds}s") }).to_string(),
             )),
-            Some(problem) => Err(ApiError::overload(problem)),
+            Some(fault) => Err(ApiError::overload(fault.cause)),
         }
     }
 }

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::admin::{Decommission, NodeRemoval, Status, StopCheck};
+use tidemark_meta::admin::{Decommission, NodeRemoval, Problem, Status, StopCheck};
 
 use crate::cluster::Nodes;
 use crate::cluster::admin::overview::Overview;
-use crate::cluster::admin::{can_stop, decommission, remove, status};
+use crate::cluster::admin::{STATISTICS_DATABASE, can_stop, decommission, remove, status};
+use crate::cluster::health::{faults, problems};
 use crate::cores::Cores;
 use crate::statement::executor::Executor;
 
@@ -26,8 +27,17 @@ impl ClusterCommands {
         self.cores.fence_reason().is_some()
     }
 
+    /// Fails with the reason for which `/ready` fails.
+    pub async fn ready(&self) -> Result<(), String> {
+        faults::all(&self.cores).await.into_iter().next().map_or(Ok(()), |fault| Err(fault.cause))
+    }
+
+    pub async fn problems(&self) -> Vec<Problem> {
+        problems::collect(&self.cores, self.nodes.as_deref(), STATISTICS_DATABASE).await
+    }
+
     pub async fn status(&self) -> Result<Status, String> {
-        Ok(status::status(&self.overview().await?).await)
+        Ok(status::status(&self.overview().await?, STATISTICS_DATABASE).await)
     }
 
     pub async fn can_stop(&self, node: NodeId) -> Result<StopCheck, String> {

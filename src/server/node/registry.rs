@@ -20,8 +20,8 @@ use crate::cluster::{Nodes, Peers, schema_lease};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    ClientRequestCount, CoreStats, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
-    StatementStats, TaggedStats,
+    ClientRequestCount, ClusterHealth, CoreStats, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory,
+    QueryInfo, StatementStats, TaggedStats,
 };
 use crate::http::Http;
 use crate::service::continuous_query::{Request, RunRequest};
@@ -77,6 +77,14 @@ impl NodeServices for ServiceRegistry {
             (stats.batch_pool_used, stats.batch_pool_limit) = (batches.used(), batches.limit());
             services.writer.backend().add_hint_counters(&mut stats.counters);
         }
+    }
+
+    fn broken_links(&self) -> Vec<(NodeId, String)> {
+        self.peers.get().map(Peers::broken_links).unwrap_or_default()
+    }
+
+    fn cluster_health(&self) -> ClusterHealth {
+        self.services.get().map(|services| services.cluster_health.borrow().clone()).unwrap_or_default()
     }
 
     fn revoke_schema_lease(&self, holder: NodeId) -> LocalFuture<bool> {

@@ -107,6 +107,7 @@ impl RpcDispatcher {
                 self.forward(async move |meta| apply_barrier::serve(meta.cores(), &body).await).await?
             }
             RpcMethod::CheckMembership => {
+                data()?.cores.readiness().record_caller(from);
                 let current = data()?.cores.view().current();
                 if let Some(announcement) = membership::Announcement::newer_than(&current, from, &body) {
                     self.forward(async move |meta| {

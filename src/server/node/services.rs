@@ -3,6 +3,7 @@
 //! [`Services`] is built as soon as the core's store is open. The HTTP API, the other listeners, continuous
 //! queries and subscriptions all get the writer and the executor from it.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -20,10 +21,11 @@ use crate::auth::credentials::Credentials;
 use crate::cluster::admin::decommission::leader::Decommissioner;
 use crate::cluster::admin::single_replica;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
+use crate::cluster::health::{self, readiness};
 use crate::cluster::meta::membership;
 use crate::cluster::repair::{departure, reconcile};
 use crate::cluster::{Nodes, Peers, placement};
-use crate::cores::Cores;
+use crate::cores::{ClusterHealth, Cores};
 use crate::http::{HttpDependencies, RequestPools};
 use crate::service::continuous_query::{self, Request};
 use crate::service::rejects::{RejectBuffer, RejectStore};
@@ -46,6 +48,8 @@ pub(super) struct Services {
     /// The open HTTP connections, including those of the OpenTSDB listeners.
     pub connections: Connections,
     pub pools: RequestPools,
+    /// Updated only on core 0.
+    pub cluster_health: Rc<RefCell<ClusterHealth>>,
 }
 
 impl Services {
@@ -62,8 +66,9 @@ impl Services {
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer));
         let runtime = cores.runtime().clone();
         let connections = Connections::new(budget, move || runtime.monotonic_ms());
+        let (credentials, cluster_health) = Default::default();
         let services =
-            Self { cores, config, writer, executor, credentials: Rc::default(), connections, pools };
+            Self { cores, config, writer, executor, credentials, connections, pools, cluster_health };
         services.update_initial_watches();
         services
     }
@@ -172,7 +177,7 @@ impl Services {
         Some(sender)
     }
 
-    /// Starts retention enforcement, shard precreation and self-monitoring. Called only on core 0.
+    /// Starts retention enforcement, shard precreation and monitoring. Called only on core 0.
     pub(crate) fn start_periodic_tasks(&self) {
         let (cores, config) = (&self.cores, &self.config);
         let runtime = cores.runtime();
@@ -183,6 +188,10 @@ impl Services {
             );
         }
         runtime.spawn(Priority::Background, single_replica::log_warnings(cores.view().clone()));
+        let (nodes, database) = (self.executor.nodes().cloned(), config.monitor.store_database.clone());
+        let assessments =
+            health::monitor::run(cores.clone(), nodes, database, Rc::clone(&self.cluster_health));
+        runtime.spawn(Priority::Control, assessments);
         if config.shard_precreation.enabled {
             let precreation = &config.shard_precreation;
             let (interval, advance) = (precreation.check_interval.std(), precreation.advance_period.std());
@@ -233,6 +242,7 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime.spawn(Priority::Control, placement);
         runtime.spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         runtime.spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        runtime.spawn(Priority::Control, readiness::run(cores.clone(), Rc::clone(&nodes)));
         let decommissioner = Decommissioner {
             cores: cores.clone(),
             nodes: Rc::clone(&nodes),

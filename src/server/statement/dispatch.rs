@@ -158,6 +158,7 @@ pub(crate) async fn execute(
             show::meta::replication(&meta, &environment.cluster_status().await, sink).await
         }
         Statement::ShowLoss => show::meta::loss(&meta, sink).await,
+        Statement::ShowProblems => show::meta::problems(&environment.problems().await, sink).await,
         Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
 
         Statement::ShowQueries => {

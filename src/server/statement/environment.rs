@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::Result;
 use tidemark_query::result::Series;
@@ -46,6 +47,9 @@ pub(crate) trait Environment {
 
     /// Returns the state that is not in the metadata: the leader, and which nodes are unreachable or lagging.
     async fn cluster_status(&self) -> ClusterStatus;
+
+    /// Lists the problems of the whole cluster.
+    async fn problems(&self) -> Vec<Problem>;
 
     /// Lists the running queries of all nodes.
     async fn running_queries(&self) -> Result<RunningQueries>;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tidemark_config::Config;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
+use tidemark_meta::admin::Problem;
 use tidemark_meta::{ClusterMeta, Command, ContainerName, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
@@ -14,6 +15,7 @@ use super::Environment;
 use super::cluster_queries::{ClusterQueries, Rejects, RunningQueries};
 use super::delete::coordinator::Deletes;
 use crate::auth::password;
+use crate::cluster::health::problems;
 use crate::cores::Cores;
 use crate::read::remote::Peers;
 use crate::stats;
@@ -23,6 +25,7 @@ pub(crate) struct NodeEnvironment {
     cores: Cores,
     deletes: Deletes,
     queries: ClusterQueries,
+    peers: Peers,
     config: Rc<Config>,
     started_wall_ns: i64,
 }
@@ -32,7 +35,8 @@ impl NodeEnvironment {
         let started_ns = cores.runtime().wall_ns();
         Self {
             deletes,
-            queries: ClusterQueries::new(cores.clone(), peers),
+            queries: ClusterQueries::new(cores.clone(), peers.clone()),
+            peers,
             cores,
             config,
             started_wall_ns: started_ns,
@@ -115,6 +119,11 @@ impl Environment for NodeEnvironment {
             lagging: progress.behind.clone(),
             unreachable: unreachable.collect(),
         }
+    }
+
+    async fn problems(&self) -> Vec<Problem> {
+        let nodes = self.peers.nodes().map(|nodes| &**nodes);
+        Box::pin(problems::collect(&self.cores, nodes, &self.config.monitor.store_database)).await
     }
 
     async fn running_queries(&self) -> Result<RunningQueries> {

@@ -12,7 +12,8 @@ use tidemark_meta::{ClusterMeta, NodeInfo};
 
 use super::cluster_queries::{NodeRequest, display_address, local_queries};
 use super::statistics::merged;
-use crate::cluster::health::majority;
+use crate::cluster::health::faults::{self, Fault};
+use crate::cluster::health::names::node_name;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::Cores;
 use crate::read::remote::Peers;
@@ -27,7 +28,7 @@ const REPORTED_STATEMENTS_MAX: usize = 200;
 /// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReportKind {
-    /// Current metrics and alerts, and the samples taken after `since_ms` (Unix time).
+    /// Current metrics, and the samples taken after `since_ms` (Unix time).
     Health { since_ms: i64 },
     /// Recent warnings and errors from the log.
     Warnings,
@@ -66,12 +67,12 @@ async fn health(cores: &Cores, since_ms: i64) -> Value {
     // Free disk space is the last column of a sample. Reuse the newest value instead of querying the disk.
     let free_bytes = samples.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
     let current_sample = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
-    let mut alerts = cores.alerts().await;
-    alerts.extend(majority::isolation(cores));
+    // Only the console of a node below feature level 5 reads these.
+    let faults = faults::all(cores).await.into_iter().filter(Fault::is_unhealthy);
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "cores": cores.count(),
-        "troubles": alerts,
+        "troubles": Vec::from_iter(faults.map(|fault| fault.cause)),
         "now": current_metrics,
         "columns": history::columns().collect::<Vec<_>>(),
         "samples": samples,
@@ -128,11 +129,11 @@ impl ReportCollector {
     /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
     /// node does not respond.
     pub(crate) async fn collect_all(&self, meta: &ClusterMeta, topic: ReportKind) -> String {
-        let requests = meta.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
+        let requests = meta.nodes.iter().map(|node| self.node_entry(meta, node, topic)).collect();
         format!("[{}]", join_all(requests).await.join(","))
     }
 
-    async fn node_entry(&self, node: &NodeInfo, topic: ReportKind) -> String {
+    async fn node_entry(&self, meta: &ClusterMeta, node: &NodeInfo, topic: ReportKind) -> String {
         let is_local = node.id == NodeId(self.cores.node());
         let report = if is_local {
             Some(local_report(&self.cores, topic).await)
@@ -140,12 +141,13 @@ impl ReportCollector {
             self.fetch_report(node.id, topic).await
         };
         let state = match self.peers.nodes().map(|nodes| nodes.state(node.id)) {
-            _ if report.is_none() => "silent",
+            _ if report.is_none() => "unreachable",
             Some(NodeState::Slow) if !is_local => "late",
             _ => "up",
         };
         let node_json = json!({
             "id": node.id.0,
+            "name": node_name(meta, node.id),
             "host": display_address(node),
             "http": node.http_address,
             "this": is_local,

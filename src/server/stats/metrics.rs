@@ -30,6 +30,8 @@ pub(super) enum Labels {
     Core,
     /// There is a value for each of these nodes.
     Peer(Vec<NodeId>),
+    /// There is a value for each of these kinds of problems, which are paired with their severities.
+    Problem(Vec<(&'static str, &'static str)>),
 }
 
 impl Metric {
@@ -64,6 +66,10 @@ impl Metric {
                 Labels::None => writeln!(text, "{name} {value}"),
                 Labels::Core => writeln!(text, "{name}{{core=\"{at}\"}} {value}"),
                 Labels::Peer(peers) => writeln!(text, "{name}{{peer=\"{}\"}} {value}", peers[at]),
+                Labels::Problem(kinds) => {
+                    let (kind, severity) = kinds[at];
+                    writeln!(text, "{name}{{kind=\"{kind}\",severity=\"{severity}\"}} {value}")
+                }
             };
         }
     }

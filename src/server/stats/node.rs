@@ -9,6 +9,8 @@ use super::metrics::{Labels, Metric};
 pub(crate) struct NodeStats {
     pub id: u64,
     pub is_healthy: bool,
+    /// The number of problems of each kind and severity.
+    pub problems: Vec<((&'static str, &'static str), u64)>,
     pub leader: Option<NodeId>,
     pub peers: Vec<PeerStats>,
     pub under_replicated_shards: u64,
@@ -40,7 +42,14 @@ impl NodeStats {
             metric(name, help, Labels::Peer(ids), values)
         };
         let leader = self.leader.map_or(0, |node| node.0);
+        let (kinds, counts) = self.problems.iter().copied().unzip();
         vec![
+            metric(
+                "problems",
+                "entries in SHOW PROBLEMS, for the whole cluster",
+                Labels::Problem(kinds),
+                counts,
+            ),
             gauge("node_id", "this node's id in SHOW SERVERS", self.id),
             gauge("healthy", "1 if /health passes, otherwise 0", self.is_healthy.into()),
             gauge("meta_leader_id", "id of the Raft leader, or 0 if this node reaches none", leader),

@@ -64,6 +64,7 @@ fn current_metrics() -> BTreeSet<[String; 4]> {
             Labels::None => "None",
             Labels::Core => "`core`",
             Labels::Peer(_) => "`peer`",
+            Labels::Problem(_) => "`kind`, `severity`",
         };
         [metric.name.as_str(), metric.kind(), labels, metric.help.as_str()]
     });

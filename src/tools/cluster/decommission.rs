@@ -32,7 +32,7 @@ pub fn decommission(args: &DecommissionArgs) -> Result<ExitCode> {
             (response, progress) = (polled, Decommission { index: next.index.max(progress.index), ..next });
         }
     }
-    show(cluster, &response, print_outcome)?;
+    show(cluster, &response, |progress| print_outcome(node, progress))?;
     Ok(exit_code((progress.stage == Stage::Inactive) == args.cancel && !has_lost_rows(&progress)))
 }
 
@@ -60,8 +60,8 @@ fn progress_lines(progress: &Decommission) -> Vec<String> {
     notes.chain(waits).chain(progress.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
 }
 
-fn print_outcome(progress @ Decommission { node, stage, .. }: &Decommission) {
-    match stage {
+fn print_outcome(node: &str, progress: &Decommission) {
+    match progress.stage {
         Stage::Inactive => outln!("node {node} stays in the cluster; any decommission has been canceled"),
         Stage::Decommissioned if has_lost_rows(progress) => {
             outln!("decommissioned node {node}; stop it, but save quarantine/ from its data directory")

@@ -47,7 +47,7 @@ pub fn rebalance(args: &RebalanceArgs) -> Result<ExitCode> {
 
 pub fn can_stop(args: &NodeArgs) -> Result<ExitCode> {
     let response = request(&open(&args.cluster)?, "GET", "can-stop", &[("node", &args.node)])?;
-    let check: StopCheck = show(&args.cluster, &response, print::stop_check)?;
+    let check: StopCheck = show(&args.cluster, &response, |check| print::stop_check(&args.node, check))?;
     Ok(exit_code(check.can_stop))
 }
 
@@ -61,7 +61,7 @@ pub fn remove(args: &RemoveArgs) -> Result<ExitCode> {
         let (node, force) = (plan.node.to_string(), args.force.to_string());
         response = request(&connection, "POST", "remove", &[("node", &node), ("force", &force)])?;
     }
-    show(cluster, &response, print::removal)?;
+    show(cluster, &response, |removal| print::removal(node, removal))?;
     Ok(exit_code(is_allowed))
 }
 
@@ -115,7 +115,7 @@ fn parse<T: DeserializeOwned>(response: &Value) -> Result<T> {
 }
 
 /// Prints a response. The JSON keeps the fields that a newer server has added.
-fn show<T: DeserializeOwned>(args: &ClusterArgs, response: &Value, print_text: fn(&T)) -> Result<T> {
+fn show<T: DeserializeOwned>(args: &ClusterArgs, response: &Value, print_text: impl Fn(&T)) -> Result<T> {
     let parsed = parse(response)?;
     match args.json {
         true => outln!("{response:#}"),

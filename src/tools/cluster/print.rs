@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidemark_cli::outln;
 use tidemark_meta::admin::{
-    Node, NodeRemoval, Rebalancing, RunningCopy, ShardList, Status, StopCheck, counted,
+    Node, NodeRemoval, Problem, Rebalancing, RunningCopy, ShardList, Status, StopCheck, counted,
 };
 
 use crate::common::table::print_table;
@@ -17,7 +17,10 @@ const STATUS_SHARDS_MAX: usize = 10;
 pub(super) fn status(status: &Status) {
     let header =
         ["ID", "HTTP", "RPC", "STATE", "ROLES", "VERSION", "ZONE", "SHARDS", "USED", "FREE", "HINTS"];
-    table(header, status.nodes.iter().map(node_row));
+    // A node that is waiting to join knows no members.
+    if !status.nodes.is_empty() {
+        table(header, status.nodes.iter().map(node_row));
+    }
     shards("unavailable shards", &status.unavailable, STATUS_SHARDS_MAX);
     shards("under-replicated shards", &status.under_replicated, STATUS_SHARDS_MAX);
     shards("shards that are changing owners", &status.moving, STATUS_SHARDS_MAX);
@@ -35,26 +38,41 @@ pub(super) fn status(status: &Status) {
     if status.rebalancing_paused {
         outln!("note: rebalancing is paused");
     }
-    if status.loss_reports > 0 {
-        outln!("note: SHOW LOSS has {}", counted(status.loss_reports, "report"));
+    status.problem_list.iter().for_each(problem);
+    if status.problem_list.is_empty() {
+        // A server below feature level 5 sends only these.
+        status.problems.iter().for_each(|problem| outln!("PROBLEM: {problem}"));
+        if status.loss_reports > 0 {
+            outln!("PROBLEM: SHOW LOSS has {}", counted(status.loss_reports, "report"));
+        }
     }
-    status.problems.iter().for_each(|problem| outln!("PROBLEM: {problem}"));
     if status.problems.is_empty() {
+        let is_healthy = status.problem_list.is_empty() && status.loss_reports == 0;
+        let verdict = if is_healthy { "healthy" } else { "fully replicated" };
         let nodes = counted(status.nodes.len() as u64, "node");
-        outln!("the cluster is healthy: {nodes}, {}", counted(status.shards, "shard"));
+        outln!("the cluster is {verdict}: {nodes}, {}", counted(status.shards, "shard"));
     }
 }
 
-pub(super) fn stop_check(check: &StopCheck) {
+fn problem(problem: &Problem) {
+    outln!("PROBLEM: {} [{}, {}]", problem.cause, problem.kind, problem.severity.name());
+    if !problem.nodes.iter().all(|node| problem.cause.contains(node)) {
+        outln!("  nodes: {}", problem.nodes.join(", "));
+    }
+    problem.range_texts().iter().for_each(|range| outln!("  data: {range}"));
+    outln!("  next step: {}", problem.next_step);
+}
+
+/// `node` is the name that the operator gave, here and below.
+pub(super) fn stop_check(node: &str, check: &StopCheck) {
     if check.can_stop {
         check.notes.iter().for_each(|note| outln!("note: {note}"));
-        outln!("node {} can be stopped", check.node);
+        outln!("node {node} can be stopped");
     }
-    check.reasons.iter().for_each(|reason| outln!("node {} is needed: {reason}", check.node));
+    check.reasons.iter().for_each(|reason| outln!("node {node} is needed: {reason}"));
 }
 
-pub(super) fn removal(removal: &NodeRemoval) {
-    let node = removal.node;
+pub(super) fn removal(node: &str, removal: &NodeRemoval) {
     shards("shards that are lost with the node, including any hints for them", &removal.lost, usize::MAX);
     shards("shards whose other replicas may lack its last writes", &removal.at_risk, usize::MAX);
     match (removal.removed, removal.needs_force) {

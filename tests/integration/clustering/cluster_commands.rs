@@ -35,6 +35,8 @@ fn status_and_can_stop_follow_an_outage() {
     execute(&first, "CREATE DATABASE d WITH REPLICATION 3");
     write_series(&first, "d");
     wait_for_answer(&second, "can-stop 1", 0, "node 1 can be stopped");
+    let name = &first.bind_address;
+    wait_for_answer(&second, &format!("can-stop {name}"), 0, &format!("node {name} can be stopped"));
     wait_for_answer(&third, "status", 0, "healthy: 3 nodes");
 
     third.kill();
@@ -77,7 +79,8 @@ fn node_with_only_replicas_is_removed_only_by_force() {
     let lost = rows.iter().find(|row| row[7] == "lost shard").expect("no lost shard");
     assert_eq!(rows.iter().filter(|row| row[3] == lost[3]).count(), 1, "{loss}");
 
-    wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
+    wait_for_answer(&first, "status", 0, "fully replicated: 2 nodes");
+    assert!(!cluster(&first, "status").prints("[data_loss, critical]").text.contains("healthy"));
     assert!((1..59).contains(&points(&first, "d").len()));
     write_series(&second, "d");
     assert_eq!([points(&first, "d").len(), points(&first, "kept").len()], [60, 60]);
@@ -140,7 +143,7 @@ fn repair_checks_its_selection_and_lists_a_corrupt_only_replica() {
 fn node_that_is_shutting_down_is_not_healthy() {
     let node = Node::start("shutdown-drain-period = \"1m\"");
     node.signal(libc::SIGTERM);
-    wait_for_answer(&node, "status", 2, "node 1: shutting down");
+    wait_for_answer(&node, "status", 2, "this node is shutting down [stopping, warning]");
 }
 
 #[test]

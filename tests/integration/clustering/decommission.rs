@@ -21,7 +21,7 @@ fn only_voter_hands_everything_to_a_survivor_that_can_grow_again() {
     let query = "SELECT sum(v) INTO sums FROM late GROUP BY time(1h)";
     execute(&first, &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {query} END"));
     ["d", "two"].iter().for_each(|database| write_series(&first, database));
-    cluster(&second, "remove 1").fails_with("cluster decommission 1");
+    cluster(&second, "remove 1").fails_with(&format!("cluster decommission {}", first.bind_address));
     cluster(&second, "decommission -no-wait 1").succeeds().prints("two.autogen keeps only 1 of 2 replicas");
     cluster(&first, &format!("decommission {}", second.bind_address)).fails_with("last data node");
 

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::clustering::cluster::{three_nodes, wait_for_three_voters};
-use crate::support::{Node, wait_until};
+use crate::clustering::cluster_commands::wait_for_answer;
+use crate::support::{Node, free_port, wait_until};
 
 /// Returns the statuses of `/ready`, `/ready?for=read` and `/health`.
 fn checks(node: &Node) -> [u16; 3] {
@@ -40,12 +41,12 @@ fn checks_fail_only_while_the_majority_is_lost() {
     write(&third, "one");
     write(&third, "three");
     wait_for_log(&first, "a node has joined the cluster");
-    wait_for_metric(&third, "under_replicated_shards", |shards| shards == 0.0);
+    wait_for_answer(&third, "status", 0, "healthy");
     assert_eq!((metric(&third, "peers"), metric(&third, "peer_up{peer=\"1\"}")), (2.0, 1.0));
 
     first.kill();
     write(&third, "three");
-    wait_for_log(&third, "a node is unreachable");
+    wait_for_metric(&third, r#"problems{kind="node_unreachable",severity="warning"}"#, |count| count == 1.0);
     wait_for_metric(&third, "meta_leader_id", |leader| leader > 1.0);
     for name in ["peer_hints", "peer_hint_bytes", "peer_lag_seconds"] {
         wait_for_metric(&third, &format!("{name}{{peer=\"1\"}}"), |value| value > 0.0);
@@ -62,8 +63,10 @@ fn checks_fail_only_while_the_majority_is_lost() {
         [0.0; 3]
     );
 
+    assert!(third.log().contains("a node is unreachable") && !third.log().contains("cluster recover"));
+
     second.restart();
-    for message in ["a node is reachable again", "regained contact with a majority", "a leader was elected"] {
+    for message in ["a problem has ended", "a leader was elected"] {
         wait_for_log(&third, message);
     }
     wait_until("the checks pass", || checks(&third) == [200; 3]);
@@ -78,6 +81,7 @@ fn second_of_two_nodes_stays_ready_without_the_voter() {
     voter.client().query("", "ALTER RETENTION POLICY autogen ON d REPLICATION 2");
     wait_for_log(&second, "a replica is now served by this node");
     write(&second, "d");
+    wait_until("the checks pass", || checks(&second) == [200; 3]);
 
     voter.kill();
     wait_for_log(&second, "lost contact with a majority of the voters");
@@ -114,4 +118,35 @@ fn standalone_server_reports_latency_and_disk_space() {
     wait_for_metric(&node, "query_latency_seconds_count", |count| count > 0.0);
     wait_for_metric(&node, "disk_free_bytes", |bytes| bytes > 0.0);
     assert_eq!(node.client().request("GET", "/metrics?deprecated=maybe", &[], b"").status, 400);
+}
+
+fn secret(letter: &str) -> String {
+    format!("[engine]\ncores = 1\n[nodes]\nshared-secret = {:?}", letter.repeat(40))
+}
+
+#[test]
+fn wrong_secret_is_named_by_members_and_by_a_waiting_node() {
+    let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, &secret("a"), |_| {});
+    let (first, cause) = (start(""), "different secrets (nodes.shared-secret)");
+    let (mut member, mut newcomer) = (start(&first.bind_address), start(""));
+    for node in [&mut member, &mut newcomer] {
+        node.stop();
+        node.configuration = secret("b");
+    }
+    newcomer.join_at(&first.bind_address);
+    newcomer.spawn();
+    member.restart();
+    for via in [&first, &member] {
+        wait_for_answer(via, "status", 2, &format!("{cause}) [connection_rejected, warning]"));
+    }
+    wait_for_answer(&newcomer, "status", 2, cause);
+    assert_eq!(checks(&newcomer), [503; 3]);
+    assert_eq!(newcomer.client().request("GET", "/ping", &[], b"").status, 503);
+    wait_for_log(&first, "two nodes reject each other");
+
+    let mut first = first;
+    first.stop();
+    first.configuration = secret("b");
+    first.restart();
+    wait_for_answer(&newcomer, "status", 0, "healthy: 3 nodes");
 }

@@ -214,6 +214,6 @@ fn any_node_reports_health_of_all_nodes() {
         states() == [("up".into(), 1.into()), ("up".into(), 1.into())]
     });
     drop(first);
-    let unreachable = ("silent".into(), serde_json::Value::Null);
+    let unreachable = ("unreachable".into(), serde_json::Value::Null);
     wait_until("the stopped node is reported as unreachable", || states().contains(&unreachable));
 }

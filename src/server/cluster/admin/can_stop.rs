@@ -21,7 +21,8 @@ pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
         reasons.push("the cluster has no leader".to_owned());
     }
     let links = overview.broken_links().filter(|(from, to)| *from != node && *to != node);
-    reasons.extend(links.map(|(from, to)| format!("node {from} cannot reach node {to}")));
+    let names = links.map(|(from, to)| (overview.name(from), overview.name(to)));
+    reasons.extend(names.map(|(from, to)| format!("node {from} cannot reach node {to}")));
 
     let [mut only, mut last_current, mut no_quorum, mut pairs, mut statistics]: [ShardList; 5] =
         Default::default();

@@ -10,10 +10,10 @@ pub(crate) mod single_replica;
 pub(crate) mod status;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// The server's own statistics. They have one replica by default, which must not block every command.
-const STATISTICS_DATABASE: &str = "_internal";
+pub(crate) const STATISTICS_DATABASE: &str = "_internal";
 
 /// The number of shards to examine without yielding.
 const SHARDS_PER_YIELD: usize = 1_024;

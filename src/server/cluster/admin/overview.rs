@@ -1,6 +1,6 @@
 //! The metadata together with the reports of the nodes that respond.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_lite::future::yield_now;
@@ -12,21 +12,32 @@ use tidemark_meta::{ClusterMeta, NodeInfo, RaftStatus, RetentionPolicyInfo, Shar
 use super::report::{self, NodeReport};
 use super::{POLL_DELAY_MAX_NS, SHARDS_PER_YIELD, STATISTICS_DATABASE};
 use crate::cluster::Nodes;
+use crate::cluster::health::names::node_name;
 use crate::cores::Cores;
 use crate::error::ApiError;
 
 pub(crate) struct Overview {
-    pub(super) meta: Arc<ClusterMeta>,
-    pub(super) reports: BTreeMap<NodeId, NodeReport>,
+    /// The node that has collected the reports.
+    pub local: NodeId,
+    pub meta: Arc<ClusterMeta>,
+    pub reports: BTreeMap<NodeId, NodeReport>,
     /// The nodes with a wrong clock, each with how many seconds it is ahead.
-    pub(super) skewed_clocks: Vec<(NodeId, i64)>,
+    pub skewed_clocks: Vec<(NodeId, i64)>,
+    pub missed_deletes: BTreeSet<NodeId>,
+}
+
+/// Returns the nodes that have yet to apply an acknowledged delete. Their replicas cannot serve queries,
+/// although the replication tracker counts them as current.
+pub(crate) fn missed_deletes(meta: &ClusterMeta) -> BTreeSet<NodeId> {
+    let acknowledged = meta.pending_deletes.iter().filter(|delete| delete.is_acknowledged);
+    acknowledged.flat_map(|delete| delete.remaining.iter().copied()).collect()
 }
 
 /// A shard and the state of its replicas.
-pub(super) struct ShardState<'a> {
-    database: &'a str,
+pub(crate) struct ShardState<'a> {
+    pub database: &'a str,
     pub policy: &'a RetentionPolicyInfo,
-    group: &'a ShardGroupInfo,
+    pub group: &'a ShardGroupInfo,
     pub info: &'a ShardInfo,
     /// The serving replicas that are current and accept writes.
     pub current: Vec<NodeId>,
@@ -36,11 +47,27 @@ impl Overview {
     /// Works without a leader too, with this node's metadata.
     pub(crate) async fn collect(cores: &Cores, nodes: Option<&dyn Nodes>) -> Self {
         cores.catch_up().await;
+        Self::collect_now(cores, nodes).await
+    }
+
+    /// Like [`collect`](Self::collect), without asking the leader for newer metadata.
+    pub(crate) async fn collect_now(cores: &Cores, nodes: Option<&dyn Nodes>) -> Self {
         let meta = cores.view().current();
         let requests =
             meta.nodes.iter().map(async |it| Some((it.id, report::fetch(cores, nodes, it.id).await?)));
         let reports = join_all(requests.collect()).await.into_iter().flatten().collect();
-        Self { meta, reports, skewed_clocks: cores.cluster_progress().skewed_clocks.clone() }
+        let skewed_clocks = cores.cluster_progress().skewed_clocks.clone();
+        Self {
+            local: NodeId(cores.node()),
+            missed_deletes: missed_deletes(&meta),
+            meta,
+            reports,
+            skewed_clocks,
+        }
+    }
+
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        node_name(&self.meta, node)
     }
 
     /// Finds a node by its id, or by one of its addresses with or without the port.
@@ -62,7 +89,7 @@ impl Overview {
 
     /// Returns the Raft status of the node with the newest metadata, preferring the leader. It has no leader
     /// unless a majority of the voters follows that one.
-    pub(super) fn raft(&self) -> RaftStatus {
+    pub(crate) fn raft(&self) -> RaftStatus {
         let rank =
             |(node, report): &(&NodeId, &NodeReport)| (report.raft.leader == Some(**node), report.index);
         let best = self.reports.iter().filter(|(_, report)| !report.is_fenced).max_by_key(rank);
@@ -76,31 +103,53 @@ impl Overview {
         self.reports.get(&node).filter(|report| !report.is_fenced && report.problem.is_none())
     }
 
+    /// Returns the reports of the nodes that are not fenced.
+    pub(crate) fn serving_reports(&self) -> impl Iterator<Item = (NodeId, &NodeReport)> {
+        self.reports.iter().filter(|(_, report)| !report.is_fenced).map(|(node, report)| (*node, report))
+    }
+
+    /// Returns whether a node has responded, or another node is in contact with it.
+    pub(crate) fn is_running(&self, node: NodeId) -> bool {
+        let is_in_contact = |report: &NodeReport| {
+            report.link_error(node).is_none()
+                && report.contact_age_ns(node).is_some_and(|ns| ns <= POLL_DELAY_MAX_NS)
+        };
+        self.reports.contains_key(&node)
+            || self.serving_reports().any(|(peer, report)| peer != self.local && is_in_contact(report))
+    }
+
     /// Returns the pairs of responding nodes of which the first cannot reach the second.
     pub(super) fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
-        let links = self.reports.iter().flat_map(|(from, it)| it.unreachable.iter().map(|to| (*from, *to)));
-        links.filter(|(_, to)| self.reports.contains_key(to))
+        self.reports.iter().flat_map(move |(from, report)| {
+            self.reports
+                .keys()
+                .filter(move |to| report.link_error(**to).is_some())
+                .map(move |to| (*from, *to))
+        })
     }
 
     /// A node does not compare its replicas with those of a peer that it takes for down, so its own verdict
     /// counts only if it is in contact with every owner that is up.
-    fn is_current(&self, node: NodeId, shard: &ShardInfo) -> bool {
-        let Some(report) = self.working(node) else { return false };
+    pub(crate) fn has_all_writes(&self, node: NodeId, shard: &ShardInfo) -> bool {
+        let Some(report) = self.reports.get(&node) else { return false };
         let mut peers =
             shard.serving_replicas().filter(|peer| *peer != node && self.reports.contains_key(peer));
         report.index >= shard.epoch
+            && !self.missed_deletes.contains(&node)
             && report.stale_shards.binary_search(&shard.id).is_err()
             && peers.all(|peer| report.contact_age_ns(peer).is_some_and(|ns| ns <= POLL_DELAY_MAX_NS))
     }
 
-    pub(super) async fn for_each_shard(&self, mut visit: impl FnMut(&ShardState<'_>)) {
+    pub(crate) async fn for_each_shard<'a>(&'a self, mut visit: impl FnMut(&ShardState<'a>)) {
         let databases = self.meta.databases.iter();
         let policies = databases.flat_map(|it| it.retention_policies.iter().map(|policy| (&it.name, policy)));
         let groups =
             policies.flat_map(|(name, policy)| policy.live_groups().map(move |it| (name, policy, it)));
         let shards = groups.flat_map(|parents| parents.2.shards.iter().map(move |info| (parents, info)));
         for (at, ((database, policy, group), info)) in shards.enumerate() {
-            let current = info.serving_replicas().filter(|node| self.is_current(*node, info));
+            let is_current =
+                |node: &NodeId| self.working(*node).is_some() && self.has_all_writes(*node, info);
+            let current = info.serving_replicas().filter(is_current);
             visit(&ShardState { database, policy, group, info, current: current.collect() });
             if at.is_multiple_of(SHARDS_PER_YIELD) {
                 yield_now().await;
@@ -119,7 +168,7 @@ impl ShardState<'_> {
         self.current.iter().filter(|other| **other != node).count()
     }
 
-    pub(super) fn describe(&self) -> Shard {
+    pub(crate) fn describe(&self) -> Shard {
         Shard {
             id: self.info.id.0,
             database: self.database.to_owned(),

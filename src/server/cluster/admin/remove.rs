@@ -11,22 +11,24 @@ use crate::error::ApiError;
 
 /// Lists what the removal of a dead node would lose. Fails if it cannot be removed at all.
 pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemoval, ApiError> {
+    let name = overview.name(node);
     if overview.reports.contains_key(&node) {
         return Err(conflict(format!(
-            "node {node} is running; use `tidemarkd cluster decommission {node}`, or stop it first"
+            "node {name} is running; use `tidemarkd cluster decommission {name}`, or stop it first"
         )));
     }
     if let Some((peer, _)) =
         overview.reports.iter().find(|(_, it)| !it.is_fenced && !it.unreachable.contains(&node))
     {
         return Err(conflict(format!(
-            "node {peer} is still in contact with node {node}; if it has just stopped, try again shortly"
+            "node {} is still in contact with node {name}; if it has just stopped, try again shortly",
+            overview.name(*peer)
         )));
     }
     if overview.raft().leader.is_none() {
         return Err(conflict(
-            "the cluster has no leader; a removal needs a majority of the voters. If that is lost for good, \
-             use `tidemarkd cluster recover`",
+            "the cluster has no leader, and a removal needs a majority of the voters; `tidemarkd cluster \
+             status` gives the cause",
         ));
     }
     if successors(overview).is_empty() {
@@ -59,7 +61,8 @@ pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> 
     };
     let explain = |error| match error {
         MetaError::Unavailable(_) => ApiError::overload(format!(
-            "{error}; node {node} may or may not have been removed, so check `tidemarkd cluster status`"
+            "{error}; node {} may or may not have been removed, so check `tidemarkd cluster status`",
+            overview.name(node)
         )),
         error => conflict(error.to_string()),
     };

@@ -1,80 +1,34 @@
 //! `tidemarkd cluster status`.
 
-use std::collections::BTreeMap;
-
-use tidemark_engine::model::NodeId;
-use tidemark_meta::admin::{Node, RunningCopy, ShardList, Status, counted};
+use tidemark_meta::admin::{Node, RunningCopy, Status};
 use tidemark_meta::{NodeInfo, RaftStatus};
 
 use super::overview::Overview;
 use super::single_replica;
-use crate::cluster::health::shards::{ShardClassifier, ShardHealth};
+use crate::cluster::health::kind::Kind;
+use crate::cluster::health::problems::{self, Assessment};
 
-pub(crate) async fn status(overview: &Overview) -> Status {
+pub(crate) async fn status(overview: &Overview, monitor_database: &str) -> Status {
     let (meta, raft) = (&overview.meta, overview.raft());
-    let classifier = ShardClassifier::new(meta);
-    let (mut shards, mut shards_by_node) = (0, BTreeMap::<NodeId, u64>::new());
-    let [mut under_replicated, mut unavailable, mut moving]: [ShardList; 3] = Default::default();
-    let is_serving = |node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced);
-    let count = overview.for_each_shard(|shard| {
-        shards += 1;
-        shard.info.owners.iter().for_each(|owner| *shards_by_node.entry(owner.node).or_default() += 1);
-        match classifier.classify(shard.policy, shard.info, shard.current.len(), is_serving) {
-            ShardHealth::Replicated => {}
-            ShardHealth::UnderReplicated => under_replicated.add(|| shard.describe()),
-            ShardHealth::Unavailable => unavailable.add(|| shard.describe()),
-        }
-        if shard.info.is_moving() {
-            moving.add(|| shard.describe());
-        }
-    });
-    count.await;
-    let mut problems = node_problems(overview, &raft);
-    problems.extend(overview.skewed_clocks.iter().map(|(node, ahead)| {
-        let (seconds, direction) = (ahead.unsigned_abs(), if *ahead > 0 { "ahead of" } else { "behind" });
-        format!("the clock of node {node} is {seconds} s {direction} the others; synchronize the clocks")
-    }));
-    for (list, state) in [(&unavailable, "unavailable"), (&under_replicated, "under-replicated")] {
-        let (total, verb) = (counted(shards, "shard"), if list.count == 1 { "is" } else { "are" });
-        problems.extend((list.count > 0).then(|| format!("{} of {total} {verb} {state}", list.count)));
-    }
+    let Assessment { problems, shards } = problems::assess(overview, monitor_database).await;
     let describe =
-        |it: &NodeInfo| node(overview, &raft, it, shards_by_node.get(&it.id).copied().unwrap_or(0));
+        |it: &NodeInfo| node(overview, &raft, it, shards.by_node.get(&it.id).copied().unwrap_or(0));
+    let ongoing = problems.iter().filter(|problem| Kind::is_worth_waiting_for(problem));
     Status {
-        problems,
+        problems: ongoing.map(ToString::to_string).collect(),
+        problem_list: problems,
         leader: raft.leader.map(|node| node.0),
         feature_level: meta.feature_level,
         nodes: meta.nodes.iter().map(describe).collect(),
-        shards,
-        under_replicated,
-        unavailable,
-        moving,
+        shards: shards.total,
+        under_replicated: shards.under_replicated,
+        unavailable: shards.unavailable,
+        moving: shards.moving,
         copies: copies(overview),
         single_replica_policies: single_replica::policies(meta).collect(),
         loss_reports: meta.losses.count(),
         rebalancing_paused: meta.topology.is_rebalancing_paused,
     }
-}
-
-pub(super) fn node_problems(overview: &Overview, raft: &RaftStatus) -> Vec<String> {
-    let mut problems = Vec::new();
-    if !raft.has_majority(|node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced)) {
-        problems.push(
-            "a majority of the voters is unreachable, so the metadata cannot change; start them, or use \
-             `tidemarkd cluster recover` if they are lost for good"
-                .to_owned(),
-        );
-    } else if raft.leader.is_none() {
-        problems.push("the cluster has no leader".to_owned());
-    }
-    for NodeInfo { id, .. } in &overview.meta.nodes {
-        problems.extend(match overview.reports.get(id) {
-            None => Some(format!("node {id} is unreachable")),
-            Some(report) => report.problem.as_ref().map(|problem| format!("node {id}: {problem}")),
-        });
-    }
-    problems.extend(overview.broken_links().map(|(from, to)| format!("node {from} cannot reach node {to}")));
-    problems
 }
 
 fn node(overview: &Overview, raft: &RaftStatus, info: &NodeInfo, shards: u64) -> Node {

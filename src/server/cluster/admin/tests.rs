@@ -13,7 +13,7 @@ use super::{decommission, remove};
 use crate::cores::CopyProgress;
 
 /// Builds a cluster with one character per node: up, down, stale or full. All nodes vote, and node 1 leads.
-fn cluster(states: &str, replicas: u32) -> Overview {
+pub(crate) fn cluster(states: &str, replicas: u32) -> Overview {
     let (mut meta, nodes) = (ClusterMeta::default(), Vec::from_iter((1..).map(NodeId).zip(states.chars())));
     let joins = nodes.iter().map(|(id, _)| Command::SetNode {
         id: *id,
@@ -46,10 +46,17 @@ fn cluster(states: &str, replicas: u32) -> Overview {
         ..NodeReport::default()
     };
     let reports = nodes.iter().filter(|(_, state)| *state != 'd').map(|(id, state)| (*id, report(*state)));
-    Overview { reports: reports.collect(), meta: Arc::new(meta), skewed_clocks: Vec::new() }
+    let (skewed_clocks, missed_deletes) = Default::default();
+    Overview {
+        local: NodeId(1),
+        reports: reports.collect(),
+        meta: Arc::new(meta),
+        skewed_clocks,
+        missed_deletes,
+    }
 }
 
-fn with_report(mut overview: Overview, node: u64, edit: impl FnOnce(&mut NodeReport)) -> Overview {
+pub(crate) fn with_report(mut overview: Overview, node: u64, edit: impl FnOnce(&mut NodeReport)) -> Overview {
     edit(overview.reports.get_mut(&NodeId(node)).expect("the node is down"));
     overview
 }
@@ -63,7 +70,7 @@ fn decommission_is_refused_if_it_cannot_finish() {
         let shortage = block_on(decommission::space::shortage_for(&overview, NodeId(3), &sizes));
         decommission::check(&overview, NodeId(3)).err().or(shortage).unwrap_or_default()
     };
-    assert!(refusal("uud", 2, None).contains("cluster remove 3"));
+    assert!(refusal("uud", 2, None).contains("cluster remove db3"));
     assert!(refusal("ddu", 2, None).contains("no leader"));
     assert!(refusal("uuu", 2, Some(49)).contains("must move"));
     assert!(refusal("uuu", 2, Some(199)).contains("no possible owner"));
@@ -90,6 +97,7 @@ fn node_can_stop_only_if_the_others_keep_all_quorums() {
     check_stop(cluster("uuu", 1), "no other replica");
     check_stop(cluster("uus", 2), "no other current replica");
     check_stop(with_report(cluster("uuu", 2), 2, |it| it.contact_ages_ns.clear()), "no other current");
+    check_stop(Overview { missed_deletes: [NodeId(2)].into(), ..cluster("uuu", 2) }, "no other current");
     check_stop(cluster("uus", 3), "quorum");
     check_stop(cluster("uuuud", 3), "quorum");
     check_stop(with_report(cluster("uuu", 3), 2, |it| it.index = 0), "quorum");
@@ -105,7 +113,7 @@ fn node_can_stop_only_if_the_others_keep_all_quorums() {
 #[test]
 fn status_counts_shards_by_their_current_replicas() {
     let check = |states, replicas| {
-        let status = block_on(status(&cluster(states, replicas)));
+        let status = block_on(status(&cluster(states, replicas), "_internal"));
         (status.leader, status.under_replicated.count, status.unavailable.count, status.problems.len())
     };
     assert_eq!(check("uuu", 9), (Some(1), 0, 0, 0));
@@ -119,7 +127,8 @@ fn status_estimates_the_rest_of_a_copy() {
     for (fetched_bytes, expected) in [(0, (100, None)), (25, (75, Some(6))), (200, (0, Some(0)))] {
         let (shard, source) = (ShardId(1), NodeId(1));
         let copy = CopyProgress { shard, source, bytes: 100, fetched_bytes, elapsed_ns: 2_000_000_000 };
-        let copies = block_on(status(&with_report(cluster("uu", 2), 2, |it| it.copies.push(copy)))).copies;
+        let copies =
+            block_on(status(&with_report(cluster("uu", 2), 2, |it| it.copies.push(copy)), "")).copies;
         assert_eq!((copies[0].bytes_left, copies[0].seconds_left), expected);
     }
 }

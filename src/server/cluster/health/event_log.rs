@@ -1,56 +1,38 @@
-//! Logs elections, membership changes, unreachable peers, wrong clocks, a lost majority and shard moves.
+//! Logs elections, membership changes and shard moves. The [monitor](super::monitor) logs the problems.
 //!
 //! The observer compares the cluster's state with the last one that it saw, so it can miss a state that lasts
 //! less than a housekeeping tick. It has no timer of its own, and reads shards only after a metadata change.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidemark_engine::model::NodeId;
 use tidemark_meta::{ClusterMeta, MetaStore, OwnerState};
 
-use super::majority::{OUTAGE_MIN_NS, live_leader, node_list};
+use super::majority::live_leader;
 use super::moves::{self, Move};
-use crate::cores::{ClusterProgress, Cores};
+use super::names::{node_name, node_names};
+use crate::cores::Cores;
 
 /// If more replicas change within a tick, only their numbers are logged.
 const LOGGED_MOVES_MAX: usize = 8;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Leadership {
-    Led(NodeId),
-    /// No leader has been known since this monotonic time.
-    Electing {
-        since_ns: u64,
-    },
-    MajorityLost,
-}
 
 /// The state that was last observed.
 struct Observer {
     meta: Arc<ClusterMeta>,
     voters: usize,
-    unreachable: BTreeSet<NodeId>,
-    skewed: BTreeSet<NodeId>,
-    leadership: Leadership,
+    leader: Option<NodeId>,
 }
 
 /// Runs on core 0 until shutdown, or until the node is fenced.
 pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
     let (runtime, view) = (cores.runtime(), cores.view());
-    let mut observer = Observer {
-        meta: view.current(),
-        voters: meta_store.voters(),
-        unreachable: BTreeSet::new(),
-        skewed: BTreeSet::new(),
-        leadership: Leadership::Electing { since_ns: runtime.monotonic_ns() },
-    };
+    let mut observer = Observer { meta: view.current(), voters: meta_store.voters(), leader: None };
     loop {
         // A standalone server has no events until another node joins.
         while observer.meta.nodes.len() < 2 && view.current().nodes.len() < 2 {
             observer.meta = view.current();
             view.wait_for_index(observer.meta.index + 1).await;
-            observer.leadership = Leadership::Electing { since_ns: runtime.monotonic_ns() };
+            observer.leader = None;
         }
         runtime.housekeeping_tick().await;
         if cores.fence_reason().is_some() {
@@ -62,9 +44,7 @@ pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
             log_moves(&old, &observer.meta, NodeId(cores.node()));
         }
         observer.observe_voters(meta_store.voters());
-        observer.observe_peers(&cores.cluster_progress());
-        observer.observe_clocks(&cores.cluster_progress());
-        observer.observe_leader(live_leader(&cores).await, runtime.monotonic_ns());
+        observer.observe_leader(live_leader(&cores).await);
     }
 }
 
@@ -76,60 +56,17 @@ impl Observer {
         }
     }
 
-    fn observe_peers(&mut self, progress: &ClusterProgress) {
-        self.unreachable.retain(|node| self.meta.node(*node).is_some());
-        for info in &self.meta.nodes {
-            let (node, address) = (info.id, &info.tcp_address);
-            if progress.is_reachable(node) {
-                if self.unreachable.remove(&node) {
-                    tracing::info!(%node, address, "a node is reachable again");
-                }
-            } else if self.unreachable.insert(node) {
-                tracing::warn!(%node, address, "a node is unreachable");
+    fn observe_leader(&mut self, leader: Option<NodeId>) {
+        let name = |node| node_name(&self.meta, node);
+        match (std::mem::replace(&mut self.leader, leader), leader) {
+            (Some(previous), None) => {
+                tracing::info!(previous = name(previous), "the leader was lost; waiting for an election");
             }
+            (previous, Some(leader)) if previous != Some(leader) => {
+                tracing::info!(leader = name(leader), "a leader was elected");
+            }
+            _ => {}
         }
-    }
-
-    fn observe_clocks(&mut self, progress: &ClusterProgress) {
-        for (node, ahead_seconds) in
-            progress.skewed_clocks.iter().filter(|(node, _)| !self.skewed.contains(node))
-        {
-            tracing::error!(
-                %node,
-                ahead_seconds,
-                "a node's clock differs from the others, so they refuse new connections with it; synchronize \
-                 the clocks"
-            );
-        }
-        self.skewed = progress.skewed_clocks.iter().map(|(node, _)| *node).collect();
-    }
-
-    fn observe_leader(&mut self, leader: Option<NodeId>, now_ns: u64) {
-        self.leadership = match (self.leadership, leader) {
-            (previous, Some(leader)) => {
-                if previous == Leadership::MajorityLost {
-                    tracing::info!("regained contact with a majority of the voters");
-                }
-                if previous != Leadership::Led(leader) {
-                    tracing::info!(%leader, "a leader was elected");
-                }
-                Leadership::Led(leader)
-            }
-            (Leadership::Led(previous), None) => {
-                tracing::info!(%previous, "the leader was lost; waiting for an election");
-                Leadership::Electing { since_ns: now_ns }
-            }
-            (Leadership::Electing { since_ns }, None) if now_ns >= since_ns + OUTAGE_MIN_NS => {
-                tracing::error!(
-                    unreachable = node_list(self.unreachable.iter().copied()),
-                    "lost contact with a majority of the voters; metadata changes fail until the \
-                     unreachable nodes are started or the network is repaired. If they are lost for good, \
-                     use `tidemarkd cluster recover`"
-                );
-                Leadership::MajorityLost
-            }
-            (unchanged, None) => unchanged,
-        };
     }
 }
 
@@ -178,7 +115,7 @@ fn log_moves(old: &ClusterMeta, new: &ClusterMeta, local_node: NodeId) {
             Some(OwnerState::Leaving) => "a replica is moving away from this node",
             None => "a replica has moved away from this node",
         };
-        let owners = node_list(shard.owners.iter().map(|owner| owner.node));
+        let owners = node_names(new, shard.owners.iter().map(|owner| owner.node)).join(",");
         tracing::info!(shard = shard.id.0, database, owners, "{message}");
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::ClusterMeta;
 
+use super::names::node_names;
 use crate::cores::{ClusterProgress, Cores};
 
 /// Shorter outages do not count as a lost majority. It spans a reconnection and several elections.
@@ -14,10 +15,10 @@ pub(super) const OUTAGE_MIN_NS: u64 = Duration::from_secs(5).as_nanos() as u64;
 pub(crate) const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// Returns the message for a failed health check if this node is cut off from the majority.
-pub(crate) fn isolation(cores: &Cores) -> Option<String> {
+pub(super) fn isolation(cores: &Cores) -> Option<String> {
     let (meta, progress) = (cores.view().current(), cores.cluster_progress());
     is_isolated(&meta, &progress, cores.has_lease(), cores.runtime().monotonic_ns()).then(|| {
-        let nodes = node_list(progress.unreachable.iter().map(|(node, _)| *node));
+        let nodes = node_names(&meta, progress.unreachable.iter().map(|(node, _)| *node)).join(", ");
         format!("this node cannot reach a majority of the cluster (unreachable nodes: {nodes})")
     })
 }
@@ -31,7 +32,10 @@ pub(super) fn is_isolated(
     now_ns: u64,
 ) -> bool {
     let outages = progress.unreachable.iter().map(|(_, since_ns)| now_ns.saturating_sub(*since_ns));
-    let lost_peers = outages.filter(|outage_ns| *outage_ns >= OUTAGE_MIN_NS).count();
+    is_cut_off(meta, has_lease, outages.filter(|outage_ns| *outage_ns >= OUTAGE_MIN_NS).count())
+}
+
+pub(super) fn is_cut_off(meta: &ClusterMeta, has_lease: bool, lost_peers: usize) -> bool {
     // When an only voter fails, all other nodes lose their leases, and none is a better choice than another.
     let has_one_voter = meta.nodes.iter().filter(|node| node.is_meta).count() < REDUNDANT_VOTERS_MIN;
     !has_lease && lost_peers > usize::from(has_one_voter)
@@ -44,9 +48,4 @@ pub(crate) async fn live_leader(cores: &Cores) -> Option<NodeId> {
     let progress = cores.cluster_progress();
     let may_have_majority = cores.has_lease() || progress.unreachable.is_empty();
     (progress.is_reachable(leader) && may_have_majority).then_some(leader)
-}
-
-/// Formats node ids as `1,2,3`.
-pub(super) fn node_list(nodes: impl Iterator<Item = NodeId>) -> String {
-    nodes.map(|node| node.to_string()).collect::<Vec<_>>().join(",")
 }

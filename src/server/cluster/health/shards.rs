@@ -1,96 +1,100 @@
-//! Counts the shards that lack replicas.
+//! Finds the shards that lack replicas or have corrupt files, in one pass over all shards.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardInfo};
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::admin::{Problem, ShardList, counted};
 
-use crate::cores::ClusterProgress;
+use super::kind::Kind;
+use super::names::{node_name, node_names};
+use super::ranges::Ranges;
+use crate::cluster::admin::overview::{Overview, ShardState};
 
-/// Estimated CPU time to classify one shard, in nanoseconds.
-const SHARD_NS: u64 = 100;
-
-/// Whether a shard has the replicas that it should.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ShardHealth {
-    Replicated,
-    /// It has fewer current serving replicas than both its replication factor and the nodes that may own it.
-    UnderReplicated,
-    /// None of its serving replicas is up.
-    Unavailable,
-}
-
-/// The definition of [`ShardHealth`] for both the metrics and `cluster status`.
-pub(crate) struct ShardClassifier {
-    placement_nodes: usize,
-}
-
-impl ShardClassifier {
-    pub(crate) fn new(meta: &ClusterMeta) -> Self {
-        Self { placement_nodes: meta.placement_nodes().len() }
-    }
-
-    pub(crate) fn classify(
-        &self,
-        policy: &RetentionPolicyInfo,
-        shard: &ShardInfo,
-        current_replicas: usize,
-        is_up: impl Fn(NodeId) -> bool,
-    ) -> ShardHealth {
-        if !shard.serving_replicas().any(is_up) {
-            ShardHealth::Unavailable
-        } else if current_replicas < self.placement_nodes.min(policy.replica_n as usize).max(1) {
-            ShardHealth::UnderReplicated
-        } else {
-            ShardHealth::Replicated
-        }
-    }
-}
-
-/// Counts of the live shards of the whole cluster.
-#[derive(Debug, Default)]
-pub(crate) struct ShardCounts {
-    /// Includes the unavailable shards.
-    pub under_replicated: u64,
-    pub unavailable: u64,
+/// The state of the live shards of the whole cluster.
+#[derive(Default)]
+pub(crate) struct ShardCensus {
+    pub total: u64,
+    pub by_node: BTreeMap<NodeId, u64>,
+    /// Readable, but with fewer current replicas than both the replication factor and the possible owners.
+    pub under_replicated: ShardList,
+    /// Without a serving replica that is up.
+    pub unavailable: ShardList,
     /// The unavailable shards of the self-monitoring database, which has one replica by default.
     pub unavailable_monitor: u64,
-    /// Shards with a joining or leaving owner.
-    pub moving: u64,
+    /// With a joining or leaving owner.
+    pub moving: ShardList,
 }
 
-impl ShardCounts {
-    pub(crate) async fn count(
-        meta: &ClusterMeta,
-        progress: &ClusterProgress,
-        monitor_database: &str,
-    ) -> Self {
-        let classifier = ShardClassifier::new(meta);
-        let (mut counts, yield_budget) = (Self::default(), YieldBudget::new());
-        for database in &meta.databases {
-            for policy in &database.retention_policies {
-                for shard in policy.live_groups().flat_map(|group| &group.shards) {
-                    let current = current_replicas(shard, progress);
-                    let health =
-                        classifier.classify(policy, shard, current, |node| progress.is_reachable(node));
-                    let is_unavailable = health == ShardHealth::Unavailable;
-                    counts.under_replicated += u64::from(health != ShardHealth::Replicated);
-                    counts.unavailable += u64::from(is_unavailable);
-                    counts.unavailable_monitor +=
-                        u64::from(is_unavailable && database.name == monitor_database);
-                    counts.moving += u64::from(shard.is_moving());
-                    yield_budget.consume(SHARD_NS).await;
-                }
-            }
-        }
-        counts
+/// The shards of one problem.
+#[derive(Default)]
+struct Affected<'a> {
+    count: u64,
+    nodes: BTreeSet<NodeId>,
+    ranges: Ranges<'a>,
+}
+
+impl<'a> Affected<'a> {
+    /// Adds a shard, and those of its owners that are not current.
+    fn add(&mut self, shard: &ShardState<'a>) {
+        self.count += 1;
+        let owners = shard.info.owners.iter().map(|owner| owner.node);
+        self.nodes.extend(owners.filter(|node| !shard.current.contains(node)));
+        self.ranges.add(shard.database, &shard.policy.name, shard.group.range());
+    }
+
+    fn problem(&self, meta: &ClusterMeta, kind: Kind, total: u64, state: &str) -> Option<Problem> {
+        let verb = if self.count == 1 { "is" } else { "are" };
+        let cause = format!("{} of {} {verb} {state}", self.count, counted(total, "shard"));
+        let nodes = node_names(meta, self.nodes.iter().copied());
+        (self.count > 0).then(|| self.ranges.attach_to(kind.problem(nodes, cause)))
     }
 }
 
-fn current_replicas(shard: &ShardInfo, progress: &ClusterProgress) -> usize {
-    let is_current = |node: &NodeId| {
-        progress.is_reachable(*node)
-            && progress.replica_staleness(*node, shard) == 0
-            && !progress.is_corrupt(*node, shard.id)
-    };
-    shard.serving_replicas().filter(is_current).count()
+pub(super) async fn survey(overview: &Overview, monitor_database: &str) -> (ShardCensus, Vec<Problem>) {
+    let (meta, mut census) = (&overview.meta, ShardCensus::default());
+    let placement_nodes = meta.placement_nodes().len();
+    let [mut unavailable, mut under_replicated]: [Affected<'_>; 2] = Default::default();
+    let mut corrupt = BTreeMap::<NodeId, Affected<'_>>::new();
+    let is_up = |node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced);
+    let visit = overview.for_each_shard(|shard| {
+        census.total += 1;
+        for node in shard.info.owners.iter().map(|owner| owner.node) {
+            *census.by_node.entry(node).or_default() += 1;
+            if overview.reports.get(&node).is_some_and(|report| report.is_corrupt(shard.info.id)) {
+                corrupt.entry(node).or_default().add(shard);
+            }
+        }
+        if shard.info.is_moving() {
+            census.moving.add(|| shard.describe());
+        }
+        if !shard.info.serving_replicas().any(is_up) {
+            // Missing statistics are not worth waking anyone.
+            let is_monitor = shard.database == monitor_database;
+            census.unavailable.add(|| shard.describe());
+            census.unavailable_monitor += u64::from(is_monitor);
+            if is_monitor { under_replicated.add(shard) } else { unavailable.add(shard) }
+        } else if lacks_replicas(overview, shard, placement_nodes) {
+            census.under_replicated.add(|| shard.describe());
+            under_replicated.add(shard);
+        }
+    });
+    visit.await;
+    let mut problems = Vec::from_iter(corrupt.iter().map(|(node, shards)| {
+        let name = node_name(meta, *node);
+        let cause = format!("node {name} has corrupt files in {}", counted(shards.count, "shard"));
+        shards.ranges.attach_to(Kind::Corruption.problem(vec![name], cause))
+    }));
+    problems.extend(unavailable.problem(meta, Kind::ShardsUnavailable, census.total, "unavailable"));
+    let state = "under-replicated";
+    problems.extend(under_replicated.problem(meta, Kind::ShardsUnderReplicated, census.total, state));
+    (census, problems)
+}
+
+fn lacks_replicas(overview: &Overview, shard: &ShardState<'_>, placement_nodes: usize) -> bool {
+    match placement_nodes.min(shard.policy.replica_n as usize) {
+        // An only replica that refuses writes is behind no other.
+        0 | 1 => !shard.info.serving_replicas().any(|node| overview.has_all_writes(node, shard.info)),
+        wanted => shard.current.len() < wanted,
+    }
 }

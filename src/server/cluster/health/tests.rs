@@ -1,6 +1,5 @@
 use std::sync::Arc;
 
-use futures_lite::future::block_on;
 use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
 use tidemark_meta::OwnerState::{self, Joining, Leaving, Serving};
 use tidemark_meta::{
@@ -9,8 +8,7 @@ use tidemark_meta::{
 
 use super::majority::{OUTAGE_MIN_NS, is_isolated};
 use super::moves;
-use super::shards::ShardCounts;
-use crate::cores::{ClusterProgress, ReplicaHealth};
+use crate::cores::ClusterProgress;
 
 fn cluster(nodes: u64, meta_nodes: u64) -> ClusterMeta {
     let node = |id| NodeInfo {
@@ -73,29 +71,6 @@ fn node_is_isolated_only_if_another_may_serve_better() {
     assert!(!without_lease(cluster(4, 1), &[1]), "the only meta node is down");
     assert!(!is_isolated(&cluster(5, 5), &down(&[1, 2]), true, OUTAGE_MIN_NS), "part of the majority");
     assert!(!is_isolated(&cluster(3, 3), &down(&[1, 2]), false, OUTAGE_MIN_NS - 1), "a short outage");
-}
-
-#[test]
-fn shards_are_counted_by_current_and_reachable_replicas() {
-    let count = |replica_n, owners: &[OwnerState], progress| {
-        let counts = block_on(ShardCounts::count(&with_shard(1, replica_n, owners), &progress, "_internal"));
-        (counts.under_replicated, counts.unavailable, counts.moving)
-    };
-    let reporting = |health| ClusterProgress { health: [(NodeId(1), health)].into(), ..down(&[]) };
-    let stale = ReplicaHealth { stale_shards: vec![(ShardId(1), 1)], ..ReplicaHealth::default() };
-    let corrupt = ReplicaHealth { corrupt_shards: vec![ShardId(1)], ..ReplicaHealth::default() };
-    assert_eq!(count(2, &[Serving; 2], down(&[3])), (0, 0, 0));
-    assert_eq!(count(5, &[Serving; 3], down(&[])), (0, 0, 0));
-    assert_eq!(count(2, &[Serving; 2], down(&[2])), (1, 0, 0));
-    assert_eq!(count(2, &[Serving; 2], reporting(stale)), (1, 0, 0));
-    assert_eq!(count(2, &[Serving; 2], reporting(corrupt)), (1, 0, 0));
-    assert_eq!(count(2, &[Serving, Joining], down(&[1])), (1, 1, 1));
-    assert_eq!(count(1, &[Leaving, Joining], down(&[])), (0, 0, 1));
-    for (monitor_database, expected) in [("db", 1), ("_internal", 0)] {
-        let counts =
-            block_on(ShardCounts::count(&with_shard(1, 1, &[Serving]), &down(&[1]), monitor_database));
-        assert_eq!(counts.unavailable_monitor, expected);
-    }
 }
 
 #[test]

@@ -101,6 +101,18 @@ impl Peer {
         Duration::from_nanos(since.map_or(0, |since| now_ns.saturating_sub(since)))
     }
 
+    /// Returns why the low-latency connection does not work. An unused connection has no error.
+    pub(crate) fn link_error(&self, now_ns: u64) -> Option<String> {
+        let link = &self.low_latency;
+        let is_overdue = match &*link.state.borrow() {
+            State::Failing(reason) => return Some(reason.clone()),
+            State::Open(client) => client.unresponsive_ms() >= UNREACHABLE_AFTER_MS,
+            State::Dialing { since_ns } => now_ns >= since_ns + UNREACHABLE_AFTER_MS * 1_000_000,
+            State::Idle => false,
+        };
+        is_overdue.then(|| format!("{}: no response", link.address().unwrap_or_default()))
+    }
+
     pub(crate) fn state(&self, now_ns: u64) -> NodeState {
         let started_ns = match &*self.low_latency.state.borrow() {
             State::Failing(_) => return NodeState::Unreachable,

@@ -49,6 +49,12 @@ impl Peers {
         });
         Self(inner)
     }
+
+    /// Returns the peers to which this core's connection has failed, each with the error.
+    pub fn broken_links(&self) -> Vec<(NodeId, String)> {
+        let (peers, now_ns) = (self.0.peers.borrow(), self.0.handshaker.runtime.monotonic_ns());
+        peers.iter().filter_map(|(node, peer)| Some((*node, peer.link_error(now_ns)?))).collect()
+    }
 }
 
 impl Inner {

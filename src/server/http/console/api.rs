@@ -3,11 +3,13 @@
 use std::rc::Rc;
 
 use serde_json::{Map, Value, json};
-use tidemark_meta::UserInfo;
+use tidemark_meta::admin::Problem;
+use tidemark_meta::{Privilege, UserInfo};
 use tidemark_net::http1::RequestBody;
 
 use super::super::reply::{self, HttpResult, JSON};
-use super::super::{Head, Http};
+use super::super::{Head, Http, cluster};
+use crate::cluster::health::problems;
 use crate::error::ApiError;
 use crate::statement::node_status::ReportKind;
 
@@ -26,6 +28,10 @@ impl Http {
                 let description = self.describe_query(head, body).await?;
                 return Ok(reply::with_body(200, JSON, json!(description).to_string()));
             }
+            "problems" => {
+                self.authorize_topic(ReportKind::Health { since_ms: 0 }, user.as_ref())?;
+                return cluster::json(&self.visible_problems(user.as_ref()).await);
+            }
             "health" => {
                 let since_ms = head.parameters.get("since").parse().unwrap_or_default();
                 ReportKind::Health { since_ms }
@@ -38,6 +44,18 @@ impl Http {
         self.authorize_topic(topic, user.as_ref())?;
         let meta = self.cores.view().current();
         Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&meta, topic).await))
+    }
+
+    /// Returns the list of problems, without the time ranges of databases that `user` may not read.
+    async fn visible_problems(&self, user: Option<&UserInfo>) -> Vec<Problem> {
+        let nodes = self.executor.nodes().map(|nodes| &**nodes);
+        let mut problems = problems::collect(&self.cores, nodes, &self.config.monitor.store_database).await;
+        for problem in &mut problems {
+            problem
+                .ranges
+                .retain(|it| user.is_none_or(|user| user.is_authorized(Privilege::Read, &it.database)));
+        }
+        problems
     }
 
     /// Allows every user to read node health, which `/metrics` also exposes. The other reports contain query

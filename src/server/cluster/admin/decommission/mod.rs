@@ -79,6 +79,7 @@ async fn propose(cores: &Cores, node: NodeId, command: Command) -> Result<(), Ap
 pub(super) fn check(overview: &Overview, node: NodeId) -> Result<(), String> {
     overview.meta.check_decommission(node).map_err(|error| error.to_string())?;
     if overview.reports.get(&node).is_none_or(|report| report.is_fenced) {
+        let node = overview.name(node);
         return Err(format!(
             "node {node} is unreachable or fenced, so it cannot hand over its data; restart it, or if it is \
              gone for good, run `tidemarkd cluster remove {node}`"

@@ -9,7 +9,9 @@ use super::drain::{self, Obstacle};
 use super::space;
 use crate::cluster::Nodes;
 use crate::cluster::admin::overview::Overview;
-use crate::cluster::admin::status::node_problems;
+use crate::cluster::health::kind::Kind;
+use crate::cluster::health::names::node_name;
+use crate::cluster::health::problems;
 use crate::cores::Cores;
 
 /// Uses the current metadata, which is newer than that of `overview` after a start or a cancel.
@@ -33,13 +35,11 @@ pub(crate) async fn progress(
         None => (Stage::Draining, vec!["the node to stop accepting writes".to_owned()]),
         Some((index, nodes)) => match &drain::obstacles(cores, nodes, &meta, node, index).await[..] {
             [] => (Stage::Draining, vec!["the leader to remove the node".to_owned()]),
-            obstacles => (Stage::Draining, obstacles.iter().map(describe).collect()),
+            obstacles => (Stage::Draining, obstacles.iter().map(|it| describe(&meta, it)).collect()),
         },
     };
-    let mut problems = node_problems(overview, &raft);
-    if overview.reports.len() < overview.meta.nodes.len() {
-        problems.push("start each unreachable node, or remove it with `tidemarkd cluster remove`".to_owned());
-    }
+    let delays = problems::of_nodes(overview).into_iter().filter(|it| !Kind::Draining.matches(it));
+    let mut problems = Vec::from_iter(delays.map(|problem| problem.to_string()));
     if stage == Stage::MovingShards {
         problems.extend(space::shortage(cores, nodes, overview, node).await);
     }
@@ -64,12 +64,15 @@ fn lost_rows(meta: &ClusterMeta, node: NodeId) -> Option<String> {
     })
 }
 
-fn describe(obstacle: &Obstacle) -> String {
+fn describe(meta: &ClusterMeta, obstacle: &Obstacle) -> String {
+    let name = |node: &NodeId| node_name(meta, *node);
     match obstacle {
-        Obstacle::NoReport(node) => format!("node {node} to report its hints"),
+        Obstacle::NoReport(node) => format!("node {} to report its hints", name(node)),
         Obstacle::Writes => "the writes in flight to finish".to_owned(),
         Obstacle::Deletes => "a pending delete to finish".to_owned(),
-        Obstacle::Hints { from, to } => format!("node {from} to deliver its hints for node {to}"),
+        Obstacle::Hints { from, to } => {
+            format!("node {} to deliver its hints for node {}", name(from), name(to))
+        }
         Obstacle::LatePoints => "the continuous queries to collect its late points".to_owned(),
     }
 }

@@ -1,0 +1,57 @@
+//! Explains why nodes cannot reach each other.
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::admin::Problem;
+use tidemark_net::mux::handshake::HandshakeError;
+
+use super::kind::Kind;
+use super::names::{node_name, node_names};
+use crate::cluster::admin::overview::Overview;
+
+const NO_REPORT: &str = "it does not report its state, as during its startup";
+
+/// Returns the problem with reaching `target`, if there is one.
+pub(super) fn problem(overview: &Overview, target: NodeId) -> Option<Problem> {
+    let links = overview.serving_reports().filter_map(|(from, it)| Some((from, it.link_error(target)?)));
+    let mut links = Vec::from_iter(links);
+    if links.is_empty() && !overview.reports.contains_key(&target) {
+        links.push((overview.local, NO_REPORT));
+    }
+    // A rejection explains the most, and nodes below feature level 5 give no error at all.
+    let rank = |(from, error): &&(NodeId, &str)| {
+        (rejection(error).is_some(), !error.is_empty(), *from == overview.local)
+    };
+    let (witness, error) = *links.iter().max_by_key(rank)?;
+    let (meta, name) = (&overview.meta, node_name(&overview.meta, target));
+    let reason = if error.is_empty() { String::new() } else { format!(" ({error})") };
+    Some(match rejection(error) {
+        Some(kind) => {
+            let cause = format!("node {} cannot connect to node {name}{reason}", node_name(meta, witness));
+            kind.problem(vec![name], cause)
+        }
+        None if overview.is_running(target) => {
+            let mut nodes = node_names(meta, links.iter().map(|(from, _)| *from));
+            let cause = format!("node {name} is running, but {} cannot reach it{reason}", nodes.join(", "));
+            nodes.insert(0, name);
+            Kind::BrokenLink.problem(nodes, cause)
+        }
+        None => {
+            let cause = format!("node {name} is unreachable{reason}");
+            Kind::NodeUnreachable.problem(vec![name], cause)
+        }
+    })
+}
+
+/// Returns the kind of problem if a connection error comes from a process that is running. The errors of
+/// other nodes are known only as text.
+fn rejection(error: &str) -> Option<Kind> {
+    use HandshakeError::{Clock, Cluster, MissingSecret, Node, Secret, Version, WrongProtocol};
+    let is = |cause: HandshakeError| error.contains(&cause.to_string());
+    // These are the words of rustls.
+    let is_tls = ["peer certificate", "fatal alert", "corrupt message"].iter().any(|it| error.contains(it));
+    if is(Clock) {
+        return Some(Kind::ClockSkew);
+    }
+    let is_rejected = [Cluster, MissingSecret, Node, Secret, Version, WrongProtocol].into_iter().any(is);
+    (is_rejected || is_tls).then_some(Kind::ConnectionRejected)
+}

@@ -1,0 +1,89 @@
+//! Keeps a process that has just started unready until the peers that it reaches can reach it. A rollout that
+//! waits for `/ready` can then stop the next node.
+//!
+//! - A peer that does not respond is ignored, and no peer's readiness is read, so no two nodes wait for each
+//!   other.
+//! - The evidence is a call from the peer, and its report of no broken link. Every release provides both.
+//! - Once the node is ready and part of a majority, the check ends. Later failures are problems of the
+//!   cluster, and must not take this node out of a load balancer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tidemark_engine::model::NodeId;
+use tidemark_engine::task::join::join_all;
+
+use super::majority;
+use crate::cluster::Nodes;
+use crate::cluster::admin::overview::missed_deletes;
+use crate::cluster::admin::report::{self, NodeReport};
+use crate::cores::{Cores, Readiness};
+
+/// The time between rounds at first. Peers reconnect within two seconds of a restart.
+const FAST_INTERVAL: Duration = Duration::from_millis(200);
+const FAST_ROUNDS: u32 = 25;
+
+/// How long the replicas may catch up once the peers can deliver their hints. The next node to stop may have
+/// the only current replicas. A longer repair must not keep the node from serving its other shards.
+const CATCH_UP_MAX_NS: u64 = 10_000_000_000;
+
+/// Runs on core 0 until the node is ready.
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
+    let (runtime, local) = (cores.runtime(), NodeId(cores.node()));
+    let (mut callers, mut reached_ns) = (BTreeSet::new(), None);
+    for round in 0.. {
+        let meta = cores.view().current();
+        let peers = Vec::from_iter(meta.nodes.iter().map(|node| node.id).filter(|node| *node != local));
+        let requests =
+            peers.iter().map(async |peer| Some((*peer, report::fetch(&cores, Some(&*nodes), *peer).await?)));
+        let reports = join_all(requests.collect()).await.into_iter().flatten();
+        let reports = BTreeMap::from_iter(reports.filter(|(_, report)| !report.is_fenced));
+        callers.extend(cores.readiness().take_callers());
+        let awaited = reports.iter().find(|(peer, report)| {
+            let has_reached = callers.contains(*peer) && report.link_error(local).is_none();
+            !has_reached && !is_at_fault(report, &reports, local, meta.index)
+        });
+        let (absent, now_ns) = (peers.len() - reports.len(), runtime.monotonic_ns());
+        // Without the lease, catching up may depend on the absent peers.
+        let is_catching_up = is_behind(&cores) && !reports.is_empty() && (absent == 0 || cores.has_lease());
+        let readiness = match awaited {
+            Some((peer, _)) => Readiness::AwaitingPeer(*peer),
+            None if is_catching_up && now_ns < *reached_ns.get_or_insert(now_ns) + CATCH_UP_MAX_NS => {
+                Readiness::CatchingUp
+            }
+            None => Readiness::Ready,
+        };
+        cores.readiness().set(readiness);
+        // A node whose own network comes up late must not skip the check.
+        let is_done =
+            readiness == Readiness::Ready && !majority::is_cut_off(&meta, cores.has_lease(), absent);
+        if is_done || cores.fence_reason().is_some() {
+            return;
+        }
+        match round < FAST_ROUNDS {
+            true => runtime.sleep(FAST_INTERVAL).await,
+            false => runtime.housekeeping_tick().await,
+        }
+    }
+}
+
+/// Returns whether a peer fails to reach others too, or cannot learn of this node. Waiting for such a peer
+/// would keep every restarted node unready.
+fn is_at_fault(
+    peer: &NodeReport,
+    responding: &BTreeMap<NodeId, NodeReport>,
+    local: NodeId,
+    meta_index: u64,
+) -> bool {
+    let is_frozen = peer.index < meta_index
+        && peer.link_error(local).is_none()
+        && (peer.lacks_lease() || peer.problem.is_some());
+    is_frozen || responding.keys().any(|other| peer.link_error(*other).is_some())
+}
+
+fn is_behind(cores: &Cores) -> bool {
+    let local = NodeId(cores.node());
+    cores.cluster_progress().behind.contains(&local)
+        || missed_deletes(&cores.view().current()).contains(&local)
+}
