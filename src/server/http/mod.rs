@@ -39,6 +39,7 @@ mod throttle;
 mod transfer;
 mod v2;
 mod v3;
+pub(crate) mod waiting;
 mod write;
 
 pub(crate) use access_log::AccessLog;

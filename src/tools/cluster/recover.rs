@@ -9,6 +9,7 @@ use tidemark_cli::server::{RecoverArgs, config_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::NodeInfo;
+use tidemark_meta::admin::WAITING_FOR_CLUSTER;
 use tidemark_meta::codec::{FORMAT, decode_meta};
 use tidemark_meta::store::recover::{RecoveryPlan, former_journal};
 use tidemark_shell::connection::{Address, RequestError};
@@ -77,6 +78,9 @@ fn is_running(plan: &RecoveryPlan, node: &NodeInfo, uses_tls: bool) -> Result<bo
         return Ok(false);
     }
     let response = connection.exchange("GET", "move/catalogue", &[("format", &FORMAT.to_string())], None);
+    if response.as_ref().is_err_and(|error| error.to_string().contains(WAITING_FOR_CLUSTER)) {
+        return Ok(false);
+    }
     let Some(meta) = response.ok().and_then(|bytes| decode_meta(&bytes).ok()) else { return Ok(true) };
     match meta.recovery_of(plan.former.cluster_id) {
         Some(recovery) => Err(format!(

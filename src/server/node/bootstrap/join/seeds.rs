@@ -1,6 +1,7 @@
 //! Contacts the addresses in `join` until a member admits this node, or [`Formation`] selects it to
 //! bootstrap the cluster.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tidemark_engine::task::join::join_all;
@@ -46,6 +47,7 @@ pub(super) struct Seeds<'a> {
     running: usize,
     /// The last logged reason for waiting, and when to repeat it.
     logged: (String, u64),
+    waiting_for: &'a RefCell<Option<String>>,
 }
 
 impl<'a> Seeds<'a> {
@@ -53,7 +55,8 @@ impl<'a> Seeds<'a> {
         let mut addresses = peers.join.clone();
         addresses.sort();
         addresses.dedup();
-        Self { runtime, meta, nodes: &*peers.nodes, addresses, running: 0, logged: Default::default() }
+        let (nodes, waiting_for) = (&*peers.nodes, &*peers.waiting_for);
+        Self { runtime, meta, nodes, addresses, running: 0, logged: Default::default(), waiting_for }
     }
 
     /// Gets a node that belongs to `cluster` admitted again. Fails after [`JOIN_TIMEOUT`].
@@ -169,11 +172,13 @@ impl<'a> Seeds<'a> {
                 Ok(other) => format!("unexpected response: {other:?}"),
             };
             tracing::warn!(address, reason, "failed to join the cluster; will retry");
+            self.waiting_for.replace(Some(format!("{address}: {reason}")));
         }
         Ok(None)
     }
 
     fn log_waiting(&mut self, reason: String) {
+        self.waiting_for.replace(Some(reason.clone()));
         let now_ns = self.runtime.monotonic_ns();
         if reason != self.logged.0 || now_ns >= self.logged.1 {
             tracing::warn!(reason, "cannot join or form a cluster yet; will retry");

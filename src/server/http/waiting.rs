@@ -1,0 +1,27 @@
+//! The responses of a node that is waiting to join or form a cluster. It has no users to check.
+
+use http::Response;
+use http::header::{CONNECTION, HeaderValue};
+use tidemark_meta::admin::{Status, WAITING_FOR_CLUSTER};
+use tidemark_net::http1::ResponseBody;
+use tidemark_query::encode::Format;
+
+use super::{cluster, reply};
+use crate::cluster::health::kind::Kind;
+use crate::error::ApiError;
+
+/// Gives the `reason` for waiting: as the only problem of `/cluster/status`, and with 503 on any other path.
+pub(crate) fn respond(path: &str, address: &str, reason: &str) -> Response<ResponseBody> {
+    let cause = format!("node {address} {WAITING_FOR_CLUSTER}: {reason}");
+    let result = if path == "/cluster/status" {
+        let problem = Kind::Starting.problem(vec![address.to_owned()], cause);
+        let problems = vec![problem.to_string()];
+        cluster::json(&Status { problems, problem_list: vec![problem], ..Status::default() })
+    } else {
+        Err(ApiError::overload(cause))
+    };
+    let mut response = result.unwrap_or_else(|error| reply::error(&error, "", Format::default()));
+    // The next request may find the node running.
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+}
