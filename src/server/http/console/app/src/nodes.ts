@@ -4,12 +4,14 @@ import { fetchJson } from './api'
 /** One node's entry in a `/ui/api/` response. `report` is null if the node did not respond. */
 export type NodeResponse<T> = {
   id: number
+  /** The name that problems use. */
+  name: string
   host: string
   http: string
   /** Whether this is the node that served the request. */
   this: boolean
-  /** `late` means that the node is slow, and `silent` that it did not respond. */
-  state: 'up' | 'late' | 'silent'
+  /** `late` means that the node is slow. */
+  state: 'up' | 'late' | 'unreachable'
   report: T | null
 }
 

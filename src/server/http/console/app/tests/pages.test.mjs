@@ -72,7 +72,7 @@ test(
     assert.deepEqual(await page.getByLabel('Database').first().locator('option').allTextContents(), ['open'])
     assert.equal(await page.getByRole('link', { name: 'Manage' }).count(), 0)
     await page.goto(authServer.url + 'ui/#health')
-    await page.getByText('Ready for queries and writes').waitFor()
+    await page.getByText('Healthy', { exact: true }).waitFor()
     await page.goto(authServer.url + 'ui/#queries')
     await page.getByRole('heading', { name: 'History' }).waitFor()
     assert.equal(await page.getByRole('heading', { name: 'Top queries' }).count(), 0)
@@ -211,7 +211,7 @@ test(
   'Health shows metrics and recent warnings',
   withPage(async () => {
     await page.goto(server.url + 'ui/#health')
-    await page.getByText('Ready for queries and writes').waitFor()
+    await page.getByText('Healthy', { exact: true }).waitFor()
     await page.getByText('slow query').first().waitFor()
     await page
       .getByText(/^[\d.]+ [GT]iB/)
@@ -343,7 +343,7 @@ test(
   'the offline banner appears and clears on reconnect',
   withPage(async () => {
     await page.goto(server.url + 'ui/#health')
-    await page.getByText('Ready for queries and writes').waitFor()
+    await page.getByText('Healthy', { exact: true }).waitFor()
     await server.stop()
     const banner = page.getByRole('alert').filter({ hasText: 'Cannot reach the server. Reconnecting' })
     await banner.waitFor()
@@ -397,7 +397,7 @@ test(
     try {
       await page.goto(second.url + 'ui/#health')
       await page.getByRole('heading', { name: /^Nodes/ }).waitFor()
-      await page.getByRole('cell', { name: 'healthy', exact: true }).nth(1).waitFor()
+      await page.getByRole('cell', { name: 'up', exact: true }).nth(1).waitFor()
       await second.query('CREATE DATABASE db')
       await page.goto(second.url + 'ui/#manage')
       await page.getByRole('cell', { name: 'autogen' }).first().waitFor()
@@ -408,13 +408,13 @@ test(
       await dialog().getByRole('button', { name: 'Cancel' }).click()
       await page.goto(second.url + 'ui/#health')
       await first.stop()
-      await page
-        .getByRole('alert')
-        .filter({ hasText: `${member}: unreachable` })
-        .waitFor()
+      for (const kind of ['node_unreachable', 'no_majority'])
+        await page.getByRole('article', { name: kind }).filter({ hasText: member }).waitFor()
+      await page.getByRole('cell', { name: 'unreachable', exact: true }).waitFor()
       assert.match(await page.locator('tbody tr').first().textContent(), new RegExp(member + 'unreachable'))
       await page.goto(second.url + 'ui/#cluster')
-      await page.getByRole('alert').filter({ hasText: 'a majority of the voters is unreachable' }).waitFor()
+      await page.getByRole('group', { name: 'Nodes' }).waitFor()
+      await page.getByRole('status').filter({ hasText: 'Critical' }).waitFor()
       assert.match(await page.getByRole('group', { name: 'Nodes' }).textContent(), /1unreachable/)
       await screenshot(page, 'cluster')
     } finally {

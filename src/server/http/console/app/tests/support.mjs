@@ -61,9 +61,9 @@ export async function startServer(http = '', environment = {}, port) {
       await new Promise(resolve => setTimeout(resolve, 50))
     }
   }
-  server.stop = async () => {
+  server.stop = async (signal = 'SIGKILL') => {
     const exited = new Promise(resolve => server.process.once('exit', resolve))
-    server.process.kill('SIGKILL')
+    server.process.kill(signal)
     await exited
   }
   server.remove = async () => {

@@ -1,7 +1,9 @@
 // The Cluster page: what `tidemarkd cluster status` shows.
 import { useRef, useState } from 'preact/hooks'
+import { link } from '../address'
 import { responseError, send } from '../api'
 import { formatBytes, formatCount, formatDuration, formatTimestamp } from '../format'
+import { type Problem, Verdict } from '../problems'
 import { usePolling } from '../repeat'
 
 const POLL_INTERVAL_MS = 3000
@@ -32,14 +34,13 @@ type Copy = {
   seconds_left: number | null
 }
 type Status = {
-  problems: string[]
+  problem_list: Problem[]
   nodes: Node[]
   unavailable: ShardList
   under_replicated: ShardList
   moving: ShardList
   copies: Copy[]
   single_replica_policies: Policy[]
-  loss_reports: number
   rebalancing_paused: boolean
 }
 type Columns<T> = Record<string, (row: T) => string | number>
@@ -105,13 +106,13 @@ export function ClusterPage() {
     <div class="page">
       <header>
         <h1>Cluster</h1>
-        {status?.problems.length === 0 && <span class="pill">Healthy</span>}
+        <Verdict problems={status?.problem_list} />
       </header>
-      {(error ? [error] : (status?.problems ?? [])).map(problem => (
-        <p class="error" role="alert" key={problem}>
-          {problem}
+      {error && (
+        <p class="error" role="alert">
+          {error}
         </p>
-      ))}
+      )}
       {status && <Details status={status} />}
     </div>
   )
@@ -119,9 +120,13 @@ export function ClusterPage() {
 
 const Details = ({ status }: { status: Status }) => (
   <>
-    {status.loss_reports > 0 && (
+    {status.problem_list.length > 0 && (
       <p class="notice">
-        Some shards may have lost writes. <code>SHOW LOSS</code> lists them.
+        The Health page explains{' '}
+        <a href={link({ page: 'health' })}>
+          {status.problem_list.length} {status.problem_list.length === 1 ? 'problem' : 'problems'}
+        </a>
+        .
       </p>
     )}
     {status.rebalancing_paused && <p class="notice">Rebalancing is paused.</p>}

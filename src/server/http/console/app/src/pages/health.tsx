@@ -5,6 +5,7 @@ import { fetchJson } from '../api'
 import { formatBytes, formatTimeOfDay, formatCount, formatNumber, formatDuration } from '../format'
 import { type NodeResponse, fromAllNodes } from '../nodes'
 import { OpenQuery } from '../open-query'
+import { type Problem, ProblemList, Verdict, useProblems } from '../problems'
 import { usePolling } from '../repeat'
 import { session } from '../session'
 import { Sparkline } from '../spark'
@@ -21,8 +22,6 @@ type Sample = [number, number[]]
 type Health = {
   version: string
   cores: number
-  /** The node's current problems, such as a full disk. */
-  troubles: string[]
   /** The current value of each metric, by name. */
   now: Record<string, number>
   columns: string[]
@@ -113,77 +112,61 @@ function useNodes(): { nodes: Node[]; historyOf: (node: Node) => MetricHistory; 
   return { nodes, historyOf, error }
 }
 
-/** Sorts unreachable nodes first, then unhealthy ones, then slow ones, and then by least free disk space. */
-function compareBySeverity(a: Node, b: Node): number {
-  const severity = ({ state, report }: Node) =>
-    state === 'silent' ? 3 : report!.troubles.length ? 2 : state === 'late' ? 1 : 0
+/** Returns the problems that affect a node, the most severe first. */
+const problemsOf = (node: Node, problems: Problem[] = []) =>
+  problems.filter(it => it.nodes.includes(node.name))
+
+/** Sorts unreachable nodes first, then those with the most problems, and then by least free disk space. */
+function sortByHealth(nodes: Node[], problems?: Problem[]): Node[] {
+  const count = (node: Node) => problemsOf(node, problems).length
   const freeBytes = ({ report }: Node) => report?.sample[1].at(-1) ?? 0
-  return severity(b) - severity(a) || freeBytes(a) - freeBytes(b) || a.id - b.id
+  return [...nodes].sort(
+    (a, b) =>
+      Number(!b.report) - Number(!a.report) || count(b) - count(a) || freeBytes(a) - freeBytes(b),
+  )
 }
 
 export function HealthPage() {
   const { nodes, historyOf, error } = useNodes()
-  const sorted = [...nodes].sort(compareBySeverity)
+  const problems = useProblems()
   const selectedNode =
     nodes.find(node => String(node.id) === route.value.node) ??
     (nodes.length === 1 ? nodes[0] : nodes.find(node => node.this))
-  const problems = sorted.flatMap(node => {
-    const prefix = nodes.length > 1 ? `${node.host}: ` : ''
-    return node.state === 'silent'
-      ? [`${prefix}unreachable`]
-      : node.report!.troubles.map(problem => prefix + problem)
-  })
   return (
     <div class="page">
       <header>
         <h1>Health</h1>
-        {nodes.length > 0 && (
-          <span class={problems.length ? 'pill bad' : 'pill'} role="status">
-            {problems.length ? 'Degraded' : 'Ready for queries and writes'}
-          </span>
-        )}
+        <Verdict problems={problems} />
       </header>
       {error && (
         <p class="error" role="alert">
           {error}
         </p>
       )}
-      {problems.length > 0 && (
-        <section class="problems" role="alert">
-          <h2>{problems.length === 1 ? 'Problem' : 'Problems'}</h2>
-          <ul>
-            {problems.map(problem => (
-              <li>
-                {problem}
-                {adviceFor(problem)}
-              </li>
-            ))}
-          </ul>
-        </section>
+      <ProblemList problems={problems} />
+      {nodes.length > 1 && (
+        <Nodes nodes={nodes} problems={problems} historyOf={historyOf} selected={selectedNode?.id} />
       )}
-      {nodes.length > 1 && <Nodes nodes={sorted} historyOf={historyOf} selected={selectedNode?.id} />}
       {selectedNode?.report && <NodeHealth node={selectedNode} history={historyOf(selectedNode)} />}
       {session.value?.admin && <Warnings isCluster={nodes.length > 1} />}
     </div>
   )
 }
 
-function adviceFor(problem: string): string {
-  if (/disk full/i.test(problem))
-    return '. Free up disk space or shorten a retention policy. Writes resume automatically.'
-  if (/read.?only|no more writes|restart/i.test(problem))
-    return '. Reads still work. Check the disk, then restart the node.'
-  if (/unreachable/.test(problem))
-    return '. Check that the node is running and that the other nodes can connect to it.'
-  return ''
+function describeState(node: Node, problems?: Problem[]): string {
+  if (!node.report) return 'unreachable'
+  const kinds = new Set(problemsOf(node, problems).map(problem => problem.kind))
+  return [...kinds].join(', ') || (node.state === 'late' ? 'slow' : 'up')
 }
 
 function Nodes({
   nodes,
+  problems,
   historyOf,
   selected,
 }: {
   nodes: Node[]
+  problems?: Problem[]
   historyOf(node: Node): MetricHistory
   selected?: number
 }) {
@@ -206,7 +189,7 @@ function Nodes({
             </tr>
           </thead>
           <tbody>
-            {nodes.map(node => {
+            {sortByHealth(nodes, problems).map(node => {
               const { report } = node
               const history = report && historyOf(node)
               return (
@@ -218,18 +201,10 @@ function Nodes({
                       disabled={!report}
                       onClick={() => navigate({ node: String(node.id) })}
                     >
-                      {node.host}
+                      {node.name}
                     </button>
                   </td>
-                  <td>
-                    {node.state === 'silent'
-                      ? 'unreachable'
-                      : report!.troubles.length
-                        ? 'unhealthy'
-                        : node.state === 'late'
-                          ? 'slow'
-                          : 'healthy'}
-                  </td>
+                  <td>{describeState(node, problems)}</td>
                   <td>{report?.version ?? '–'}</td>
                   <td class="n">
                     {history ? formatNumber(history.rate('tidemark_store_points_total').at(-1)) : '–'}
@@ -263,6 +238,8 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
   const { now } = node.report!
   const metric = (name: string) => now[`tidemark_${name}`] ?? 0
   const freeBytes = node.report!.sample[1].at(-1)!
+  // What a scrub finds is in both counters.
+  const corruptions = Math.max(metric('scrub_damaged_total'), metric('shard_corruptions_total'))
   const times = history.times()
   const msUntilFull = history.timeUntilZero('disk_free_bytes')
   const forecast =
@@ -372,7 +349,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
             </dd>
             <dt>Corruption</dt>
             <dd>
-              {formatCount(metric('scrub_damaged_total'))} in TSM files,{' '}
+              {formatCount(corruptions)} in TSM files,{' '}
               {formatCount(metric('wal_damages_total'))} in the WAL
             </dd>
           </dl>
@@ -449,7 +426,7 @@ function Warnings({ isCluster }: { isCluster: boolean }) {
                 return (
                   <tr>
                     <td class="n">{formatTimeOfDay(time)}</td>
-                    {isCluster && <td>{node.host}</td>}
+                    {isCluster && <td>{node.name}</td>}
                     <td class={error ? 'bad' : ''}>{text}</td>
                     <td class="statement">
                       <code>{q ?? ''}</code>{' '}
