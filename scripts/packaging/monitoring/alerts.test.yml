@@ -17,49 +17,35 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: tidemark_healthy{job="tidemark",instance="good"}
+      - series: tidemark_problems{job="tidemark",instance="good",kind="no_leader",severity="critical"}
+        values: 0x59 1
+      - series: tidemark_problems{job="tidemark",instance="bad",kind="data_loss",severity="critical"}
         values: 1x90
-      - series: tidemark_healthy{job="tidemark",instance="bad"}
-        values: 0x90
+      - series: tidemark_problems{job="tidemark",instance="other",kind="data_loss",severity="critical"}
+        values: 1x90
     alert_rule_test:
-      - alertname: TidemarkNodeUnhealthy
+      - alertname: TidemarkCriticalProblem
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, severity: page}
+          - exp_labels: {job: tidemark, kind: data_loss, severity: page}
             exp_annotations:
-              summary: The node cannot serve. /health gives the reason.
+              summary: The cluster has the problem data_loss. See SHOW PROBLEMS.
 
   - interval: 1m
     input_series:
-      - series: tidemark_meta_leader_id{job="tidemark",instance="good"}
-        values: 1x59 0
-      - series: tidemark_meta_leader_id{job="tidemark",instance="bad"}
-        values: 0x90
+      - series: tidemark_problems{job="tidemark",instance="good",kind="starting",severity="warning"}
+        values: 0x54 1x5
+      - series: tidemark_problems{job="tidemark",instance="bad",kind="node_unreachable",severity="warning"}
+        values: 1x90
+      - series: tidemark_problems{job="tidemark",instance="other",kind="node_unreachable",severity="warning"}
+        values: 1x90
     alert_rule_test:
-      - alertname: TidemarkMajorityLost
+      - alertname: TidemarkDegraded
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, severity: page}
+          - exp_labels: {job: tidemark, kind: node_unreachable, severity: ticket}
             exp_annotations:
-              summary: The node reaches no Raft leader. Start the voters or repair the network.
-
-  - interval: 1m
-    input_series:
-      - series: tidemark_unavailable_shards{job="tidemark",instance="good"}
-        values: 2x90
-      - series: tidemark_unavailable_shards{job="tidemark",instance="bad"}
-        values: 3x90
-      - series: tidemark_unavailable_monitor_shards{job="tidemark",instance="good"}
-        values: 2x90
-      - series: tidemark_unavailable_monitor_shards{job="tidemark",instance="bad"}
-        values: 2x90
-    alert_rule_test:
-      - alertname: TidemarkShardsUnavailable
-        eval_time: 1h
-        exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, severity: page}
-            exp_annotations:
-              summary: Shards have no reachable replica. See SHOW REPLICATION.
+              summary: The cluster has the problem node_unreachable. See SHOW PROBLEMS.
 
   - interval: 1m
     input_series:
@@ -74,20 +60,6 @@ tests:
           - exp_labels: {job: tidemark, instance: bad, severity: page}
             exp_annotations:
               summary: Requests keep failing with a 5xx status.
-
-  - interval: 1m
-    input_series:
-      - series: tidemark_loss_reports{job="tidemark",instance="good",core="0"}
-        values: 0x90
-      - series: tidemark_loss_reports{job="tidemark",instance="bad",core="0"}
-        values: 1x90
-    alert_rule_test:
-      - alertname: TidemarkPossibleDataLoss
-        eval_time: 1h
-        exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, severity: page}
-            exp_annotations:
-              summary: Writes may have been lost. See SHOW LOSS.
 
   - interval: 1m
     input_series:
@@ -172,34 +144,6 @@ tests:
           - exp_labels: {job: tidemark, instance: bad, severity: ticket}
             exp_annotations:
               summary: The data disk will be full within a day at the current rate.
-
-  - interval: 1m
-    input_series:
-      - series: tidemark_peer_up{job="tidemark",instance="good",peer="2"}
-        values: 1x57 0 0 0
-      - series: tidemark_peer_up{job="tidemark",instance="bad",peer="2"}
-        values: 0x90
-    alert_rule_test:
-      - alertname: TidemarkPeerUnreachable
-        eval_time: 1h
-        exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, peer: "2", severity: ticket}
-            exp_annotations:
-              summary: The node cannot reach a peer. See SHOW SERVERS.
-
-  - interval: 1m
-    input_series:
-      - series: tidemark_under_replicated_shards{job="tidemark",instance="good"}
-        values: 0x50 4x10
-      - series: tidemark_under_replicated_shards{job="tidemark",instance="bad"}
-        values: 4x90
-    alert_rule_test:
-      - alertname: TidemarkShardsUnderReplicated
-        eval_time: 1h
-        exp_alerts:
-          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
-            exp_annotations:
-              summary: Shards have too few current replicas. See SHOW REPLICATION.
 
   - interval: 1m
     input_series:

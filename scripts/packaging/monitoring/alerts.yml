@@ -9,26 +9,20 @@ groups:
         annotations:
           summary: Prometheus cannot scrape the node.
 
-      - alert: TidemarkNodeUnhealthy
-        expr: tidemark_healthy == 0
-        for: 2m
-        labels: {severity: page}
-        annotations:
-          summary: The node cannot serve. /health gives the reason.
-
-      - alert: TidemarkMajorityLost
-        expr: tidemark_meta_leader_id == 0
+      - alert: TidemarkCriticalProblem
+        # Every node lists the problems of the whole cluster.
+        expr: max without (instance, severity) (tidemark_problems{severity="critical"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: The node reaches no Raft leader. Start the voters or repair the network.
+          summary: The cluster has the problem {{ $labels.kind }}. See SHOW PROBLEMS.
 
-      - alert: TidemarkShardsUnavailable
-        expr: tidemark_unavailable_shards - tidemark_unavailable_monitor_shards > 0
-        for: 1m
-        labels: {severity: page}
+      - alert: TidemarkDegraded
+        expr: max without (instance, severity) (tidemark_problems{severity="warning"}) > 0
+        for: 10m
+        labels: {severity: ticket}
         annotations:
-          summary: Shards have no reachable replica. See SHOW REPLICATION.
+          summary: The cluster has the problem {{ $labels.kind }}. See SHOW PROBLEMS.
 
       - alert: TidemarkServerErrors
         expr: sum without (core) (increase(tidemark_server_errors_total[5m])) > 0
@@ -36,12 +30,6 @@ groups:
         labels: {severity: page}
         annotations:
           summary: Requests keep failing with a 5xx status.
-
-      - alert: TidemarkPossibleDataLoss
-        expr: sum without (core) (tidemark_loss_reports) > 0
-        labels: {severity: page}
-        annotations:
-          summary: Writes may have been lost. See SHOW LOSS.
 
       - alert: TidemarkWalCorrupt
         expr: sum without (core) (tidemark_wal_corruptions_total) > 0
@@ -76,20 +64,6 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: The data disk will be full within a day at the current rate.
-
-      - alert: TidemarkPeerUnreachable
-        expr: tidemark_peer_up == 0
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: The node cannot reach a peer. See SHOW SERVERS.
-
-      - alert: TidemarkShardsUnderReplicated
-        expr: tidemark_under_replicated_shards > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations:
-          summary: Shards have too few current replicas. See SHOW REPLICATION.
 
       - alert: TidemarkPeerBehind
         expr: tidemark_peer_lag_seconds > 60
