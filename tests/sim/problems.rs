@@ -76,7 +76,8 @@ fn broken_link_is_not_taken_for_a_dead_node() {
             world.simulation.runtime().sleep(Duration::from_secs(15)).await;
             for index in 0..NODES {
                 let found = show(&world, index).await;
-                assert!(found.contains(&"broken_link n3,n2".to_owned()), "{found:?}");
+                let links = ["broken_link n2,n3", "broken_link n3,n2"];
+                assert!(found.iter().any(|it| links.contains(&it.as_str())), "{found:?}");
                 assert!(!found.iter().any(|it| it.starts_with("no")), "{found:?}");
                 assert!(is_ready(&world, index).await);
             }
