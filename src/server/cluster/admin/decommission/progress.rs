@@ -38,8 +38,13 @@ pub(crate) async fn progress(
             obstacles => (Stage::Draining, obstacles.iter().map(|it| describe(&meta, it)).collect()),
         },
     };
-    let delays = problems::of_nodes(overview).into_iter().filter(|it| !Kind::Draining.matches(it));
-    let mut problems = Vec::from_iter(delays.map(|problem| problem.to_string()));
+    let mut delays = problems::of_nodes(overview);
+    delays.retain(|problem| !Kind::Draining.matches(problem));
+    let mut problems = Vec::from_iter(delays.iter().map(ToString::to_string));
+    if delays.iter().any(|problem| Kind::NodeUnreachable.matches(problem)) {
+        problems
+            .push("only if a node is gone for good, remove it with `tidemarkd cluster remove`".to_owned());
+    }
     if stage == Stage::MovingShards {
         problems.extend(space::shortage(cores, nodes, overview, node).await);
     }
