@@ -54,6 +54,22 @@ fn node_is_not_ready_until_its_peers_reach_it() {
 }
 
 #[test]
+fn node_that_starts_without_a_network_is_never_ready() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let cut_off = async {
+            restart(&world, 2).await;
+            for _ in 0..200 {
+                assert!(readiness(&world, 2).await.is_err());
+                world.simulation.runtime().sleep(Duration::from_millis(100)).await;
+            }
+        };
+        world.partition(&world.links_of(2), cut_off).await;
+        wait_until_ready(&world, 2, 3 * READY_WITHIN).await;
+    });
+}
+
+#[test]
 fn node_does_not_wait_for_a_dead_peer() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;

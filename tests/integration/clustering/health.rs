@@ -139,6 +139,7 @@ fn wrong_secret_is_named_by_members_and_by_a_waiting_node() {
     for via in [&first, &member] {
         wait_for_answer(via, "status", 2, &format!("{cause}) [connection_rejected, warning]"));
     }
+    assert_eq!([checks(&first), checks(&member)], [[200; 3], [503; 3]]);
     wait_for_answer(&newcomer, "status", 2, cause);
     assert_eq!(checks(&newcomer), [503; 3]);
     assert_eq!(newcomer.client().request("GET", "/ping", &[], b"").status, 503);

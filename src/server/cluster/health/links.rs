@@ -12,6 +12,9 @@ const NO_REPORT: &str = "it does not report its state, as during its startup";
 
 /// Returns the problem with reaching `target`, if there is one.
 pub(super) fn problem(overview: &Overview, target: NodeId) -> Option<Problem> {
+    if let Some(problem) = replacement(overview, target).filter(|_| !overview.reports.contains_key(&target)) {
+        return Some(problem);
+    }
     let links = overview.serving_reports().filter_map(|(from, it)| Some((from, it.link_error(target)?)));
     let mut links = Vec::from_iter(links);
     if links.is_empty() && !overview.reports.contains_key(&target) {
@@ -42,16 +45,36 @@ pub(super) fn problem(overview: &Overview, target: NodeId) -> Option<Problem> {
     })
 }
 
+/// Returns the problem with a node at whose address a later member responds.
+fn replacement(overview: &Overview, target: NodeId) -> Option<Problem> {
+    let address = &overview.meta.node(target)?.tcp_address;
+    let mut later = overview.meta.nodes.iter().filter(|it| it.id > target && it.tcp_address == *address);
+    let successor = later.find(|it| overview.reports.contains_key(&it.id))?.id;
+    let name = overview.name(target);
+    let cause = format!("node {name} is unreachable, and the new node {successor} has its address {address}");
+    let next_step = format!("if its directories are lost, run `tidemarkd cluster remove {name}`");
+    Some(Problem { next_step, ..Kind::NodeUnreachable.problem(vec![name], cause) })
+}
+
 /// Returns the kind of problem if a connection error comes from a process that is running. The errors of
 /// other nodes are known only as text.
 fn rejection(error: &str) -> Option<Kind> {
-    use HandshakeError::{Clock, Cluster, MissingSecret, Node, Secret, Version, WrongProtocol};
-    let is = |cause: HandshakeError| error.contains(&cause.to_string());
-    // These are the words of rustls.
-    let is_tls = ["peer certificate", "fatal alert", "corrupt message"].iter().any(|it| error.contains(it));
-    if is(Clock) {
+    use HandshakeError::{Clock, Cluster, Node, Version};
+    if is_any_of(error, &[Clock]) {
         return Some(Kind::ClockSkew);
     }
-    let is_rejected = [Cluster, MissingSecret, Node, Secret, Version, WrongProtocol].into_iter().any(is);
-    (is_rejected || is_tls).then_some(Kind::ConnectionRejected)
+    let is_rejected = is_any_of(error, &[Cluster, Node, Version]) || is_about_credentials(error);
+    is_rejected.then_some(Kind::ConnectionRejected)
+}
+
+/// Returns whether a connection has failed because of a secret or of TLS.
+pub(super) fn is_about_credentials(error: &str) -> bool {
+    use HandshakeError::{MissingSecret, Secret, WrongProtocol};
+    // These are the words of rustls.
+    let is_tls = ["peer certificate", "fatal alert", "corrupt message"].iter().any(|it| error.contains(it));
+    is_tls || is_any_of(error, &[MissingSecret, Secret, WrongProtocol])
+}
+
+fn is_any_of(error: &str, causes: &[HandshakeError]) -> bool {
+    causes.iter().any(|cause| error.contains(&cause.to_string()))
 }

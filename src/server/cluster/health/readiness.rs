@@ -3,6 +3,8 @@
 //!
 //! - A peer that does not respond is ignored, and no peer's readiness is read, so no two nodes wait for each
 //!   other.
+//! - A node without a majority is ready only if its missing peers are known to have stopped. Otherwise the
+//!   fault may be its own: a wrong secret, or a network that comes up late.
 //! - The evidence is a call from the peer, and its report of no broken link. Every release provides both.
 //! - Once the node is ready and part of a majority, the check ends. Later failures are problems of the
 //!   cluster, and must not take this node out of a load balancer.
@@ -14,7 +16,8 @@ use std::time::Duration;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::join::join_all;
 
-use super::majority;
+use super::links;
+use super::majority::{self, OUTAGE_MIN_NS};
 use crate::cluster::Nodes;
 use crate::cluster::admin::overview::missed_deletes;
 use crate::cluster::admin::report::{self, NodeReport};
@@ -32,6 +35,8 @@ const CATCH_UP_MAX_NS: u64 = 10_000_000_000;
 pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     let (runtime, local) = (cores.runtime(), NodeId(cores.node()));
     let (mut callers, mut reached_ns) = (BTreeSet::new(), None);
+    // When each peer was last seen to be unable to reach this process.
+    let mut awaited = BTreeMap::new();
     for round in 0.. {
         let meta = cores.view().current();
         let peers = Vec::from_iter(meta.nodes.iter().map(|node| node.id).filter(|node| *node != local));
@@ -40,25 +45,32 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
         let reports = join_all(requests.collect()).await.into_iter().flatten();
         let reports = BTreeMap::from_iter(reports.filter(|(_, report)| !report.is_fenced));
         callers.extend(cores.readiness().take_callers());
-        let awaited = reports.iter().find(|(peer, report)| {
-            let has_reached = callers.contains(*peer) && report.link_error(local).is_none();
-            !has_reached && !is_at_fault(report, &reports, local, meta.index)
-        });
         let (absent, now_ns) = (peers.len() - reports.len(), runtime.monotonic_ns());
+        for (peer, report) in &reports {
+            if callers.contains(peer) && report.link_error(local).is_none() {
+                awaited.remove(peer);
+            } else if !is_at_fault(report, &reports, local, meta.index) {
+                awaited.insert(*peer, now_ns);
+            }
+        }
+        // One missed report does not end the wait.
+        awaited.retain(|_, seen_ns| now_ns < *seen_ns + OUTAGE_MIN_NS);
+        let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
+        let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !nodes.has_stopped(*peer);
+        let may_be_at_fault = (is_cut_off && peers.iter().any(may_be_running))
+            || (reports.is_empty() && is_rejected(&cores).await);
         // Without the lease, catching up may depend on the absent peers.
         let is_catching_up = is_behind(&cores) && !reports.is_empty() && (absent == 0 || cores.has_lease());
-        let readiness = match awaited {
-            Some((peer, _)) => Readiness::AwaitingPeer(*peer),
+        let readiness = match awaited.keys().next() {
+            Some(peer) => Readiness::AwaitingPeer(*peer),
+            None if may_be_at_fault => Readiness::ContactingPeers,
             None if is_catching_up && now_ns < *reached_ns.get_or_insert(now_ns) + CATCH_UP_MAX_NS => {
                 Readiness::CatchingUp
             }
             None => Readiness::Ready,
         };
         cores.readiness().set(readiness);
-        // A node whose own network comes up late must not skip the check.
-        let is_done =
-            readiness == Readiness::Ready && !majority::is_cut_off(&meta, cores.has_lease(), absent);
-        if is_done || cores.fence_reason().is_some() {
+        if (readiness == Readiness::Ready && !is_cut_off) || cores.fence_reason().is_some() {
             return;
         }
         match round < FAST_ROUNDS {
@@ -80,6 +92,11 @@ fn is_at_fault(
         && peer.link_error(local).is_none()
         && (peer.lacks_lease() || peer.problem.is_some());
     is_frozen || responding.keys().any(|other| peer.link_error(*other).is_some())
+}
+
+async fn is_rejected(cores: &Cores) -> bool {
+    let broken_links = cores.core_health(cores.this()).await.unwrap_or_default().broken_links;
+    broken_links.iter().any(|(_, error)| links::is_about_credentials(error))
 }
 
 fn is_behind(cores: &Cores) -> bool {
