@@ -48,7 +48,7 @@ pub(super) fn status(status: &Status) {
     }
     if status.problems.is_empty() {
         let is_healthy = status.problem_list.is_empty() && status.loss_reports == 0;
-        let verdict = if is_healthy { "healthy" } else { "fully replicated" };
+        let verdict = if is_healthy { "healthy" } else { "fully replicated, but see the problems above" };
         let nodes = counted(status.nodes.len() as u64, "node");
         outln!("the cluster is {verdict}: {nodes}, {}", counted(status.shards, "shard"));
     }

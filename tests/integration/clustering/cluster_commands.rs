@@ -79,7 +79,7 @@ fn node_with_only_replicas_is_removed_only_by_force() {
     let lost = rows.iter().find(|row| row[7] == "lost shard").expect("no lost shard");
     assert_eq!(rows.iter().filter(|row| row[3] == lost[3]).count(), 1, "{loss}");
 
-    wait_for_answer(&first, "status", 0, "fully replicated: 2 nodes");
+    wait_for_answer(&first, "status", 0, "see the problems above: 2 nodes");
     assert!(!cluster(&first, "status").prints("[data_loss, critical]").text.contains("healthy"));
     assert!((1..59).contains(&points(&first, "d").len()));
     write_series(&second, "d");

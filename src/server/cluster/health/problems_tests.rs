@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use futures_lite::future::block_on;
 use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
@@ -85,6 +87,26 @@ fn link_errors_are_classified() {
         with_link_error(cluster("uud", 3), 2, 3, HandshakeError::Starting),
         &["node_unreachable db3", behind],
     );
+}
+
+#[test]
+fn wiped_node_is_recognized_by_its_successor() {
+    let mut overview = cluster("udu", 3);
+    Arc::make_mut(&mut overview.meta).nodes[2].tcp_address = "db2:8088".to_owned();
+    let found = problems(&with_link_error(overview, 1, 2, HandshakeError::Node), "");
+    assert!(found[0].next_step.contains("cluster remove 2"), "{found:?}");
+}
+
+#[test]
+fn connection_errors_of_rustls_are_about_credentials() {
+    use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
+    for error in [
+        Error::InvalidCertificate(CertificateError::Expired),
+        Error::AlertReceived(AlertDescription::UnknownCA),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType),
+    ] {
+        assert!(super::links::is_about_credentials(&error.to_string()), "{error}");
+    }
 }
 
 #[test]

@@ -85,7 +85,12 @@ pub(super) async fn survey(overview: &Overview, monitor_database: &str) -> (Shar
         let cause = format!("node {name} has corrupt files in {}", counted(shards.count, "shard"));
         shards.ranges.attach_to(Kind::Corruption.problem(vec![name], cause))
     }));
-    problems.extend(unavailable.problem(meta, Kind::ShardsUnavailable, census.total, "unavailable"));
+    let is_hidden = |node: &NodeId| overview.is_running(*node) && !overview.reports.contains_key(node);
+    let state = match unavailable.nodes.iter().any(is_hidden) {
+        true => format!("unavailable through node {}", overview.name(overview.local)),
+        false => "unavailable".to_owned(),
+    };
+    problems.extend(unavailable.problem(meta, Kind::ShardsUnavailable, census.total, &state));
     let state = "under-replicated";
     problems.extend(under_replicated.problem(meta, Kind::ShardsUnderReplicated, census.total, state));
     (census, problems)
