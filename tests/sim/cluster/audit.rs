@@ -14,6 +14,7 @@ use tidemark_meta::{ClusterMeta, ShardInfo};
 use super::checks::{g1, g2, g6};
 use super::disks::Contents;
 use super::history::{Action, Cause, History, Key, OperationId, Written};
+use super::names::policy;
 use super::run::Run;
 use super::world::address;
 
@@ -286,7 +287,7 @@ impl Run {
 
 /// Returns the number of replicas that each shard should have, or 0 if the database does not exist.
 pub fn wanted_replicas(meta: &ClusterMeta) -> usize {
-    let factor = meta.retention_policy("db", "autogen").map_or(0, |policy| policy.replica_n);
+    let factor = policy(meta).map_or(0, |policy| policy.replica_n);
     meta.placement_nodes().len().min(factor as usize)
 }
 

@@ -86,7 +86,11 @@ impl Run {
             Fault::Clone => self.nodes().len() >= 3 && self.data_nodes().any(|other| other == node),
             // An only replica that is corrupt cannot be copied, so an operation might never finish.
             Fault::CorruptBlock => self.scenario.operations.is_empty() || self.fewest_replicas.get() > 1,
-            Fault::LinkDown | Fault::Isolate | Fault::LatePackets => self.nodes().len() > 1,
+            Fault::LinkDown
+            | Fault::Isolate
+            | Fault::Unreachable
+            | Fault::RestartIsolated
+            | Fault::LatePackets => self.nodes().len() > 1,
             _ => true,
         }
     }

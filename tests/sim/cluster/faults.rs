@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_lite::future::yield_now;
+use futures_lite::future::{yield_now, zip};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{Command, ShardMove};
 
@@ -22,9 +22,15 @@ pub enum Fault {
     LinkDown,
     /// Blocks all links of a node.
     Isolate,
+    /// Blocks the connections to a node but not those from it, as a firewall or an outdated DNS record does.
+    Unreachable,
+    /// Restarts a node while all its links are blocked.
+    RestartIsolated,
     /// Suspends all tasks of a node, like SIGSTOP.
     Freeze,
     DiskStalls,
+    /// Lets a few operations through at a time, up to 1.5 s apart.
+    DiskSlow,
     DiskFull,
     /// Fails one write or sync, and later restarts the node.
     DiskFails,
@@ -50,13 +56,16 @@ pub enum Fault {
 
 impl Fault {
     /// Every fault, with its name in `TIDEMARK_CLUSTER_FAULTS` and its weight.
-    pub const ALL: [(Self, &str, usize); 18] = [
+    pub const ALL: [(Self, &str, usize); 21] = [
         (Self::Kill, "kill", 6),
         (Self::KillAll, "kill-all", 1),
         (Self::LinkDown, "link", 2),
         (Self::Isolate, "isolate", 3),
+        (Self::Unreachable, "unreachable", 2),
+        (Self::RestartIsolated, "restart-isolated", 2),
         (Self::Freeze, "freeze", 2),
         (Self::DiskStalls, "disk-stalls", 1),
+        (Self::DiskSlow, "disk-slow", 1),
         (Self::DiskFull, "disk-full", 1),
         (Self::DiskFails, "disk-fails", 1),
         (Self::ClockSteps, "clock", 1),
@@ -140,7 +149,7 @@ impl Run {
         let is_long = random.below(intensity.faults_per_long_fault) == 0;
         let duration_max_ms = if is_long { intensity.long_fault_max_ms } else { intensity.fault_max_ms };
         let duration_ms = random.below(duration_max_ms);
-        let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate);
+        let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate | Fault::Unreachable);
         while !is_network_fault && self.busy_nodes.borrow().contains(&node) {
             self.sleep_ms(100).await;
         }
@@ -187,13 +196,30 @@ impl Run {
                 self.world.partition(&links[..1 + random.below(2) as usize], wait()).await;
             }
             Fault::Isolate => self.isolate(node, wait()).await,
+            Fault::Unreachable => {
+                self.world
+                    .refuse_calls_to(node, &Vec::from_iter(self.nodes().filter(|it| *it != node)), wait())
+                    .await
+            }
+            Fault::RestartIsolated => {
+                let restart = async {
+                    self.kill_mid_request(node, random).await;
+                    self.restart(node, random.next()).await
+                };
+                // A node may need its peers to start, so the partition does not wait for it.
+                let links = self.world.links_of(node);
+                zip(self.world.partition(&links, self.sleep_ms(1_000 + duration_ms)), restart).await.1?;
+            }
             Fault::Freeze => self.freeze(node, wait()).await,
-            Fault::DiskStalls => {
-                disk.pause();
-                wait().await;
-                disk.resume();
-                // Stalled operations complete without counting as changes.
-                self.audit.borrow_mut().forget_changes(node);
+            Fault::DiskStalls => self.stall_disk(node, duration_ms).await,
+            Fault::DiskSlow => {
+                let latency_ms = 50 + random.below(1_450);
+                for _ in 0..=duration_ms / latency_ms {
+                    self.stall_disk(node, latency_ms).await;
+                    for _ in 0..random.below(16) {
+                        yield_now().await;
+                    }
+                }
             }
             Fault::DiskFull => {
                 disk.set_capacity(Some(disk.used_bytes() * random.below(2)));
@@ -236,6 +262,15 @@ impl Run {
             Fault::Clone => self.run_clone(node, random).await,
         }
         Ok(())
+    }
+
+    async fn stall_disk(&self, node: usize, duration_ms: u64) {
+        let disk = self.world.disk(node);
+        disk.pause();
+        self.sleep_ms(duration_ms).await;
+        disk.resume();
+        // Stalled operations complete without counting as changes.
+        self.audit.borrow_mut().forget_changes(node);
     }
 
     pub async fn isolate<T>(&self, node: usize, during: impl Future<Output = T>) -> T {
@@ -296,12 +331,6 @@ impl Run {
         self.trace(|| format!("node {} has started: {result:?}", node + 1));
         self.audit.borrow_mut().forget_changes(node);
         self.observe_metadata();
-        let timeline = &mut *self.timeline.borrow_mut();
-        let window = start_ns..=self.now_ns();
-        let faults_on =
-            |node| timeline.during(&window).filter(|episode| episode.nodes.contains(&node)).count();
-        let reached_peer = faults_on(node) == 1 && self.nodes().any(|peer| faults_on(peer) == 0);
-        timeline.clocks_may_differ |= !reached_peer;
         if self.audit.borrow().was_decommissioned(node) { Ok(()) } else { result }
     }
 

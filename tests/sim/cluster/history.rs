@@ -10,6 +10,8 @@ use tidemark::write::Consistency;
 use tidemark_engine::model::{NodeId, SeriesKey, ShardId, Value};
 use tidemark_meta::{ClusterMeta, ShardInfo};
 
+use super::names::policy;
+
 /// The field of `m` is an integer. That of `t` is an integer in even slots, and a string in odd ones.
 pub const MEASUREMENTS: [&str; 2] = ["m", "t"];
 pub const SERIES: u64 = 6;
@@ -70,7 +72,7 @@ impl Key {
 
     /// Returns the shard of this point, if its shard group exists.
     pub fn shard(self, meta: &ClusterMeta) -> Option<&ShardInfo> {
-        let group = meta.retention_policy("db", "autogen")?.group_at(self.time())?;
+        let group = policy(meta)?.group_at(self.time())?;
         let key =
             SeriesKey::build(self.measurement.as_bytes(), &[(b"s", self.series.to_string().as_bytes())]);
         Some(group.shard_for(key.hash()))
@@ -113,7 +115,8 @@ pub enum Action {
         core: usize,
         points: Vec<Point>,
     },
-    /// `DELETE` or `DROP MEASUREMENT`. `undone` lists the shards whose every replica may have forgotten it.
+    /// A delete, or the drop of a measurement or field. `undone` lists the shards whose every replica may
+    /// have forgotten it.
     Delete {
         measurement: &'static str,
         series: Range<u64>,
@@ -159,7 +162,7 @@ impl Operation {
         matches!(self.action, Action::Write { level, .. } if level == expected)
     }
 
-    /// Returns whether this is a `DELETE` or `DROP MEASUREMENT` that selects `key`.
+    /// Returns whether this is an [`Action::Delete`] that selects `key`.
     pub fn deletes(&self, key: Key) -> bool {
         matches!(&self.action, Action::Delete { measurement, series, slots, .. }
             if *measurement == key.measurement && series.contains(&key.series) && slots.contains(&key.slot))

@@ -10,8 +10,10 @@ mod checks;
 mod damage;
 mod disks;
 mod faults;
+mod grants;
 mod history;
 mod log;
+mod names;
 mod operations;
 mod run;
 mod scenario;
@@ -40,10 +42,12 @@ const DEFAULT_SEEDS: u64 = 150;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Events that a long run must have seen, besides those of its test. Otherwise it passes vacuously.
-const EXPECTED_EVENTS: [&str; 8] = [
+const EXPECTED_EVENTS: [&str; 10] = [
     "acknowledged",
     "failed",
     "deletes",
+    "dropped measurements",
+    "dropped fields",
     "dropped databases",
     "queries",
     "warnings",
@@ -53,7 +57,8 @@ const EXPECTED_EVENTS: [&str; 8] = [
 
 #[test]
 fn cluster_survives_random_faults() {
-    let expected = Fault::ALL.map(|(_, name, _)| name);
+    let mut expected = Fault::ALL.map(|(_, name, _)| name).to_vec();
+    expected.extend(["renamed policies", "renamed databases", "revocations", "lasting faults"]);
     with_large_stack(move || run_seeds("cluster_survives_random_faults", Scenario::with_faults, &expected));
 }
 

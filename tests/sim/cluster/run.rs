@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_lite::FutureExt;
 use tidemark_engine::task::join::join_all;
 use tidemark_runtime::Priority;
 use tracing::Level;
 
 use super::audit::Audit;
-use super::checks::{Verdict, g1, g4, g5, g8};
+use super::checks::{Verdict, g1, g4, g5, g8, health};
 use super::damage::Snapshot;
 use super::faults::Fault;
 use super::history::History;
@@ -56,6 +57,8 @@ pub struct Run {
     pub kill_triggers: RefCell<BTreeMap<usize, flume::Sender<()>>>,
     pub has_workload: Cell<bool>,
     pub measurement_drops: Cell<u64>,
+    /// Set once the database may have been dropped or renamed, so that queries may fail.
+    pub may_lack_database: Cell<bool>,
     /// The first violation of each guarantee.
     pub violations: RefCell<BTreeMap<&'static str, String>>,
     pub events: RefCell<BTreeMap<&'static str, u64>>,
@@ -82,6 +85,7 @@ impl Run {
             kill_triggers: RefCell::default(),
             has_workload: Cell::new(true),
             measurement_drops: Cell::default(),
+            may_lack_database: Cell::default(),
             violations: RefCell::default(),
             events: RefCell::default(),
             prints_timeline: options.prints_timeline,
@@ -107,7 +111,7 @@ impl Run {
                 self.world.start(node, 1 + random.below(2) as usize).await?;
             }
         }
-        self.create_database(random).await;
+        self.restore_database(random).await;
         self.timeline.borrow_mut().formed_ns = self.now_ns();
         let runtime = self.world.simulation.runtime();
         let mut fork = || Random::new(random.next());
@@ -116,8 +120,15 @@ impl Run {
         (0..intensity.readers).for_each(|_| clients.push(self.spawn(Rc::clone(self).run_reader(fork()))));
         if fork().below(6) == 0 {
             clients.push(self.spawn(Rc::clone(self).run_database_recreation(fork())));
+        } else if operations.is_empty() {
+            clients.push(self.spawn(match self.seed % 3 {
+                0 => Rc::clone(self).run_policy_renames(fork()).boxed_local(),
+                1 => Rc::clone(self).run_database_rename(fork()).boxed_local(),
+                _ => Rc::clone(self).run_grants(fork()).boxed_local(),
+            }));
         }
         runtime.spawn(Priority::Control, Rc::clone(self).monitor(fork()));
+        runtime.spawn(Priority::Control, health::watch(Rc::clone(self), Random::new(self.seed)));
         self.sleep_ms(intensity.warm_up_ms).await;
         if operations.is_empty() {
             for _ in 0..1 + random.below(2) {
@@ -131,10 +142,13 @@ impl Run {
         }
         self.has_workload.set(false);
         join_all(clients.iter().map(flume::Receiver::recv_async).collect()).await;
-        self.create_database(random).await;
+        self.restore_database(random).await;
         let converged = g5::wait_for_convergence(self, random).await;
         self.check("G8", g8::wait_for_reports(self).await);
         self.check("G8", g8::check_no_false_reports(self));
+        if converged.is_ok() {
+            self.check("health", health::wait_for_recovery(self, random).await);
+        }
         let (audit, history) = (self.audit.borrow(), self.history.borrow());
         self.check("G1", g1::check_owners(&audit, &history));
         self.check("G4", g4::check_owners(&audit, &history, self.now_ns()));

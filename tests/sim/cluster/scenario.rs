@@ -107,6 +107,8 @@ impl Scenario {
         let damage = random.below(8);
         let is_allowed = |fault: &Fault| match fault {
             Fault::Clone => false,
+            // These would change the schedules of the seeds that once failed.
+            Fault::Unreachable | Fault::RestartIsolated | Fault::DiskSlow => false,
             Fault::DeleteHints => damage == 0,
             fault => damage < 4 || !fault.destroys_data(),
         };

@@ -35,7 +35,7 @@ pub struct Timeline {
     outages: Vec<Outage>,
     /// When the last node joined the new cluster.
     pub formed_ns: u64,
-    /// Set when a clock jumps, or a node starts from its saved clock bound because it may reach no peer.
+    /// Set when a clock jumps.
     pub clocks_may_differ: bool,
 }
 
@@ -65,6 +65,11 @@ impl Timeline {
         let overlaps =
             |episode: &&Episode| episode.start_ns <= *window.end() && episode.end_ns >= *window.start();
         self.episodes.iter().filter(overlaps)
+    }
+
+    /// Returns the faults that were active at all times in `window`.
+    pub fn throughout(&self, window: &Window) -> impl Iterator<Item = &Episode> {
+        self.during(window).filter(|it| it.start_ns <= *window.start() && it.end_ns > *window.end())
     }
 
     /// Returns whether no fault affected either node or the link between them at any time in `window`.

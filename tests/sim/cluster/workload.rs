@@ -10,6 +10,7 @@ use tidemark_query::result::{Cell, CollectingSink};
 use super::checks::{Response, g2, g3, g4};
 use super::disks::operation_of;
 use super::history::{Action, Key, Operation, OperationId, Point, SERIES, SLOTS, Values, slot_time};
+use super::names::database;
 use super::run::Run;
 use super::world::{RunningNode, TIMED_OUT};
 use crate::oracle::Random;
@@ -123,9 +124,7 @@ impl Run {
         let lines: String = keys.iter().map(|key| key.line(id)).collect();
         let result = self.send_lines(client, level, &lines).await;
         let after = view();
-        if before.database("db").map(|database| database.id)
-            == after.database("db").map(|database| database.id)
-        {
+        if database(&before).map(|database| database.id) == database(&after).map(|database| database.id) {
             for point in self.history.borrow_mut().operations[id].points_mut() {
                 point.shard = point.shard.or_else(|| Some(point.key.shard(&after)?.id));
             }
@@ -166,7 +165,8 @@ impl Run {
         let (series, first) = (random.below(SERIES), random.below(SLOTS as u64) as i64);
         let slots = first..SLOTS.min(first + 1 + random.below(SLOTS as u64 / 2) as i64);
         let (start, end) = (slot_time(slots.start), slot_time(slots.end));
-        let text = format!("DELETE FROM m WHERE s = '{series}' AND time >= {start} AND time < {end}");
+        let from = if first % 2 == 0 { "m" } else { "/^m/" };
+        let text = format!("DELETE FROM {from} WHERE s = '{series}' AND time >= {start} AND time < {end}");
         let action =
             Action::Delete { measurement: "m", series: series..series + 1, slots, undone: BTreeSet::new() };
         self.remove(client, action, &text, "deletes").await;
@@ -176,28 +176,24 @@ impl Run {
         self.measurement_drops.set(self.measurement_drops.get() + 1);
         let action =
             Action::Delete { measurement: "t", series: 0..SERIES, slots: 0..SLOTS, undone: BTreeSet::new() };
-        self.remove(client, action, "DROP MEASUREMENT t", "deletes").await;
+        // The measurement has only this field, so both statements have the same effect.
+        let number = self.history.borrow().operations.len();
+        match number % 2 {
+            0 => self.remove(client, action, "DROP MEASUREMENT t", "dropped measurements").await,
+            _ => self.remove(client, action, "DROP FIELD v FROM t", "dropped fields").await,
+        }
     }
 
     /// Drops the database once, and creates it whenever it is missing, until the workload ends.
     pub async fn run_database_recreation(self: Rc<Self>, mut random: Random) {
         self.sleep_ms(4_000 + random.below(10_000)).await;
         if let Some(client) = self.connect_to_any(&mut random).filter(|_| self.has_workload.get()) {
+            self.may_lack_database.set(true);
             self.remove(&client, Action::DropDatabase, "DROP DATABASE db", "dropped databases").await;
         }
         while self.has_workload.get() {
-            self.create_database(&mut random).await;
+            self.restore_database(&mut random).await;
             self.sleep_ms(500).await;
-        }
-    }
-
-    /// Tries to create the database if it does not exist.
-    pub async fn create_database(&self, random: &mut Random) {
-        self.observe_metadata();
-        let exists = self.audit.borrow().meta.database("db").is_some();
-        if let Some(client) = self.connect_to_any(random).filter(|_| !exists) {
-            let text = format!("CREATE DATABASE db WITH REPLICATION {} NAME autogen", self.scenario.replicas);
-            let _ = self.execute_statement(&client, &text).await;
         }
     }
 

@@ -30,9 +30,7 @@ pub fn check(run: &Run, response: &Response) -> Verdict {
         }
     }
     query.check_too_few_owners()?;
-    // A query may fail while its database is dropped or missing.
-    let may_lack_database = response.error.is_some()
-        && history.removals().any(|(_, removal)| matches!(removal.action, Action::DropDatabase));
+    let may_lack_database = response.error.is_some() && run.may_lack_database.get();
     if !response.is_clean() && !may_lack_database && !query.is_explained(run) {
         return Err(format!("no fault explains {response}"));
     }

@@ -8,6 +8,7 @@ pub mod g5;
 pub mod g6;
 pub mod g7;
 pub mod g8;
+pub mod health;
 pub mod placement;
 
 use std::fmt;
