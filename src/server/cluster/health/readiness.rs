@@ -53,12 +53,15 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
                 awaited.insert(*peer, now_ns);
             }
         }
-        // One missed report does not end the wait.
-        awaited.retain(|_, seen_ns| now_ns < *seen_ns + OUTAGE_MIN_NS);
         let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
         let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !nodes.has_stopped(*peer);
         let may_be_at_fault = (is_cut_off && peers.iter().any(may_be_running))
             || (reports.is_empty() && is_rejected(&cores).await);
+        // Neither one missed report ends the wait, nor a silence that may be this node's fault.
+        if may_be_at_fault {
+            awaited.values_mut().for_each(|seen_ns| *seen_ns = now_ns);
+        }
+        awaited.retain(|_, seen_ns| now_ns < *seen_ns + OUTAGE_MIN_NS);
         // Without the lease, catching up may depend on the absent peers.
         let is_catching_up = is_behind(&cores) && !reports.is_empty() && (absent == 0 || cores.has_lease());
         let readiness = match awaited.keys().next() {
