@@ -4,7 +4,6 @@
 mod allocator;
 mod corruption;
 mod crash;
-mod delete_cost;
 mod drop_field;
 mod export;
 mod faults;

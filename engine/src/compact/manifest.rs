@@ -7,7 +7,7 @@
 //! The manifest is replaced atomically: it is written under a temporary name, synced and renamed, and then
 //! the directory is synced. After a crash at any point, startup finds either the old or the new manifest. A
 //! TSM file is written before the first manifest that lists it, and removed only after a manifest that omits
-//! it. Unlisted files are therefore garbage. An [amendment](super::amendments) can take the file's place.
+//! it. Unlisted files are therefore garbage.
 //!
 //! ```text
 //!  0  "TMMF"
@@ -137,12 +137,32 @@ impl Manifest {
             self.watermark.put(&mut body);
         }
         self.coverage.iter().for_each(|coverage| coverage.put(&mut body));
-        frame(MAGIC, format, &body)
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
+        bytes.extend_from_slice(MAGIC);
+        bytes.extend_from_slice(&format.to_le_bytes());
+        bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
+        bytes.extend_from_slice(&checksum::compute(&body).to_le_bytes());
+        bytes.extend_from_slice(&body);
+        bytes
     }
 
     /// Decodes a manifest, ignoring trailing bytes. An error holds the byte offset and a description.
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, (u64, &'static str)> {
-        let (format, mut rest) = unframe(bytes, MAGIC, &[FORMAT, FORMAT_VERSIONS, FORMAT_COVERAGE])?;
+        let header = bytes.get(..HEADER_BYTES).ok_or((0, "truncated manifest header"))?;
+        if &header[..4] != MAGIC {
+            return Err((0, "not a manifest file"));
+        }
+        let format = le_u32(header, 4);
+        if ![FORMAT, FORMAT_VERSIONS, FORMAT_COVERAGE].contains(&format) {
+            return Err((4, "unsupported manifest format"));
+        }
+        let body = bytes
+            .get(HEADER_BYTES..HEADER_BYTES + le_u32(header, 8) as usize)
+            .ok_or((8, "truncated manifest body"))?;
+        if !checksum::verify(body, le_u32(header, 12)) {
+            return Err((12, "manifest checksum mismatch"));
+        }
+        let mut rest = body;
         let manifest = Self::decode_body(&mut rest, format).filter(|_| rest.is_empty());
         manifest.ok_or((HEADER_BYTES as u64, "malformed manifest body"))
     }
@@ -213,6 +233,28 @@ impl Manifest {
         })
     }
 
+    /// Atomically replaces the manifest of the shard in `dir`. The change is durable on return.
+    pub(crate) async fn commit<D: Disk>(&self, disk: &D, dir: &str) -> Result<()> {
+        let mut buffer = AlignedBuffer::new();
+        buffer.extend_from_slice(&self.to_bytes());
+        buffer.pad();
+        let temp_path = format!("{dir}/manifest.new");
+        let file = disk.open(&temp_path, OpenMode::WriteDurable).await?;
+        // An earlier attempt may have left a longer file, so truncate after writing.
+        let length = buffer.len() as u64;
+        let written = file.write_at(0, buffer).await.map(drop);
+        let truncated = file.truncate(length).await;
+        let synced = file.sync().await;
+        file.close().await?;
+        if matches!(written, Err(Error::DiskFull { .. })) {
+            // A delete can use a spare file only if the name is free.
+            let _ = disk.remove_file(&temp_path).await;
+        }
+        written.and(truncated).and(synced)?;
+        disk.rename(&temp_path, &format!("{dir}/manifest")).await?;
+        disk.sync_dir(dir).await
+    }
+
     /// Compiles the predicates into tombstones that can be matched against series keys.
     pub fn compile_tombstones(&self) -> Result<Vec<std::rc::Rc<Tombstone>>> {
         self.tombstones
@@ -220,57 +262,6 @@ impl Manifest {
             .map(|(predicate, files)| Ok(std::rc::Rc::new(Tombstone::new(predicate.clone(), files.clone())?)))
             .collect()
     }
-}
-
-/// Puts the header before `body`.
-pub(super) fn frame(magic: &[u8; 4], format: u32, body: &[u8]) -> Vec<u8> {
-    let (length, checksum) = (body.len() as u32, checksum::compute(body));
-    [magic, &format.to_le_bytes()[..], &length.to_le_bytes(), &checksum.to_le_bytes(), body].concat()
-}
-
-/// Verifies the header, and returns the format and the body. An error holds the offset and a description.
-pub(super) fn unframe<'a>(
-    bytes: &'a [u8],
-    magic: &[u8; 4],
-    formats: &[u32],
-) -> std::result::Result<(u32, &'a [u8]), (u64, &'static str)> {
-    let header = bytes.get(..HEADER_BYTES).ok_or((0, "truncated manifest header"))?;
-    if &header[..4] != magic {
-        return Err((0, "not a manifest file"));
-    }
-    let format = le_u32(header, 4);
-    if !formats.contains(&format) {
-        return Err((4, "unsupported manifest format"));
-    }
-    let body = bytes
-        .get(HEADER_BYTES..HEADER_BYTES + le_u32(header, 8) as usize)
-        .ok_or((8, "truncated manifest body"))?;
-    if !checksum::verify(body, le_u32(header, 12)) {
-        return Err((12, "manifest checksum mismatch"));
-    }
-    Ok((format, body))
-}
-
-/// Atomically replaces the file `name` in `dir`. The change is durable on return.
-pub(crate) async fn replace_file<D: Disk>(disk: &D, dir: &str, name: &str, bytes: &[u8]) -> Result<()> {
-    let mut buffer = AlignedBuffer::new();
-    buffer.extend_from_slice(bytes);
-    buffer.pad();
-    let temp_path = format!("{dir}/{name}.new");
-    let file = disk.open(&temp_path, OpenMode::WriteDurable).await?;
-    // An earlier attempt may have left a longer file, so truncate after writing.
-    let length = buffer.len() as u64;
-    let written = file.write_at(0, buffer).await.map(drop);
-    let truncated = file.truncate(length).await;
-    let synced = file.sync().await;
-    file.close().await?;
-    if matches!(written, Err(Error::DiskFull { .. })) {
-        // A delete can use a spare file only if the name is free.
-        let _ = disk.remove_file(&temp_path).await;
-    }
-    written.and(truncated).and(synced)?;
-    disk.rename(&temp_path, &format!("{dir}/{name}")).await?;
-    disk.sync_dir(dir).await
 }
 
 /// Raises a WAL's sequence number in a list of (WAL ID, sequence number) pairs.

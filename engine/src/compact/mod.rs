@@ -8,9 +8,7 @@
 //! * `ordering` sorts and deduplicates rows, yielding periodically on large inputs.
 //! * [`tombstone`] represents deletes as predicates.
 //! * [`manifest`] lists a shard's files. Replacing it atomically switches from the old files to the new.
-//! * [`amendments`] saves small changes to the manifests of many shards in one file.
 
-pub mod amendments;
 mod cache_input;
 pub(crate) mod content;
 pub mod file;

@@ -32,9 +32,8 @@ use self::memory::ShardMemory;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts, TimeFilter};
-use crate::compact::amendments::{Amendments, Fingerprint};
 use crate::compact::file::{ShardFile, file_name};
-use crate::compact::manifest::{Manifest, advance_sequence, replace_file};
+use crate::compact::manifest::{Manifest, advance_sequence};
 use crate::compact::plan::FileSummary;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
@@ -77,10 +76,6 @@ pub(crate) struct Shard<D: Disk> {
     pub(crate) orphans: RefCell<Vec<String>>,
     /// True if `files` has tombstones that are not in the on-disk manifest yet.
     is_manifest_dirty: Cell<bool>,
-    /// Identifies the manifest file. `None` before it is loaded, and if a write may have replaced it.
-    fingerprint: Cell<Option<Fingerprint>>,
-    /// `None` if the shard belongs to no store.
-    amendments: Option<Rc<Amendments>>,
     /// True if a read view has been requested since startup.
     has_been_read: Cell<bool>,
     /// Held while `files` is loaded, so that only one task reads and cleans the directory.
@@ -237,8 +232,6 @@ impl<D: Disk> Shard<D> {
             files: RefCell::new(None),
             orphans: RefCell::default(),
             is_manifest_dirty: Cell::new(false),
-            fingerprint: Cell::new(None),
-            amendments: None,
             has_been_read: Cell::new(false),
             load_lock: LocalMutex::new(),
             late_history: Cell::new(0),
@@ -255,13 +248,6 @@ impl<D: Disk> Shard<D> {
             writes: Cell::default(),
             measurement_tally: Cell::default(),
         }
-    }
-
-    /// Returns a shard whose manifest file may have one of `amendments`.
-    pub(crate) fn with_amendments(shard: ShardRef, amendments: &Rc<Amendments>) -> Self {
-        let mut shard = Self::new(shard);
-        shard.amendments = Some(Rc::clone(amendments));
-        shard
     }
 
     /// Returns the path of the TSM file with this ID.
@@ -356,10 +342,7 @@ impl<D: Disk> Shard<D> {
         let entries = disk.list(&self.dir).await?;
         let manifest = Manifest::read(disk, &self.dir, &entries).await?;
         *self.orphans.borrow_mut() = remove_leftovers(disk, &self.dir, &entries, &manifest).await?;
-        let fingerprint = Fingerprint::of(&manifest);
-        self.fingerprint.set(Some(fingerprint));
-        let amended = self.amendments.as_ref().and_then(|it| it.resolve(self.id, fingerprint));
-        let file_set = FileSet::new(amended.unwrap_or(manifest), &[], disk, &self.dir, cache)?;
+        let file_set = FileSet::new(manifest, &[], disk, &self.dir, cache)?;
         self.update_replica(|replica| replica.load(&file_set.manifest, false));
         *self.files.borrow_mut() = Some(file_set.clone());
         Ok(file_set)
@@ -628,29 +611,10 @@ impl<D: Disk> Shard<D> {
         self.is_manifest_dirty.set(is_dirty);
     }
 
-    /// Returns the base for an amendment, if the contents of the manifest file are known.
-    pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {
-        self.fingerprint.get()
-    }
-
-    /// Durably replaces the manifest file. Call [`install_committed`](Self::install_committed) next.
-    pub(crate) async fn write_manifest(&self, disk: &D, manifest: &Manifest) -> Result<()> {
-        self.fingerprint.set(None);
-        replace_file(disk, &self.dir, "manifest", &manifest.to_bytes()).await
-    }
-
-    /// Installs the file set of a newly committed amendment.
-    pub(crate) fn install_amended(&self, file_set: FileSet<D>) {
-        self.update_replica(|replica| replica.load(&file_set.manifest, false));
-        self.set_files(file_set, false);
-    }
-
     /// Installs the file set of a newly committed manifest. If `is_snapshotted` is set, the files contain the
     /// sealed generation, which is then dropped.
     pub(crate) fn install_committed(&self, file_set: FileSet<D>, is_snapshotted: bool) {
         self.flush_reorder_buffer();
-        self.fingerprint.set(Some(Fingerprint::of(&file_set.manifest)));
-        self.amendments.iter().for_each(|amendments| amendments.forget(self.id));
         self.update_replica(|replica| replica.load(&file_set.manifest, is_snapshotted));
         let memory = file_set.memory.clone();
         self.set_files(file_set, false);

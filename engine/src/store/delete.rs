@@ -6,9 +6,8 @@
 //! 1. The tombstones take effect in memory.
 //! 2. A WAL entry makes the delete durable for the caches and orders it relative to writes. The rows are then
 //!    removed from the caches.
-//! 3. The changed manifests are saved (manifests.rs). Files without matching series get no tombstone.
-//!
-//! A running compaction continues, and passes the new tombstones on to its output.
+//! 3. A new manifest is written for each shard whose files may contain matching rows. Files without matching
+//!    series get no tombstone.
 //!
 //! Cached rows are newer than rows in files, so removing a cached row first could expose an older value of
 //! the same point. Masking the files first prevents that, even if a later step fails.
@@ -21,10 +20,7 @@
 
 use std::rc::Rc;
 
-use hashbrown::HashMap;
-
 use super::commit::state::CommitOperation;
-use super::manifests::{MANIFEST_COST_NS, ManifestChange, write_manifest};
 use super::replay::CONCURRENT_DIR_READS;
 use super::{DeleteRequest, Store};
 use crate::compact::file::ShardFile;
@@ -32,7 +28,7 @@ use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
-use crate::model::{ShardId, ShardRef};
+use crate::model::ShardRef;
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
@@ -41,9 +37,6 @@ use crate::task::join_all;
 /// cache without reserving memory, and cannot yield within a series. This size holds about 20,000 short rows,
 /// which take a few milliseconds.
 const REWRITTEN_CACHE_BYTES_MAX: u64 = 256 << 10;
-
-/// Whether each file, given by its shard and ID, may have rows that a delete matches.
-type Matches = HashMap<(ShardId, u64), bool>;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
@@ -70,7 +63,7 @@ impl<D: Disk> Store<D> {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
         self.wait_for_wal_replay().await?;
-        let _turn = inner.delete_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.
         let expects_late_rows = |shard: &ShardRef| {
@@ -80,16 +73,8 @@ impl<D: Disk> Store<D> {
             true => Some(self.shard(*shard)),
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
+        let shards: Vec<_> = shards.iter().filter_map(find).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
-        // Reading the indexes takes most of the time, and must not hold up snapshots. While these shards are
-        // in use, no others can take their IDs.
-        let (searched, mut matches) = (Vec::from_iter(shards.iter().filter_map(find)), Matches::new());
-        self.search_files(&searched, &tombstone, &mut matches).await?;
-        let _guard = inner.shard_files_lock.lock().await;
-        if inner.is_closing.get() {
-            return Err(Error::Closed);
-        }
-        let mut shards: Vec<_> = shards.iter().filter_map(find).collect();
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
             if inner.replay.has_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
@@ -100,7 +85,11 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
-        self.search_files(&shards, &tombstone, &mut matches).await?;
+        let mut files = Vec::with_capacity(shards.len());
+        for shards in shards.chunks(CONCURRENT_DIR_READS) {
+            let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &tombstone)).collect();
+            files.extend(join_all(lookups).await);
+        }
         // Applying a delete again could remove rows that were restored since. One below the watermark was
         // applied before or was never acknowledged, and could remove newer rows, whose versions are gone. The
         // lookups above have loaded the replicas' states.
@@ -110,14 +99,14 @@ impl<D: Disk> Store<D> {
                 span.start < replica.state().watermark || replica.state().coverage.contains(&span)
             })
         };
-        shards.retain(|shard| !is_obsolete(shard));
-        let (mut masked, mut changes) = (Vec::new(), Vec::new());
-        for shard in &shards {
-            match self.with_tombstone(shard, &predicate, &matches).await {
-                Ok(Some((previous, change))) => {
+        let (shards, files): (Vec<_>, Vec<_>) =
+            shards.into_iter().zip(files).filter(|(shard, _)| !is_obsolete(shard)).unzip();
+        let mut masked = Vec::new();
+        for (shard, files) in shards.iter().zip(files) {
+            match self.with_tombstone(shard, &predicate, files?).await {
+                Ok(Some((previous, next))) => {
                     masked.push((shard, previous, shard.is_manifest_dirty()));
-                    shard.set_files(change.next.clone(), true);
-                    changes.push(change);
+                    shard.set_files(next, true);
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -125,20 +114,29 @@ impl<D: Disk> Store<D> {
                     return Err(error);
                 }
             }
-            inner.yield_budget.consume(MANIFEST_COST_NS).await;
         }
+        // Choose the shards only now. Until the tombstones took effect, a late write could still put matching
+        // rows into a cache that was empty when the delete began.
+        //
+        // Include shards with an empty cache if they still need a snapshot. Such a shard may have been
+        // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so the
+        // WAL must contain the delete after that record.
+        let shards_to_log: Vec<_> =
+            shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
         // returns.
-        let bytes = body.len() * shards.iter().filter(|shard| shard.needs_snapshot()).count();
-        let references = shards.iter().map(|shard| shard.reference()).collect();
-        let operation = CommitOperation::Delete { shards: references, body, tombstone };
+        let bytes = body.len() * shards_to_log.len();
+        let operation = CommitOperation::Delete { shards: shards_to_log, body, tombstone };
         if let Err(error) = self.enqueue_and_wait(operation, bytes, None).await {
             unmask(masked);
             return Err(error);
         }
         self.record_schema_change();
-        drop(masked);
-        let persisted = self.save_manifests(changes, Claim::Delete).await;
+        let mut persisted = Ok(());
+        for (shard, ..) in masked {
+            // Continue with the other shards after an error, to leave as little as possible for a retry.
+            persisted = persisted.and(self.persist_manifest(shard).await);
+        }
         inner.space.record_deletion();
         inner.background.signal.raise();
         persisted?;
@@ -185,48 +183,50 @@ impl<D: Disk> Store<D> {
     }
 
     /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
-    pub(super) async fn mask_files(&self, shard: &Rc<Shard<D>>, delete: &Tombstone) -> Result<()> {
-        let mut matches = Matches::new();
-        self.search_files(std::slice::from_ref(shard), delete, &mut matches).await?;
-        let Some((_, change)) = self.with_tombstone(shard, &delete.predicate, &matches).await? else {
-            return Ok(());
-        };
-        shard.set_files(change.next.clone(), true);
-        // An amendment for each replayed entry would rewrite all others each time.
-        match write_manifest(&self.0.disk.with_claim(Some(Claim::Delete)), &change).await {
+    pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
+        let files = self.files_to_mask(shard, &Tombstone::new(predicate.clone(), Vec::new())?).await?;
+        let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
+        shard.set_files(next, true);
+        match self.persist_manifest(shard).await {
             // The WAL keeps the delete until the shard's next snapshot, whose manifest has the tombstone.
             Err(Error::DiskFull { .. }) => Ok(()),
             persisted => persisted,
         }
     }
 
-    /// Loads the manifests of `shards`, and adds the files that `matches` lacks.
-    async fn search_files(
-        &self,
-        shards: &[Rc<Shard<D>>],
-        delete: &Tombstone,
-        matches: &mut Matches,
-    ) -> Result<()> {
-        for shards in shards.chunks(CONCURRENT_DIR_READS) {
-            let searches = shards.iter().map(|shard| self.search_shard(shard, delete, matches)).collect();
-            for found in join_all(searches).await {
-                matches.extend(found?);
-            }
-            self.0.yield_budget.consume(200 * shards.len() as u64).await;
+    /// Writes the shard's in-memory manifest to disk.
+    async fn persist_manifest(&self, shard: &Shard<D>) -> Result<()> {
+        let inner = &*self.0;
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let disk = inner.disk.with_claim(Some(Claim::Delete));
+        if file_set.files.is_empty() {
+            disk.create_dir_all(&shard.dir).await?;
         }
+        file_set.manifest.commit(&disk, &shard.dir).await?;
+        shard.install_committed(file_set, false);
+        shard.set_needs_planning(true);
         Ok(())
     }
 
-    async fn search_shard(&self, shard: &Shard<D>, delete: &Tombstone, known: &Matches) -> Result<Matches> {
-        let mut found = Matches::new();
+    /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
+    /// tombstone yet.
+    async fn files_to_mask(&self, shard: &Shard<D>, delete: &Tombstone) -> Result<Vec<u64>> {
+        let predicate = &delete.predicate;
         let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
-        for file in file_set.files.iter().filter(|file| !known.contains_key(&(shard.id, file.entry.id))) {
+        let mut files = Vec::new();
+        for file in file_set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
+            let id = file.entry.id;
+            let is_masked =
+                |tombstone: &Rc<Tombstone>| tombstone.predicate == *predicate && tombstone.masks_file(id);
             // Mask an unreadable file too. The next reader of the file reports the error.
-            let is_match = file.time_range().overlaps(&delete.predicate.time)
-                && self.has_series(file, delete).await.unwrap_or(true);
-            found.insert((shard.id, file.entry.id), is_match);
+            if !file_set.tombstones.iter().any(is_masked)
+                && self.has_series(file, delete).await.unwrap_or(true)
+            {
+                files.push(id);
+            }
         }
-        Ok(found)
+        files.sort_unstable();
+        Ok(files)
     }
 
     /// Returns whether a file contains any series, or any field to drop, that `delete` matches.
@@ -254,48 +254,37 @@ impl<D: Disk> Store<D> {
         Ok(false)
     }
 
-    /// Returns the shard's file set and the change that adds a tombstone to it, or `None` if nothing has to
-    /// change in memory or on disk.
+    /// Returns the shard's file set before and after adding a tombstone for `files`, or `None` if nothing has
+    /// to change in memory or on disk.
     ///
     /// The caller must hold `shard_files_lock`, except during startup.
     async fn with_tombstone(
         &self,
-        shard: &Rc<Shard<D>>,
+        shard: &Shard<D>,
         predicate: &Predicate,
-        matches: &Matches,
-    ) -> Result<Option<(FileSet<D>, ManifestChange<D>)>> {
+        files: Vec<u64>,
+    ) -> Result<Option<(FileSet<D>, FileSet<D>)>> {
         let inner = &*self.0;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let same = Vec::from_iter(file_set.tombstones.iter().filter(|it| it.predicate == *predicate));
-        let mut files = Vec::from_iter(file_set.files.iter().map(|file| file.entry.id));
-        files.retain(|id| {
-            matches.get(&(shard.id, *id)) != Some(&false) && !same.iter().any(|it| it.masks_file(*id))
-        });
-        files.sort_unstable();
-        let has_new_masks = !files.is_empty() || shard.is_manifest_dirty();
-        if has_new_masks {
-            shard.set_needs_planning(true);
-        }
-        let change = |next| ManifestChange { shard: shard.clone(), next, has_new_masks };
         // Record the tombstone even if it masks no file, so that late writes are checked against it.
+        let is_recorded = file_set.tombstones.iter().any(|tombstone| tombstone.predicate == *predicate);
         let span = predicate.span().filter(|_| self.has_peers());
         let is_covered =
             |span| shard.replica().is_some_and(|replica| replica.state().coverage.contains(&span));
-        let must_record = span.is_some_and(|span| same.is_empty() || !is_covered(span));
+        let must_record = span.is_some_and(|span| !is_recorded || !is_covered(span));
         if files.is_empty() && !must_record {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
-            return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), change(file_set))));
+            return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
         }
+        // A running compaction may already have read rows that are being deleted.
+        self.0.background.cancel_compaction(Some(shard.id)).await?;
         let mut manifest = (*file_set.manifest).clone();
-        if self.can_prune(shard, &manifest) {
-            self.prune_tombstones(shard, &mut manifest);
-        }
         manifest.tombstones.push((predicate.clone(), files));
         if let Some((replica, span)) = shard.replica().zip(span) {
             replica.save_to(&mut manifest, false).coverage.add(span);
         }
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
-        Ok(Some((file_set, change(next))))
+        Ok(Some((file_set, next)))
     }
 }
 

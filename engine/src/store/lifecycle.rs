@@ -6,8 +6,7 @@ use std::rc::Rc;
 use super::background::state::BackgroundState;
 use super::state::Inner;
 use super::state::removal::Removals;
-use super::{ForeignEntry, Placement, Store, StoreOptions};
-use crate::compact::amendments::Amendments;
+use super::{ForeignEntry, Store, StoreOptions};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::FieldTypes;
@@ -25,22 +24,12 @@ impl<D: Disk> Store<D> {
         let pools = Pools::new(options.pools);
         let cluster_node = options.cluster_node;
         let work_list = WorkList::new();
-        let block_cache = BlockCache::new(options.pools.block_cache_bytes as usize);
-        let is_needed = |shard, is_in_own_file| match (options.placement)(shard) {
-            Placement::Here | Placement::Unknown => true,
-            // The other core may not have saved it in its own file yet.
-            Placement::Elsewhere => is_in_own_file,
-            Placement::Gone => false,
-        };
-        let amendments =
-            Amendments::read(&disk, options.wal_id, &options.wal_ids_replayed, &block_cache, is_needed);
-        let amendments = Rc::new(amendments.await?);
-        let register = |shard| work_list.register(Shard::with_amendments(shard, &amendments));
-        let shards = options.shards.iter().map(|it| (it.shard, register(*it))).collect();
+        let shards =
+            options.shards.iter().map(|it| (it.shard, work_list.register(Shard::new(*it)))).collect();
         let fields = Rc::new(RefCell::new(FieldTypes::new(&pools.index)));
         let field_corruptions = CorruptionLog::default();
         let store = Self(Rc::new(Inner {
-            block_cache,
+            block_cache: BlockCache::new(options.pools.block_cache_bytes as usize),
             type_authority: FieldTypeAuthority::new(
                 disk.clone(),
                 fields.clone(),
@@ -52,8 +41,6 @@ impl<D: Disk> Store<D> {
             pools,
             wal: OnceCell::new(),
             shards: RefCell::new(shards),
-            amendments,
-            may_amend: Cell::new(false),
             dropped_shards: RefCell::default(),
             unremoved_shards: RefCell::default(),
             fields,
@@ -63,7 +50,6 @@ impl<D: Disk> Store<D> {
             replay: Default::default(),
             background: BackgroundState::new(work_list),
             shard_files_lock: LocalMutex::new(),
-            delete_lock: LocalMutex::new(),
             scrubbing: RefCell::default(),
             corrupt_files: RefCell::default(),
             replaced_files: RefCell::new(Vec::new()),

@@ -27,7 +27,6 @@ mod import;
 mod import_position;
 mod lifecycle;
 mod live_fields;
-mod manifests;
 mod options;
 mod read_only;
 mod redelivery;

@@ -38,7 +38,6 @@ impl<D: Disk> Store<D> {
         let _guard = inner.shard_files_lock.lock().await;
         self.uncharge(&dropped);
         self.forget_in_wal(shard.shard);
-        inner.amendments.forget(shard.shard);
         self.cancel_exports(shard.shard);
         inner.stats.borrow_mut().shards_dropped += 1;
         inner.space.record_deletion();

@@ -10,7 +10,7 @@ use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::replica_state::{ReplicaState, WatermarkAdvance};
-use crate::model::{ShardId, ShardRef, Version};
+use crate::model::{ShardId, ShardRef};
 use crate::shard::ChangeLog;
 
 /// The replicas that have changed. See [`Store::replica_changes`].
@@ -121,14 +121,10 @@ impl<D: Disk> Store<D> {
         let manifest = shard.file_set(&inner.disk, &inner.block_cache).await?.manifest;
         let previous = shard.watermark();
         shard.update_replica(|replica| replica.advance(advance));
-        let is_passed = |version: Version| (previous..shard.watermark()).contains(&version.0);
-        if manifest.files.iter().filter_map(|file| file.versions).any(|(_, max)| is_passed(max)) {
+        let files = manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max);
+        let deletes = manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
+        if files.chain(deletes).any(|version| (previous..shard.watermark()).contains(&version.0)) {
             shard.set_needs_planning(true);
-            inner.background.signal.raise();
-        }
-        if manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before).any(is_passed)
-            && !inner.background.is_prune_needed.replace(true)
-        {
             inner.background.signal.raise();
         }
         Ok(())

@@ -13,7 +13,7 @@ impl<D: Disk> Store<D> {
     /// Returns the shard, creating it on first use.
     pub(super) fn shard(&self, shard: ShardRef) -> Rc<Shard<D>> {
         let new = || {
-            let shard = Shard::with_amendments(shard, &self.0.amendments);
+            let shard = Shard::new(shard);
             self.0.change_log.get().into_iter().for_each(|log| shard.enable_replication(log));
             self.0.background.work_list.register(shard)
         };

@@ -28,7 +28,6 @@ use super::Store;
 use crate::cache::InsertCounts;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
-use crate::compact::tombstone::Predicate;
 use crate::disk::Disk;
 use crate::model::coverage::Span;
 use crate::model::{Batch, BatchBuilder, TimeRange, Version};
@@ -101,21 +100,16 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Returns whether [`prune_tombstones`](Self::prune_tombstones) would remove any.
-    pub(super) fn can_prune(&self, shard: &Shard<D>, manifest: &Manifest) -> bool {
-        manifest.tombstones.iter().any(|tombstone| !is_needed(tombstone, self.settled_version(shard, true)))
-    }
-
-    /// Removes tombstones that mask no file and can no longer match a late write.
-    pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) {
-        let settled = self.settled_version(shard, true);
+    /// Removes tombstones that mask no file and can no longer match a late write. Returns whether any were
+    /// removed.
+    pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
+        let (settled, count_before) = (self.settled_version(shard, true), manifest.tombstones.len());
         self.record_settled(shard, manifest, settled, false);
-        manifest.tombstones.retain(|tombstone| is_needed(tombstone, settled));
+        manifest.tombstones.retain(|(predicate, files)| {
+            !files.is_empty() || predicate.before.is_some_and(|before| before >= settled)
+        });
+        manifest.tombstones.len() < count_before
     }
-}
-
-fn is_needed((predicate, files): &(Predicate, Vec<u64>), settled: Version) -> bool {
-    !files.is_empty() || predicate.before.is_some_and(|before| before >= settled)
 }
 
 /// Returns the floor for a file that is newer than all of `older`.
@@ -154,21 +148,6 @@ impl<D: Disk> Shard<D> {
                 && span.end <= state.saved_watermark
                 && (span.end <= state.base || state.coverage.contains(span))
         })
-    }
-
-    /// Like [`without_deleted`](Self::without_deleted), but keeps what a replay needs in the batch's header.
-    pub(super) fn remove_deleted(&self, batch: &mut Batch) {
-        if self.deletes_newer_than(batch.version()).is_empty() {
-            return;
-        }
-        let (span, is_checked) = (batch.span(), batch.are_types_checked());
-        *batch = self.without_deleted(std::mem::replace(batch, BatchBuilder::new().finish(0, 0)));
-        if let Some(span) = span.filter(|_| batch.span().is_none()) {
-            batch.set_span(span);
-        }
-        if is_checked {
-            batch.mark_types_checked();
-        }
     }
 
     /// Removes from `batch` the rows and fields that match a newer delete that arrived earlier.

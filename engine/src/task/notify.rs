@@ -3,7 +3,6 @@
 //! Both are single-threaded and work with any executor. Waiting is cancellation safe.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -99,25 +98,16 @@ impl Signal {
     }
 }
 
-/// An async mutex for the tasks of one core. They get it in the order in which they asked, so that busy tasks
-/// cannot starve one of lower priority.
+/// An async mutex for the tasks of one core. Unlocking wakes all waiters.
 #[derive(Debug, Clone, Default)]
-pub struct LocalMutex(Rc<LockQueue>);
-
-#[derive(Debug, Default)]
-struct LockQueue {
-    /// The ticket of the holder, followed by those of the waiters, in ascending order.
-    tickets: RefCell<VecDeque<u64>>,
-    next_ticket: Cell<u64>,
+pub struct LocalMutex {
+    locked: Rc<Cell<bool>>,
     unlocked: Signal,
 }
 
-/// Unlocks a [`LocalMutex`] on drop, or gives up the place in its queue.
+/// Unlocks a [`LocalMutex`] on drop.
 #[derive(Debug)]
-pub struct LocalMutexGuard {
-    state: Rc<LockQueue>,
-    ticket: u64,
-}
+pub struct LocalMutexGuard(LocalMutex);
 
 impl LocalMutex {
     pub fn new() -> Self {
@@ -125,22 +115,16 @@ impl LocalMutex {
     }
 
     pub async fn lock(&self) -> LocalMutexGuard {
-        let state = &self.0;
-        let ticket = state.next_ticket.replace(state.next_ticket.get() + 1);
-        state.tickets.borrow_mut().push_back(ticket);
-        let guard = LocalMutexGuard { state: Rc::clone(state), ticket };
-        state.unlocked.until(|| state.tickets.borrow().front() == Some(&ticket)).await;
-        guard
+        self.unlocked.until(|| !self.locked.get()).await;
+        self.locked.set(true);
+        LocalMutexGuard(self.clone())
     }
 }
 
 impl Drop for LocalMutexGuard {
     fn drop(&mut self) {
-        let position = self.state.tickets.borrow().partition_point(|ticket| *ticket < self.ticket);
-        self.state.tickets.borrow_mut().remove(position);
-        if position == 0 {
-            self.state.unlocked.raise();
-        }
+        self.0.locked.set(false);
+        self.0.unlocked.raise();
     }
 }
 
@@ -158,18 +142,6 @@ mod tests {
         assert!(block_on(poll_once(&mut second)).is_none());
         drop(guard);
         assert!(block_on(poll_once(&mut second)).is_some());
-    }
-
-    #[test]
-    fn mutex_goes_to_the_longest_waiter_that_remains() {
-        let mutex = LocalMutex::new();
-        let guard = block_on(mutex.lock());
-        let [mut canceled, mut waiting, mut later] = [(); 3].map(|()| Box::pin(mutex.lock()));
-        assert!(block_on(poll_once(zip(&mut canceled, &mut waiting))).is_none());
-        drop((guard, canceled));
-        assert!(block_on(poll_once(&mut later)).is_none());
-        assert!(block_on(poll_once(&mut waiting)).is_some());
-        assert!(block_on(poll_once(&mut later)).is_some());
     }
 
     #[test]

@@ -143,7 +143,6 @@ pub fn options(wal_id: u64, wal_ids: &[u64]) -> StoreOptions {
 pub async fn open(disk: &SimDisk, options: StoreOptions) -> Result<Store<SimDisk>> {
     let (store, foreign) = Store::open(disk.clone(), options).await?;
     assert!(foreign.is_empty());
-    store.enable_amendments();
     Ok(store)
 }
 

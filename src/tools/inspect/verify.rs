@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_engine::compact::amendments;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::disk::Disk;
@@ -43,7 +42,6 @@ pub(crate) fn run(layout: &DataLayout) -> Result<bool> {
         total_files += files;
         total_bytes += bytes;
     }
-    corruptions.check(block_on(amendments::verify(&layout.disk)));
     for wal in layout.numeric_entries("wal")? {
         corruptions.check(block_on(check_wal(layout, wal, &flushed_sequences)));
     }

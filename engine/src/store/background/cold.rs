@@ -55,7 +55,7 @@ impl<D: Disk> Store<D> {
         // sooner.
         let is_early = uncompacted_bytes == 0
             || uncompacted_bytes >= EARLY_COMPACTION_BYTES
-            || file_set.tombstones.iter().any(|tombstone| !tombstone.files.is_empty());
+            || !file_set.tombstones.is_empty();
         let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
         let idle_ns = now_ns.saturating_sub(shard.written_at_ns.get());
         ShardSummary {

@@ -2,22 +2,21 @@
 //! does a bounded amount of this work.
 //!
 //! In order of priority, a step takes a snapshot if memory or the WAL requires one, snapshots an idle shard,
-//! prunes tombstones, continues the running compaction, plans a new compaction, frees an idle WAL's space, or
-//! scrubs files. While disk space is short, [`space`] decides instead.
+//! continues the running compaction, plans a new compaction, frees an idle WAL's space, or scrubs files.
+//! While disk space is short, [`space`] decides instead.
 //!
 //! A snapshot first *seals* the shard's cache: the cached rows become the *sealed generation*, which is
 //! written to a file, while new writes go to a new generation.
 
 mod cold;
 mod cold_snapshot;
-mod prune;
 mod space;
 pub(super) mod state;
 
 use std::ops::Range;
 use std::rc::Rc;
 
-use self::state::{RunningCompaction, was_applied};
+use self::state::RunningCompaction;
 use super::Store;
 use super::state::space::Work;
 use super::versions::version_floor;
@@ -119,12 +118,7 @@ impl<D: Disk> Store<D> {
             shard.spilled_bytes.set(0);
             return Ok(Step::More);
         }
-        if self.prune_if_due(now_ns).await?
-            || self.compaction_step(budget_bytes).await?
-            || self.start_compaction(now_ns).await?
-            // The search for a compaction also finds tombstones to prune.
-            || self.prune_if_due(now_ns).await?
-        {
+        if self.compaction_step(budget_bytes).await? || self.start_compaction(now_ns).await? {
             return Ok(Step::More);
         }
         if self.release_idle_wal(now_ns).await? {
@@ -360,8 +354,7 @@ impl<D: Disk> Store<D> {
     /// Completes the output file and replaces the input files with it in the shard's manifest.
     async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
-        let RunningCompaction { shard, merge, work, inputs, applied, id, level, omitted_versions, .. } =
-            running;
+        let RunningCompaction { shard, merge, work, inputs, id, level, omitted_versions, .. } = running;
         let (meta, counts) = merge.finish().await?;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*file_set.manifest).clone();
@@ -372,14 +365,8 @@ impl<D: Disk> Store<D> {
             manifest.files.insert(at, manifest_entry(id, level, meta, &omitted_versions));
         }
         self.record_settled(&shard, &mut manifest, omitted_versions.end, false);
-        for (predicate, files) in &mut manifest.tombstones {
-            // A delete that arrived during the compaction masks its output, as if it had arrived just after.
-            let is_late =
-                files.iter().any(|it| inputs.contains(it) && !was_applied(&applied, predicate, *it));
+        for (_, files) in &mut manifest.tombstones {
             files.retain(|file| !inputs.contains(file));
-            if is_late && meta.is_some() {
-                files.insert(files.partition_point(|file| *file < id), id);
-            }
         }
         self.prune_tombstones(&shard, &mut manifest);
         self.discard_unlisted(&shard, id, self.replace_files(&shard, &file_set, manifest).await).await?;
@@ -416,13 +403,12 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Starts a compaction of the next shard that needs one. Returns false if none does. Shards take turns,
-    /// because frequent deletes can make one need another compaction as soon as its last has finished.
+    /// Starts a compaction of the first shard that needs one. Returns false if none does.
     async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         let mut candidates =
             inner.background.work_list.filter_map(|shard| shard.needs_planning().then_some(shard));
-        candidates.sort_by_key(|shard| (shard.id <= inner.background.last_compacted.get(), shard.id));
+        candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
             inner.yield_budget.consume(PLANNING_COST_NS).await;
             let work = Work::Compaction(shard.id);
@@ -437,15 +423,16 @@ impl<D: Disk> Store<D> {
             let summary = self.shard_summary(&shard, &file_set, now_ns);
             let settled_version = self.settled_version(&shard, true);
             let Some(plan) = plan(&file_set.summaries(settled_version), summary) else {
-                if self.can_prune(&shard, &file_set.manifest) {
-                    inner.background.is_prune_needed.set(true);
+                let mut manifest = (*file_set.manifest).clone();
+                if self.prune_tombstones(&shard, &mut manifest) {
+                    self.replace_files(&shard, &file_set, manifest).await?;
+                    return Ok(true);
                 }
                 // Stop planning for this shard if more idle time cannot make its files eligible.
                 let is_final = file_set.files.len() <= 1 && summary.is_cold || summary.is_overdue;
                 shard.set_needs_planning(!is_final);
                 continue;
             };
-            inner.background.last_compacted.set(shard.id);
             self.start_plan(&shard, &file_set, plan, work).await?;
             return Ok(true);
         }
@@ -465,10 +452,9 @@ impl<D: Disk> Store<D> {
         let files = &file_set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
         let omitted_versions = self.omittable_versions(shard, file_set, plan);
-        let masking = file_set.tombstones.iter().filter(|it| inputs.iter().any(|id| it.masks_file(*id)));
-        let applied = Rc::new(Vec::from_iter(masking.cloned()));
-        let needs_rewrite = !applied.is_empty()
-            || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
+        let needs_rewrite =
+            inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
+                || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
         let tier = match plan.level {
             LEVEL_FULL if inner.options.cold_codec => CompressionTier::Cold,
             _ => CompressionTier::Hot,
@@ -485,7 +471,7 @@ impl<D: Disk> Store<D> {
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
         let filter = VersionFilter::All(omitted_versions.clone());
         let disk = inner.disk.with_claim(matches!(work, Work::Purge(..)).then_some(Claim::Rewrite));
-        let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), applied.clone());
+        let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), file_set.tombstones.clone());
         let merge = Merge::start(&disk, pool, &inner.block_cache, &path, files, tombstones, filter, tier);
         let merge = merge.await.inspect_err(|error| {
             shard.set_needs_planning(matches!(error, Error::DiskFull { .. }));
@@ -497,7 +483,6 @@ impl<D: Disk> Store<D> {
             work,
             bytes_total,
             inputs,
-            applied,
             id,
             level: plan.level,
             omitted_versions,
@@ -518,13 +503,13 @@ impl<D: Disk> Store<D> {
         Merge::start(&self.0.disk, pool, &self.0.block_cache, path, files, tombstones, filter, tier).await
     }
 
-    /// Returns the next time at which a shard goes cold, the WAL becomes idle, or other work is due.
+    /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.
     fn next_due(&self, now_ns: u64) -> u64 {
         let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold_time(now_ns).unwrap_or(u64::MAX));
         if self.0.wal.get().is_some_and(|wal| wal.can_reclaim_space()) {
             due = due.min(self.0.background.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
         }
-        due = due.min(self.0.space.next_check_ns.get()).min(self.prune_due().unwrap_or(u64::MAX));
+        due = due.min(self.0.space.next_check_ns.get());
         self.scrub_due().into_iter().chain(self.removal_due(now_ns)).fold(due, u64::min).max(now_ns + 1)
     }
 }

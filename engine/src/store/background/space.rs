@@ -190,7 +190,7 @@ impl<D: Disk> Store<D> {
 
     /// Replaces a shard's manifest, even on a full disk.
     pub(super) async fn commit_manifest(&self, shard: &Shard<D>, manifest: &Manifest) -> Result<()> {
-        shard.write_manifest(&self.0.disk.with_claim(Some(Claim::Rewrite)), manifest).await
+        manifest.commit(&self.0.disk.with_claim(Some(Claim::Rewrite)), &shard.dir).await
     }
 
     /// Snapshots both generations of a shard's cache, using the reserve if necessary.

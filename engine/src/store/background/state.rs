@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use crate::compact::merge::Merge;
-use crate::compact::tombstone::{Predicate, Tombstone};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardId, Version};
@@ -24,12 +23,6 @@ pub(in crate::store) struct BackgroundState<D: Disk> {
     pub(super) next_search_ns: Cell<u64>,
     /// When this core's WAL was last written.
     pub wal_written_at_ns: Cell<u64>,
-    /// True if some shard may have a tombstone that is no longer needed.
-    pub is_prune_needed: Cell<bool>,
-    /// The earliest time to look for such tombstones again.
-    pub(super) next_prune_ns: Cell<u64>,
-    /// The shard whose compaction started last.
-    pub(super) last_compacted: Cell<ShardId>,
     pub(super) compaction: RefCell<Option<RunningCompaction<D>>>,
     /// True while the background task has taken the value out of `compaction` to work on it.
     pub(super) is_compacting: Cell<bool>,
@@ -43,9 +36,6 @@ impl<D: Disk> BackgroundState<D> {
             work_list,
             next_search_ns: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
-            is_prune_needed: Cell::new(false),
-            next_prune_ns: Cell::new(0),
-            last_compacted: Cell::default(),
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
         }
@@ -72,8 +62,6 @@ pub(super) struct RunningCompaction<D: Disk> {
     pub bytes_total: u64,
     /// IDs of the input files.
     pub inputs: Vec<u64>,
-    /// The tombstones that the merge applies, which are those that masked an input when it started.
-    pub applied: Rc<Vec<Rc<Tombstone>>>,
     /// ID of the output file.
     pub id: u64,
     /// Compaction level of the output file.
@@ -81,9 +69,4 @@ pub(super) struct RunningCompaction<D: Disk> {
     /// Row versions in this range are no longer needed to resolve conflicts, so the output does not store
     /// them.
     pub omitted_versions: Range<Version>,
-}
-
-/// Returns whether a merge that applied the tombstones `applied` removed the rows of `predicate` from `file`.
-pub(super) fn was_applied(applied: &[Rc<Tombstone>], predicate: &Predicate, file: u64) -> bool {
-    applied.iter().any(|tombstone| tombstone.masks_file(file) && tombstone.predicate == *predicate)
 }

@@ -214,32 +214,8 @@ impl<D: Disk> Store<D> {
         group
     }
 
-    /// Reduces an operation to what the WAL needs. All earlier records have been applied, so a batch that a
-    /// delete matches is logged either before that delete's entry, or without the deleted rows.
-    fn trim_for_wal(&self, work: &mut CommitOperation) {
-        let all = self.0.shards.borrow();
-        match work {
-            CommitOperation::Write { writes } => {
-                for write in writes.iter_mut().filter(|_| self.has_peers()) {
-                    all.get(&write.shard)
-                        .into_iter()
-                        .for_each(|shard| shard.remove_deleted(&mut write.batch));
-                }
-            }
-            // Keep shards with an empty cache if they still need a snapshot. Such a shard may have been
-            // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so
-            // the WAL must contain the delete after that record.
-            CommitOperation::Delete { shards, .. } => {
-                shards.retain(|it| all.get(&it.shard).is_some_and(|shard| shard.needs_snapshot()));
-            }
-        }
-    }
-
-    async fn commit(&self, mut group: Vec<PendingCommit>) {
+    async fn commit(&self, group: Vec<PendingCommit>) {
         let inner = &*self.0;
-        for pending in &mut group {
-            self.trim_for_wal(&mut pending.work);
-        }
         let mut entries = Vec::new();
         for pending in &group {
             pending.work.append_wal_entries(&mut entries);

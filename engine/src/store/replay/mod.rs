@@ -236,7 +236,7 @@ impl<D: Disk> Store<D> {
                 shard.record_delete(wal_id, sequence, tombstone.predicate.before);
                 self.delete_from_cache(&shard, &tombstone).await;
                 if !tombstone.predicate.span().is_some_and(|span| shard.has_settled(&span)) {
-                    self.mask_files(&shard, &tombstone).await?;
+                    self.mask_files(&shard, &tombstone.predicate).await?;
                 }
             }
             EntryKind::ShardDropped => {

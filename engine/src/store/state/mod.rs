@@ -20,7 +20,6 @@ use super::StoreOptions;
 use super::background::state::BackgroundState;
 use super::commit::state::CommitState;
 use super::replay::state::ReplayState;
-use crate::compact::amendments::Amendments;
 use crate::compact::file::ShardFile;
 use crate::disk::Disk;
 use crate::error::Error;
@@ -56,9 +55,6 @@ pub(super) struct Inner<D: Disk> {
     pub wal: OnceCell<Wal<D>>,
     /// An ordered map keeps per-shard work deterministic for a given simulation seed.
     pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
-    pub amendments: Rc<Amendments>,
-    /// See [`Store::enable_amendments`].
-    pub may_amend: Cell<bool>,
     /// Shards dropped since startup. In-flight writes must not recreate them.
     pub dropped_shards: RefCell<IdSet<ShardId>>,
     /// The dropped shards that may still have files.
@@ -74,8 +70,6 @@ pub(super) struct Inner<D: Disk> {
     /// Held by snapshots, compactions, imports and deletes while they change a shard's files or flush its
     /// cache.
     pub shard_files_lock: LocalMutex,
-    /// Held by a delete, so that background work waits for at most one before it gets `shard_files_lock`.
-    pub delete_lock: LocalMutex,
     pub scrubbing: RefCell<ScrubState<D>>,
     /// The paths of the files in which a reader has found corruption, by shard.
     pub corrupt_files: RefCell<BTreeMap<ShardId, BTreeSet<String>>>,

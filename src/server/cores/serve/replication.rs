@@ -20,9 +20,6 @@ const BUSY_WINDOW_NS: u64 = 400_000_000;
 /// The spans of coverage that all cores together put into one status, which keeps it near a megabyte.
 const STATUS_SPANS_MAX: usize = 32_768;
 
-/// From this feature level on, no node can return to a release that ignores the amendments of manifests.
-const AMENDMENTS_LEVEL: u32 = 5;
-
 /// The state that a core needs for its reports.
 #[derive(Default)]
 pub(super) struct ReportState {
@@ -53,9 +50,6 @@ impl<D: Disk> Server<D> {
         }
         if self.reports.shards.borrow().is_empty() {
             self.store.enable_replication(node.0);
-        }
-        if meta.feature_level >= AMENDMENTS_LEVEL {
-            self.store.enable_amendments();
         }
         self.follow_shards(meta);
     }

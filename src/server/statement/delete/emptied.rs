@@ -18,11 +18,8 @@ use tidemark_query::DataSource;
 use tidemark_query::error::Result;
 use tidemark_query::source::PolicyName;
 
-/// Memory for the measurement names of one query on one core: about half a million names.
+/// Memory for the measurement names of one group on one core: about half a million names.
 const NAMES_BYTES_MAX: u64 = 64 << 20;
-/// This many adjacent groups share a query, and are asked one by one only if it finds a series. It is about
-/// the square root of the number of daily groups in a few years.
-const GROUPS_PER_QUERY: usize = 32;
 
 /// A shard group in which a delete may remove the last series of some measurements.
 pub(crate) struct AffectedGroup {
@@ -43,35 +40,18 @@ pub(crate) async fn affected(
 ) -> Result<Vec<AffectedGroup>> {
     let Some(database) = meta.database_by_id(target.database) else { return Ok(Vec::new()) };
     let mut affected = Vec::new();
-    let groups =
-        Vec::from_iter(target.groups(meta).filter(|(_, group)| !target.clears_field_types_in(group)));
-    let policies = groups.chunk_by(|(one, _), (other, _)| one.id == other.id);
-    for run in policies.flat_map(|groups| groups.chunks(GROUPS_PER_QUERY)) {
-        let ((policy, first), (_, last)) = (run[0], run[run.len() - 1]);
+    for (policy, group) in target.groups(meta).filter(|(_, group)| !target.clears_field_types_in(group)) {
         let location = PolicyName { database: database.name.clone(), retention_policy: policy.name.clone() };
-        let matching = |time| {
-            measurements_with_series(
-                source,
-                &location,
+        let (time, measurements) = (group.range(), target.measurements.clone());
+        let names =
+            measurements_with_series(source, &location, time, measurements, target.series.clone()).await?;
+        if !names.is_empty() {
+            affected.push(AffectedGroup {
+                policy: policy.id,
+                location,
                 time,
-                target.measurements.clone(),
-                target.series.clone(),
-            )
-        };
-        if run.len() > 1 && matching(TimeRange::new(first.range().start, last.range().end)).await?.is_empty()
-        {
-            continue;
-        }
-        for time in run.iter().map(|(_, group)| group.range()) {
-            let measurements = Vec::from_iter(matching(time).await?);
-            if !measurements.is_empty() {
-                affected.push(AffectedGroup {
-                    policy: policy.id,
-                    location: location.clone(),
-                    time,
-                    measurements,
-                });
-            }
+                measurements: names.into_iter().collect(),
+            });
         }
     }
     Ok(affected)
