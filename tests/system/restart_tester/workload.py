@@ -9,7 +9,13 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 
-from system_harness.client import Client, NoResponse, first_result, named_rows, query_path
+from system_harness.client import (
+    Client,
+    NoResponse,
+    first_result,
+    named_rows,
+    query_path,
+)
 from system_harness.waiting import TIMEOUT, NotYet, retry
 
 SERIES = 24
