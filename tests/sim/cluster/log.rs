@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_runtime::sim::{SimMachine, Simulation};
-use tidemark_runtime::{LocalFuture, Priority, Runtime, RuntimeBackend};
+use tidemark_runtime::{LocalFuture, Priority, Runtime, RuntimeBackend, Uptime};
 use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
@@ -115,6 +115,10 @@ impl RuntimeBackend for Labeled {
 
     fn monotonic_ns(&self) -> u64 {
         self.machine.monotonic_ns()
+    }
+
+    fn uptime(&self) -> Option<Uptime> {
+        self.machine.uptime()
     }
 
     fn random(&self) -> u64 {
