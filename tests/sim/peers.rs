@@ -545,7 +545,7 @@ fn delete_survives_client_disconnect_and_node_outage() {
             .propose(Command::AcknowledgeDelete { id, applied_by: done })
             .await
             .expect("failed to acknowledge the delete");
-        // These nodes share no Raft log, so the coordinator has to be told that the delete is applied.
+        // These nodes share no Raft log, so the coordinator needs its own acknowledgment of the delete.
         cluster.network.runtime.sleep(Duration::from_secs(1)).await;
         let applied = Command::AcknowledgeDelete { id: missed.id, applied_by: vec![NodeId(3)] };
         first_node.cores().propose(applied).await.expect("failed to acknowledge the delete");

@@ -182,10 +182,12 @@ mod tests {
 
     #[test]
     fn status_of_the_last_release_has_normal_availability() {
+        // The last release sends neither of the two last fields.
+        let time_of_day = decode_prefix(&[0, 0]).expect("failed to decode a clock reading");
         let status =
-            ReplicationStatus { availability: Availability::Stopping, ..ReplicationStatus::default() };
+            ReplicationStatus { time_of_day, availability: Availability::Stopping, ..Default::default() };
         let bytes = encode(&status);
         assert_eq!(decode_prefix(&bytes), Ok(status));
-        assert_eq!(decode_prefix(&bytes[..bytes.len() - 1]), Ok(ReplicationStatus::default()));
+        assert_eq!(decode_prefix(&bytes[..bytes.len() - 3]), Ok(ReplicationStatus::default()));
     }
 }
