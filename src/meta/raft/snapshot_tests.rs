@@ -2,10 +2,12 @@
 
 use super::*;
 
-/// Starts a second node once the first has metadata of at least `bytes`, and returns both.
+/// Lets the first node reach a second once it has metadata of at least `bytes`, and returns both.
 async fn join_large_cluster(world: &World, bytes: usize) -> [MetaStore; 2] {
+    world.net.blocked_links.borrow_mut().push((NodeId(1), NodeId(2)));
     world.start(NodeId(1)).await;
-    let first = world.node(NodeId(1)).expect("the node is down");
+    world.start(NodeId(2)).await;
+    let [first, second] = [1, 2].map(|id| world.node(NodeId(id)).expect("the node is down"));
     let register = |token, member| {
         let (http_address, tcp_address, version, predecessors) = Default::default();
         let node =
@@ -23,14 +25,13 @@ async fn join_large_cluster(world: &World, bytes: usize) -> [MetaStore; 2] {
         };
         Command::Register { registration, replaces: (0, 0), now: 0 }
     };
-    let setup = [register(1, first.member()), Command::RaiseFeatureLevel { level: crate::FEATURE_LEVEL }];
+    let raise = Command::RaiseFeatureLevel { level: crate::FEATURE_LEVEL };
+    let setup = [register(1, first.member()), raise, register(2, second.member())];
     let filler = std::iter::repeat_n(marked_command(&"x".repeat(50_000)), bytes.div_ceil(50_000));
     for command in setup.into_iter().chain(filler) {
         assert!(first.propose(command).await.outcome.is_ok());
     }
-    world.start(NodeId(2)).await;
-    let second = world.node(NodeId(2)).expect("the node is down");
-    assert!(first.propose(register(2, second.member())).await.outcome.is_ok());
+    world.net.blocked_links.borrow_mut().clear();
     world.runtime().sleep(Duration::from_secs(30)).await;
     world.net.nodes.borrow_mut().clear();
     [first, second]
