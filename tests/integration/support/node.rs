@@ -10,6 +10,7 @@ use super::{Client, Reply, free_port};
 
 /// Maximum time to wait for startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A `tidemarkd` process. Dropping it kills the process.
 pub struct Node {
@@ -65,6 +66,14 @@ impl Node {
         (node.host, node.bind_address) = (host.to_owned(), format!("{host}:{rpc_port}"));
         node.prepare = Box::new(move |command| prepare(command.env("TIDEMARK_JOIN", &join_address)));
         node.restart();
+        // The tools avoid a node until its peers have reached it. In some tests they never do.
+        let (client, joined) = (node.client(), Instant::now());
+        let is_starting = |reply: Reply| reply.body.contains("this node is starting");
+        while joined.elapsed() < FIRST_CONTACT_TIMEOUT
+            && client.try_request("GET", "/ready", &[], b"").is_some_and(is_starting)
+        {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         node
     }
 
