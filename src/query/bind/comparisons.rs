@@ -1,18 +1,15 @@
 //! Finds conditions that can never match. In an extension, they are errors. InfluxDB's WHERE accepts them, so
 //! they only get advice there.
 
-use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::{Binary, BinaryOp, Expr, Fill};
-use tidemark_influxql::duration::{DAY, MONTH_MAX};
 use tidemark_influxql::quote_string;
 
-use super::scope::{Scope, Source};
+use super::scope::Scope;
 use super::tree::{Node, Typed};
 use super::types::{Type, Types};
 use crate::compile::date_part::part_of;
 use crate::compile::walk::{as_name, references};
 use crate::functions::table::Function;
-use crate::window::Windows;
 
 impl Scope<'_> {
     pub(super) fn report(&self, message: String, in_extension: bool) {
@@ -131,36 +128,6 @@ impl Scope<'_> {
                  no row; to give it one, add fill(0) and select time_weighted_mean(field, maximum age)"
             );
             self.report(message, !is_filled);
-        }
-    }
-
-    /// Returns the longest windows in which a subquery at any depth computes a counter function.
-    pub(super) fn counter_windows(&self) -> Option<Windows> {
-        let windows = |it: &Source| if let Source::Subquery(_, it) = it { it.counter_windows } else { None };
-        self.sources.iter().filter_map(windows).max_by_key(|it| it.interval.map_or(i64::MAX, |it| it.every))
-    }
-
-    /// Rejects a date part that is meant to tell rows apart, but is shorter than the windows of a counter
-    /// function in a subquery. One tariff would get the consumption of a whole window.
-    pub(super) fn check_date_part(&self, part: DatePart) {
-        let Some(Windows { interval, start, end, .. }) = self.counter_windows() else { return };
-        let length = match part {
-            DatePart::Epoch => return,
-            DatePart::Year => 12 * MONTH_MAX,
-            DatePart::Quarter => 3 * MONTH_MAX,
-            DatePart::Month => MONTH_MAX,
-            DatePart::Week => 7 * DAY,
-            _ => part.resolution(),
-        };
-        // The range of one part can be a little longer, at a clock change.
-        let ends = part.of(&[start, end], self.select.zone);
-        let is_constant = ends[0] == ends[1] && end.saturating_sub(start) < 2 * length;
-        if interval.map_or(!is_constant, |interval| interval.every > length) {
-            self.reject(format!(
-                "date_part('{}', time) cannot divide the results of increase, rate or time_weighted_mean; \
-                 move it to the WHERE of the subquery, or give that shorter windows",
-                part.name()
-            ));
         }
     }
 

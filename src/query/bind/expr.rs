@@ -131,9 +131,6 @@ impl Scope<'_> {
             return Ok(self.hidden_output(hidden));
         }
         if let (Some(part), [_, Expr::String(zone)]) = (part_of(expr), written) {
-            if at.is_compared || at.in_case || self.outer.is_some() {
-                self.check_date_part(part);
-            }
             return Ok(Typed::leaf(Node::DatePart(LocalPart(part, zone.clone())), Type::Integer));
         }
         if function == Function::Case {

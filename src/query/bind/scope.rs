@@ -91,8 +91,8 @@ pub(super) struct Exports {
     pub always_null: HashSet<usize>,
     /// Whether other data could add columns or tags.
     pub has_wildcard: bool,
-    /// The windows of the outermost counter function, in the subquery or below it.
-    pub counter_windows: Option<Windows>,
+    /// The windows of the counter functions in the subquery or below it, and of the aggregates above those.
+    pub counter_windows: Vec<Windows>,
 }
 
 impl Source {

@@ -86,11 +86,13 @@ fn bind_level<'a>(
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
         }
-        select.date_parts.iter().for_each(|part| scope.check_date_part(*part));
+        let mut exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
+        if select.is_combined || scope.reads_subquery() {
+            exports.counter_windows = Box::pin(scope.check_parts(returned, having.as_ref())).await?;
+        }
         if scope.wants_advice() {
             Box::pin(scope.advise_on_clauses()).await;
         }
-        let exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
         // Hidden columns alone make no result.
         let sources = scope.sources.iter().zip(scope.conditions.drain(..)).filter(|_| !names.is_empty());
         let (limit, offset, slimit, soffset) =
@@ -208,11 +210,7 @@ impl Scope<'_> {
     }
 
     async fn exports(&self, fields: &[Field]) -> Result<Exports> {
-        let has_counter =
-            self.select.is_combined && fields.iter().any(|it| calls_any(&it.expr, Function::is_counter));
-        let counter_windows = if has_counter { Some(self.select.windows()) } else { self.counter_windows() };
-        let mut exports =
-            Exports { has_wildcard: self.select.has_wildcard(), counter_windows, ..Exports::default() };
+        let mut exports = Exports { has_wildcard: self.select.has_wildcard(), ..Exports::default() };
         for (at, (field, bound)) in fields.iter().zip(&self.fields).enumerate() {
             self.consume(self.select.sources.len()).await?;
             let (_, kind) = exports.columns.entry(field_name(field)).or_insert((at, bound.kind));

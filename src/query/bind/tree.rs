@@ -240,6 +240,10 @@ impl Typed {
         })
     }
 
+    pub(crate) fn contains(&self, is_match: impl Fn(&Self) -> bool) -> bool {
+        self.find(is_match).next().is_some()
+    }
+
     /// Returns the outermost calls of [functions](Self::function).
     pub(crate) fn calls(&self) -> impl Iterator<Item = &Self> {
         self.find(|expr| expr.function().is_some())
@@ -247,6 +251,17 @@ impl Typed {
 
     pub(crate) fn columns(&self) -> impl Iterator<Item = &Rc<InputColumn>> {
         self.find(|expr| expr.args.is_empty()).filter_map(Self::as_column)
+    }
+
+    pub(crate) fn date_parts(&self) -> impl Iterator<Item = DatePart> {
+        let part = |it: &Self| if let Node::DatePart(part) = &it.node { Some(part.0) } else { None };
+        self.find(|expr| expr.args.is_empty()).filter_map(part)
+    }
+
+    /// Returns the output columns that a HAVING reads.
+    pub(crate) fn outputs(&self) -> impl Iterator<Item = usize> {
+        let output = |it: &Self| if let Node::Output(at) = it.node { Some(at) } else { None };
+        self.find(|expr| expr.args.is_empty()).filter_map(output)
     }
 
     /// Returns the operands of a chain of `op`, such as `a OR b OR c`.

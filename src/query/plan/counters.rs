@@ -11,18 +11,10 @@ use tidemark_influxql::ast::{BinaryOp, balanced_tree};
 use tidemark_influxql::duration::DAY;
 
 use super::eval::ColumnExpr;
-use crate::bind::tree::{BoundSelect, LocalPart, Node, Relation, Typed};
+use crate::bind::tree::{BoundSelect, Relation, Typed};
 use crate::error::{Result, bail};
 use crate::functions::schedule::Schedule;
 use crate::functions::table::Function;
-
-/// Returns the resolution of each date part in an expression, in nanoseconds.
-fn resolutions(expr: &Typed) -> impl Iterator<Item = i64> {
-    expr.find(|it| it.args.is_empty()).filter_map(|it| match it.node {
-        Node::DatePart(LocalPart(part, _)) => Some(part.resolution()),
-        _ => None,
-    })
-}
 
 /// Returns the output columns of the source with index `at` that `exprs` read.
 fn outputs_read(exprs: &[&Typed], at: usize) -> BTreeSet<usize> {
@@ -38,7 +30,7 @@ impl BoundSelect {
         let condition = source.and_then(|at| self.sources[at].condition.clone());
         let terms = condition.iter().flat_map(|it| it.operands(BinaryOp::And)).cloned();
         let (on_time, others) =
-            terms.partition(|it| resolutions(it).next().is_some() && it.columns().next().is_none());
+            terms.partition(|it| it.date_parts().next().is_some() && it.columns().next().is_none());
         let conjunction =
             |terms| balanced_tree(terms, &|left, right| Typed::binary(BinaryOp::And, left, right));
         let others = conjunction(others).map(Rc::new);
@@ -51,19 +43,18 @@ impl BoundSelect {
         }
         let Some(on_time) = conjunction(on_time) else { return Ok(None) };
         let condition = ColumnExpr::compile(&on_time, IntegerDivision::Integer, &mut |_| None)?;
-        Ok(Some(Schedule { condition, resolution: resolutions(&on_time).fold(DAY, i64::min) }))
+        let resolution = on_time.date_parts().map(|part| part.resolution()).fold(DAY, i64::min);
+        Ok(Some(Schedule { condition, resolution }))
     }
 
     /// Returns whether `date_part` affects the rows of a query, or the values of `exprs` in them.
     fn depends_on_date<'a>(&'a self, mut exprs: Vec<&'a Typed>) -> bool {
         exprs.extend(self.sources.iter().filter_map(|source| source.condition.as_deref()));
         exprs.dedup_by(|a, b| std::ptr::eq(*a, *b));
-        exprs.iter().any(|expr| resolutions(expr).next().is_some())
+        exprs.iter().any(|expr| expr.date_parts().next().is_some())
             || self.subqueries().any(|(at, inner)| {
                 let mut used = outputs_read(&exprs, at);
-                for leaf in inner.having.iter().flat_map(|having| having.find(|it| it.args.is_empty())) {
-                    used.extend(if let Node::Output(output) = leaf.node { Some(output) } else { None });
-                }
+                used.extend(inner.having.iter().flat_map(Typed::outputs));
                 !inner.date_parts.is_empty()
                     || inner.depends_on_date(used.iter().map(|it| &inner.fields[*it]).collect())
             })

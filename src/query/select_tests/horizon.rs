@@ -13,7 +13,8 @@ const NOW: i64 = 1_700_000_000;
 /// Checks the values of all rows, in both directions, with and without pushdown.
 #[track_caller]
 fn check(source: &mut MemorySource, select: &str, expected: &str) {
-    let (select, zone) = select.split_at(select.find("tz(").unwrap_or(select.len()));
+    let (select, zone) =
+        select.split_at(select.rfind("tz(").filter(|_| select.ends_with("')")).unwrap_or(select.len()));
     for (reads_rows, order) in [(false, "ASC"), (false, "DESC"), (true, "ASC"), (true, "DESC")] {
         source.lacks_extended_scans = reads_rows;
         let query = format!("SELECT {select} ORDER BY time {order} {zone}");
@@ -181,15 +182,66 @@ fn lookback_memory_does_not_grow_with_the_series() {
 }
 
 #[test]
-fn outer_date_condition_needs_windows_that_it_can_select() {
-    let query = |inner: &str| {
-        format!("sum(i) FROM (SELECT increase(v) AS i FROM m {inner}) WHERE time < 3d AND {HOUR} = 1")
+fn date_part_of_a_counter_result_needs_windows_within_one_value() {
+    let counter = |clauses: &str| format!("(SELECT increase(v) AS i FROM m {clauses})");
+    let above = |calls: &str, clauses: &str| {
+        format!("(SELECT {calls} AS i FROM {} {clauses})", counter("GROUP BY time(1h)"))
     };
-    check(&mut meter(), &query("GROUP BY time(1h)"), "12");
-    let month = "time >= 0 AND time < 3d AND date_part('month', time) = 1";
-    check(&mut meter(), &format!("sum(i) FROM (SELECT increase(v) AS i FROM m) WHERE {month}"), "287");
-    for inner in ["GROUP BY h", "GROUP BY time(1d)", "GROUP BY time(12h)"] {
-        assert!(values(&meter(), &format!("SELECT {}", query(inner))).contains("cannot divide"), "{inner}");
+    let (hour, friday) = (&format!("{HOUR} = 1"), "date_part('dow', time) = 5");
+    let (week, january) = ("date_part('week', time) = 1", "date_part('month', time) = 1");
+    for (from, condition, expected) in [
+        (counter("GROUP BY time(1h)"), hour.as_str(), Some("12")),
+        (counter("GROUP BY time(30m, 30m)"), hour, Some("12")),
+        (counter("GROUP BY time(1h) tz('Europe/Berlin')"), hour, Some("12")),
+        (counter("GROUP BY time(1h) tz('Asia/Kolkata')"), hour, None),
+        (counter("GROUP BY time(45m)"), hour, None),
+        (counter("GROUP BY time(1h, 15m)"), hour, None),
+        (counter("GROUP BY time(1d)"), hour, None),
+        (counter("GROUP BY h"), hour, None),
+        (counter("GROUP BY time(12h)"), friday, Some("96")),
+        (counter("GROUP BY time(1d, 12h)"), friday, None),
+        (counter("GROUP BY time(1d) tz('Europe/Berlin')"), friday, None),
+        (counter("GROUP BY time(1w, 4d)"), week, Some("287")),
+        (counter("GROUP BY h"), january, Some("287")),
+        (counter("GROUP BY time(1w, 4d)"), january, None),
+        (above("sum(i)", "GROUP BY time(1d)"), friday, Some("96")),
+        (above("sum(i)", "GROUP BY time(1d)"), hour, None),
+        (above("difference(max(i))", "GROUP BY time(1d)"), hour, None),
+        (above("sum(i)", ""), hour, None),
+        (above("2 * i", ""), hour, Some("24")),
+        (above("min(i)", ""), &format!("{HOUR} = 0"), Some("3")),
+        (above("sum(i)", &format!("GROUP BY {HOUR}")), "hour = 1", Some("12")),
+        (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1h))"), "x = 1", Some("12")),
+        (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1d))"), "x = 1", None),
+    ] {
+        check_division(
+            &format!("sum(i) FROM {from} WHERE time >= 0 AND time < 3d AND {condition}"),
+            expected,
+        );
+    }
+    let (days, year) =
+        ("FROM m WHERE time >= 0 AND time < 2d GROUP BY time(1d)", "time >= 0 AND time < 365d");
+    check_division(&format!("increase(v), {HOUR} {days}"), Some("95,0 96,0"));
+    check_division(&format!("increase(v) {days} HAVING {friday}"), Some("96"));
+    check_division(&format!("increase(v) {days} HAVING {hour}"), None);
+    check_division(&format!("increase(v), {HOUR} AS x {days} HAVING x < 7"), None);
+    check_division(&format!("CASE WHEN {hour} THEN increase(v) END {days}"), None);
+    for (windows, expected) in [("1mo", Some("287")), ("3mo", Some("287")), ("2mo", None), ("3mo, 1mo", None)]
+    {
+        let from = counter(&format!("GROUP BY time({windows})"));
+        check_division(
+            &format!("sum(i) FROM {from} WHERE {year} AND date_part('quarter', time) = 1"),
+            expected,
+        );
+    }
+}
+
+/// `None` expects the query to be refused.
+#[track_caller]
+fn check_division(select: &str, expected: Option<&str>) {
+    match expected {
+        Some(expected) => check(&mut meter(), select, expected),
+        None => assert!(values(&meter(), &format!("SELECT {select}")).contains("cannot divide"), "{select}"),
     }
 }
 

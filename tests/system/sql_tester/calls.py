@@ -11,19 +11,23 @@ FLOAT_RESULTS = ["mean", "median", "stddev", *COUNTERS]
 AGES = [1, HOUR // 2, 7 * HOUR, DAY, 7 * DAY, 10 * DAY + 1, 31 * DAY, 400 * DAY]
 # The oracle tests a schedule once for each slot of the time range. This allows two years of quarter hours.
 SLOTS_MAX = 100_000
-MONTH_HOURS = 31 * 24
-# The lengths of the date parts that can contain a generated window.
-PART_HOURS = {"year": 12 * MONTH_HOURS, "quarter": 3 * MONTH_HOURS, "month": MONTH_HOURS, "week": 7 * 24}
-PART_HOURS |= dict.fromkeys(["day", "dow", "isodow", "doy"], 24)
+DAY_PARTS = ["day", "dow", "isodow", "doy", "week", "month", "quarter", "year"]
+# The date parts that have one value in each of these windows. The other generated windows have none.
+CONSTANT_PARTS = {
+    "12h": DAY_PARTS, "1d": DAY_PARTS, "1mo": ["month", "quarter", "year"], "3mo": ["quarter", "year"],
+    "1y": ["year"],
+}
 
 
-def date_parts(query: Query) -> list[str]:
-    """Returns the date parts that a query accepts. They must not divide the result of a counter function."""
-    windows = [inner.window for inner in query.levels[1:] if inner.calls_any(COUNTERS)]
-    if None in windows:
-        return []
-    hours = max((window.hours + window.months * MONTH_HOURS for window in windows if window), default=0)
-    return [part for part in PARTS if part == "epoch" or PART_HOURS.get(part, 0) >= hours]
+def date_parts(query: Query, of_results: bool = False) -> list[str]:
+    """Returns the date parts that divide no counter's result, in a query's input rows or in its own results."""
+    levels = query.levels if of_results else query.levels[1:]
+    names = list(PARTS)
+    for level in levels:
+        if level.aggregated and any(inner.calls_any(COUNTERS) for inner in level.levels):
+            window = level.window.influxql if level.window and level.zone == query.zone else ""
+            names = [name for name in names if name in ["epoch", *CONSTANT_PARTS.get(window, [])]]
+    return names
 
 
 def counter_functions(query: Query) -> list[str]:

@@ -6,13 +6,14 @@ from typing import Literal
 
 from . import data
 from .influxql import uses
-from .model import COUNTERS, HOUR, Expr, Query
+from .model import COUNTERS, DAY, Expr, Query
 
 # Where to add which text, and a part of the error message.
 Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "inner WHERE", "HAVING", "ORDER BY"], str, str]
 MISMATCH = "can never match"
 UNKNOWN = "neither an output column nor a GROUP BY tag"
 AMBIGUOUS = "several types"
+DIVIDES = "cannot divide"
 MORNING = "date_part('hour', time) < 7"
 
 
@@ -55,10 +56,24 @@ def schedule_mistakes(query: Query) -> Iterator[Mistake]:
         yield "WHERE", "date_part('millisecond', time) < 500", "date_part"
 
 
-def reads_counter_result(query: Query) -> bool:
-    """Returns whether a subquery selects a counter function. One in HAVING or ORDER BY has no result."""
-    columns = [column for inner in query.levels[1:] for column in inner.columns.values()]
+def returns_counter_result(query: Query) -> bool:
+    """Returns whether any level selects a counter function. One in HAVING or ORDER BY has no result."""
+    columns = [column for level in query.levels for column in level.columns.values()]
     return any(f"{name}(" in column.influxql for column in columns for name in COUNTERS)
+
+
+def division_mistakes(query: Query) -> Iterator[Mistake]:
+    """Yields conditions on date parts that change within a window. All windows are longer than an hour."""
+    start, end = query.levels[-1].bounds
+    if end - start <= 2 * DAY:
+        return
+    if query.subquery and returns_counter_result(query.subquery):
+        yield "WHERE", MORNING, DIVIDES
+    if query.window and not query.parts and returns_counter_result(query):
+        yield "HAVING", MORNING, DIVIDES
+    for inner in query.levels[1:]:
+        if inner.window and not 0 < inner.window.hours <= 24 and returns_counter_result(inner):
+            yield "WHERE", "date_part('dow', time) = 0", DIVIDES
 
 
 def add_mistake(random: Random, query: Query) -> None:
@@ -71,10 +86,7 @@ def add_mistake(random: Random, query: Query) -> None:
         # A function of a field without values has no result that could be wrong.
         if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
             mistakes += schedule_mistakes(level)
-        # All generated windows are longer than an hour.
-        start, end = level.levels[-1].bounds
-        if reads_counter_result(level) and end - start > HOUR:
-            mistakes.append(("WHERE", MORNING, "cannot divide"))
+        mistakes += division_mistakes(level)
     if level.transformation:
         mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
     if not mistakes:
