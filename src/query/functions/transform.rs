@@ -109,6 +109,9 @@ pub(crate) struct Transformer {
     transform: Transform,
     windows: Windows,
     ascending: bool,
+    /// Of the points before this time, only the last counts. It waits in `early`.
+    first_window: i64,
+    early: Option<(i64, u64)>,
     /// The time and value of the previous point.
     previous: Option<(i64, u64)>,
     /// The values in a moving average, oldest first.
@@ -125,7 +128,13 @@ pub(crate) struct Transformer {
 }
 
 impl Transformer {
-    pub(crate) fn new(transform: Transform, windows: Windows, ascending: bool, input: FieldType) -> Self {
+    pub(crate) fn new(
+        transform: Transform,
+        windows: Windows,
+        first_window: i64,
+        ascending: bool,
+        input: FieldType,
+    ) -> Self {
         // Without GROUP BY time(), InfluxDB stamps an integral with the start of the time range, except that
         // it uses 0 for float fields.
         let start = if input == FieldType::Float || windows.start <= MIN_TIME { 0 } else { windows.start };
@@ -134,6 +143,8 @@ impl Transformer {
             transform,
             windows,
             ascending,
+            first_window,
+            early: None,
             previous: None,
             buffer: VecDeque::new(),
             sum: 0,
@@ -165,6 +176,17 @@ impl Transformer {
     }
 
     fn push_numbers<T: Number>(&mut self, times: &[i64], values: &[T]) {
+        let early = times.iter().take_while(|time| **time < self.first_window).count();
+        if let Some(last) = early.checked_sub(1) {
+            self.early = Some((times[last], values[last].to_bits()));
+        }
+        if let Some((time, bits)) = self.early.take_if(|_| early < times.len()) {
+            self.apply(&[time], &[T::from_bits(bits)]);
+        }
+        self.apply(&times[early..], &values[early..]);
+    }
+
+    fn apply<T: Number>(&mut self, times: &[i64], values: &[T]) {
         let points = times.iter().copied().zip(values.iter().copied());
         let Self { out, buffer, ascending, integer_sum, .. } = self;
         let mut previous = self.previous.map(|(time, bits)| (time, T::from_bits(bits)));

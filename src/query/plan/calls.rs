@@ -66,11 +66,15 @@ pub(super) fn plan_call(
     };
     // The first window's result depends on the previous window. InfluxDB reads exactly one extra window,
     // regardless of the size of a moving average.
+    let mut first_window = i64::MIN;
     if every.is_some()
         && argument.function().is_some()
         && !matches!(function, Function::CumulativeSum | Function::CountHll)
     {
         if select.ascending && windows.start > MIN_TIME {
+            if !select.reads_points() {
+                first_window = windows.start_of(windows.start);
+            }
             windows.start = windows.shift(windows.start, -1).max(MIN_TIME);
         } else if !select.ascending && windows.end < MAX_TIME {
             let next = windows.shift(windows.end, 1).min(MAX_TIME);
@@ -78,7 +82,8 @@ pub(super) fn plan_call(
         }
     }
     let (kind, input) = plan_input(argument, windows)?;
-    Some(CallPlan { output: transform.output(kind), node: CallNode::Transform { transform, input, windows } })
+    let output = transform.output(kind);
+    Some(CallPlan { output, node: CallNode::Transform { transform, input, windows, first_window } })
 }
 
 /// Returns the aggregate or selector of a call, if it is one.

@@ -239,6 +239,8 @@ pub(crate) enum CallNode {
         transform: Transform,
         input: CallInput,
         windows: Windows,
+        /// Of the input rows before this time, only the last counts. A subquery's windows can add others.
+        first_window: i64,
     },
     HoltWinters {
         params: HoltWinters,

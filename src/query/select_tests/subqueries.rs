@@ -103,6 +103,27 @@ fn no_rows_of_a_subquery_are_lost_or_repeated() {
 }
 
 #[test]
+fn transformation_starts_from_the_last_row_before_the_range() {
+    let source = source("m v=2 11\nm v=8 22", "");
+    let inner = "(SELECT sum(v) AS x FROM m GROUP BY time(20s))";
+    let filled = format!("(SELECT sum(x) AS x FROM {inner} GROUP BY time(5s) fill(0))");
+    for (call, from, end, expected) in [
+        ("difference(sum(x))", inner, "fill(0)", "[[10,0],[15,0],[20,8],[25,-8"),
+        ("difference(sum(x))", inner, "fill(0) LIMIT 1", "[[10,0"),
+        ("difference(sum(x))", &filled, "", "[[10,0],[15,0],[20,8],[25,-8"),
+        ("difference(sum(x))", inner, "fill(linear)", "[[10,1.5],[15,1.5],[20,1.5"),
+        ("difference(sum(x))", inner, "fill(previous)", "[[10,0],[15,0],[20,6],[25,0"),
+        ("difference(sum(x))", inner, "fill(none)", "[[20,6"),
+        ("moving_average(sum(x), 3)", inner, "fill(2)", "[[15,2],[20,4],[25,4"),
+        ("cumulative_sum(difference(sum(x)))", inner, "fill(0)", "[[10,0],[15,0],[20,8],[25,0"),
+    ] {
+        let query =
+            format!("SELECT {call} FROM {from} WHERE time >= 10s AND time < 30s GROUP BY time(5s) {end}");
+        assert_eq!(values(&source, &query), expected, "{query}");
+    }
+}
+
+#[test]
 fn call_does_not_depend_on_the_range_that_another_reads() {
     let source = source(&String::from_iter((0..60).map(|at| format!("m,h={} v={at} {at}\n", at % 3))), "");
     let column = |calls: &str, at: usize, rest: &str| {

@@ -73,7 +73,17 @@ class Aggregation:
         return self.transformed(sql) if query.transformation else sql
 
     def transformed(self, sql: str) -> str:
-        name = self.query.transformation.removeprefix("non_negative_")
+        query = self.query
+        name = query.transformation.removeprefix("non_negative_")
+        reads_results = any(
+            inner.calls or inner.order or inner.row_limit or inner.series_limit for inner in query.levels[1:]
+        )
+        if reads_results and query.read_range[0] < query.result_start:
+            # Of the rows before the first window, only the last counts.
+            first = f"(SELECT max(lo) FROM {self.all_windows} WHERE lo <= {query.result_start})"
+            sql = f"""
+                FROM ({sql}) WHERE a0 IS NOT NULL
+                QUALIFY lead(t) OVER (PARTITION BY {self.keys} ORDER BY t) >= {first} OR t >= {first}"""
         return f"""
             FROM (SELECT {self.keys}, t, {TRANSFORMATIONS[name]} AS a0 FROM ({sql}) WHERE a0 IS NOT NULL
                 WINDOW w AS (PARTITION BY {self.keys} ORDER BY t {self.direction}))

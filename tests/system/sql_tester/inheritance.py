@@ -16,7 +16,7 @@ def resolve(oracle: Oracle, query: Query) -> None:
             end = outer.read_range[1] if end == outer.bounds[1] else end
             if level.omits_zone and not passes_zone:
                 level.zone = "UTC"
-        level.read_range = widened(oracle, level, start, end)
+        level.read_range, level.result_start = widened(oracle, level, start, end), start
 
 
 def widened(oracle: Oracle, query: Query, start: int, end: int) -> Range:

@@ -72,8 +72,9 @@ class Query:
     join: bool = False
     into: str = ""
     time_range: Range | None = None
-    # Set by `inheritance.resolve`.
+    # Set by `inheritance.resolve`. A transformation reads from before the start of its results.
     read_range: Range = ALL_TIME
+    result_start: int = 0
     # The AND terms of WHERE. Those that test only date parts form the schedule.
     where: list[Expr] = field(default_factory=list)
     schedule: list[Expr] = field(default_factory=list)

@@ -66,9 +66,9 @@ impl<'a> CallState<'a> {
                     .then(|| Box::new(BestPerTags::new(function, group_by, *windows, input, aux)));
                 Stage::Reduce { reducer, best_per_tags }
             }
-            CallNode::Transform { transform, windows, .. } => {
-                Stage::Transform(Transformer::new(transform.clone(), *windows, plan.ascending, input))
-            }
+            CallNode::Transform { transform, windows, first_window, .. } => Stage::Transform(
+                Transformer::new(transform.clone(), *windows, *first_window, plan.ascending, input),
+            ),
             CallNode::HoltWinters { params, .. } => Stage::HoltWinters(*params),
         };
         let stage = match call.node.input() {
