@@ -90,7 +90,8 @@ fn node_that_dies_midway_can_be_removed() {
     let command = format!("decommission -no-wait {}", third.bind_address);
     cluster(&first, &command).succeeds();
     third.kill();
-    cluster(&first, &command).prints("cluster remove");
+    // The advice comes only once no peer is in contact with the node.
+    wait_for_answer(&first, &command, 0, "cluster remove");
     wait_for_answer(&first, &format!("remove -force {}", third.bind_address), 0, "removed node");
     cluster(&first, &command).fails_with("has no node");
     assert_eq!(points(&second, "d").len(), 60);
