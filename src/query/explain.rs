@@ -1,8 +1,7 @@
 //! EXPLAIN describes what a SELECT would read. EXPLAIN ANALYZE also runs it, and EXPLAIN ESTIMATE predicts
 //! its cost without running it.
 
-use tidemark_engine::model::TimeRange;
-use tidemark_engine::scan::request::{ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply};
+use tidemark_engine::scan::request::{ScanCost, SchemaQueryKind, SchemaQueryReply};
 use tidemark_influxql::ast::{ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
 
 use super::compile::walk::outermost_calls;
@@ -157,16 +156,9 @@ async fn scan_cost<D: DataSource>(source: &D, plan: &Plan, context: &StatementCo
             match planned {
                 PlannedSource::Subquery(subquery) => plans.push(&subquery.plan),
                 PlannedSource::Measurement(scan) => {
-                    let time: TimeRange = time_range(plan.read_range.0, plan.read_range.1);
-                    let request = SchemaQuery {
-                        shards: Vec::new(),
-                        measurements: Some(vec![scan.measurement.schema.measurement.clone()]),
-                        time,
-                        series: scan.series.clone(),
-                        kind: SchemaQueryKind::Cost,
-                        limit: 0,
-                        budget_bytes: context.query.limits().budget_bytes,
-                    };
+                    let time = time_range(plan.read_range.0, plan.read_range.1);
+                    let request =
+                        scan.request(SchemaQueryKind::Cost, time, context.query.limits().budget_bytes);
                     for reply in source.query_schema(&scan.measurement.policy, &request).await? {
                         if let SchemaQueryReply::Cost(core_cost) = reply {
                             add_costs(&mut cost, &core_cost);

@@ -113,21 +113,9 @@ async fn fetch_series_keys<D: DataSource>(
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
-    let request = SchemaQuery {
-        shards: Vec::new(),
-        measurements: Some(vec![scan.measurement.schema.measurement.clone()]),
-        time,
-        series: scan.series.clone(),
-        kind,
-        limit,
-        budget_bytes,
-    };
-    match merge_schema_replies(
-        storage.query_schema(&scan.measurement.policy, &request).await?,
-        &YieldBudget::new(),
-    )
-    .await
-    {
+    let request = SchemaQuery { limit, ..scan.request(kind, time, budget_bytes) };
+    let replies = storage.query_schema(&scan.measurement.policy, &request).await?;
+    match merge_schema_replies(replies, &YieldBudget::new()).await {
         None => Ok(Vec::new()),
         Some(SchemaQueryReply::Series(keys)) => Ok(keys),
         Some(_) => Err(QueryError::statement("BUG: unexpected response type for a series key request")),

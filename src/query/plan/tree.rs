@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::{FieldType, TagFilter};
-use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
+use tidemark_engine::model::{FieldType, TagFilter, TimeRange};
+use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn, SchemaQuery, SchemaQueryKind};
 use tidemark_influxql::ast::Fill;
 
 use super::eval::ColumnExpr;
@@ -78,6 +78,15 @@ pub(crate) struct MeasurementScan {
     pub columns: Vec<ScanColumn>,
     /// For each of [`Plan::inputs`], its index in `columns`, or `None` if this measurement lacks it.
     pub positions: Vec<Option<usize>>,
+}
+
+impl MeasurementScan {
+    /// Returns a request for the series that the scan selects.
+    pub(crate) fn request(&self, kind: SchemaQueryKind, time: TimeRange, budget_bytes: u64) -> SchemaQuery {
+        let (measurements, series) =
+            (Some(vec![self.measurement.schema.measurement.clone()]), self.series.clone());
+        SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit: 0, budget_bytes }
+    }
 }
 
 /// A subquery and the mapping from its output columns to the outer query's inputs.
