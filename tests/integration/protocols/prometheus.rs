@@ -2,7 +2,8 @@
 
 use prost::Message;
 
-use crate::support::{Client, Node, encode};
+use crate::clustering::cluster::three_nodes;
+use crate::support::{Client, Node, encode, wait_until};
 
 #[derive(Clone, PartialEq, Message)]
 struct Label {
@@ -108,6 +109,28 @@ fn remote_read_joins_compressed_blocks() {
     let written = client.request("POST", "/api/v1/prom/write?db=prom", &HEADERS, &compressed(&request));
     assert_eq!(written.status, 204, "{}", written.body);
     assert!(read(&client, 0, 9_000, &[]) == request.series);
+}
+
+#[test]
+fn remote_read_fails_if_samples_may_be_missing() {
+    let [first, mut second, mut third] = three_nodes();
+    let client = first.client();
+    client.query("", "CREATE DATABASE prom WITH REPLICATION 3");
+    wait_until("all replicas have the sample", || {
+        client.write("db=prom&consistency=all", "up value=1 1").status == 204
+    });
+    let request = ReadRequest { queries: vec![Query { start_ms: 0, end_ms: 1, matchers: Vec::new() }] };
+    let send =
+        || client.request_bytes("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&request)).0;
+    wait_until("the read succeeds", || send().status == 200);
+
+    // These two could have acknowledged a write at `quorum` on their own.
+    second.kill();
+    third.kill();
+    wait_until("the read fails with the warning", || {
+        let reply = send();
+        reply.status == 503 && reply.body.contains("rows may be missing")
+    });
 }
 
 #[test]

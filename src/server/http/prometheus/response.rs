@@ -9,6 +9,7 @@ use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
 use super::message::{Label, Sample};
 use super::{NameMatcher, labels};
+use crate::statement::executor::MISSING_ROWS_WARNING;
 
 /// Snappy compresses blocks of this size independently, so they can be concatenated.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -70,6 +71,8 @@ pub(super) struct ResponseSink {
     /// The series that may get more samples.
     current: Blocks,
     current_labels: Vec<Label>,
+    /// The query's warning that rows may be missing.
+    pub missing_rows: Option<String>,
 }
 
 impl ResponseSink {
@@ -130,7 +133,10 @@ impl ResultSink for ResponseSink {
         Box::pin(async move { self.add(&chunk) })
     }
 
-    fn message<'a>(&'a mut self, _: &'a str, _: &'a str) -> Sending<'a> {
+    fn message<'a>(&'a mut self, _: &'a str, text: &'a str) -> Sending<'a> {
+        if text.starts_with(MISSING_ROWS_WARNING) {
+            self.missing_rows = Some(text.to_owned());
+        }
         Box::pin(async move { Ok(()) })
     }
 }
