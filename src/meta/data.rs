@@ -9,7 +9,7 @@ use tidemark_engine::model::{
 
 use crate::catch_up::CatchUp;
 use crate::groups::ShardGroups;
-use crate::loss::{LossCause, Losses};
+use crate::loss::{LossCause, LossReport, Losses};
 use crate::recovery::Recovery;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
@@ -354,6 +354,12 @@ impl ClusterMeta {
             run.undo_rewind();
             run.undo_catch_up();
         }
+    }
+
+    /// Returns whether `report` is about the hints of a removed node. No other node knows which shards they
+    /// were for, or whether there were any, so the report lists all candidates and is evidence about none.
+    pub fn is_of_unknown_hints(&self, report: &LossReport) -> bool {
+        report.cause == LossCause::DroppedHints && self.node(report.node).is_none()
     }
 
     /// Returns the last delete that applied to `shard`, and those from `watermark` on that are remembered.

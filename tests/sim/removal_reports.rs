@@ -9,7 +9,7 @@ use crate::outages::{node, start_stable_cluster};
 use crate::repair::simulate_cluster;
 
 #[test]
-fn rows_for_shards_of_other_nodes_say_that_only_writes_at_any_are_affected() {
+fn removal_lists_the_nodes_own_shards_and_one_row_for_its_hints() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 1).await;
         let (first, id) = (node(&world, 0), NodeId(3));
@@ -23,8 +23,10 @@ fn rows_for_shards_of_other_nodes_say_that_only_writes_at_any_are_affected() {
 
         let listed = cells(&first, "SHOW LOSS").await;
         let (own, all) = (before.shards_on(id).count(), before.live_shards().count());
-        assert!(own > 0 && all > own);
+        assert!(own > 0 && all > own + 1);
         assert_eq!(listed.matches("all points are lost").count(), own, "{listed}");
-        assert_eq!(listed.matches("only writes at any").count(), all - own, "{listed}");
+        assert_eq!(listed.matches("only writes at any").count(), 1, "{listed}");
+        let both_weeks = "Null 1969-12-29T00:00:00Z 1970-01-12T00:00:00Z 3i dropped hints";
+        assert!(listed.contains(both_weeks), "{listed}");
     });
 }

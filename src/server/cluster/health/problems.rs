@@ -102,23 +102,34 @@ fn of_raft(overview: &Overview, raft: &RaftStatus) -> Option<Problem> {
 struct NodeLosses<'a> {
     causes: BTreeSet<&'static str>,
     shards: BTreeSet<ShardId>,
+    has_unknown_hints: bool,
     ranges: Ranges<'a>,
 }
 
 fn of_losses(meta: &ClusterMeta) -> Vec<Problem> {
     let mut by_node = BTreeMap::<NodeId, NodeLosses<'_>>::new();
     for report in &meta.losses.reports {
+        let is_of_unknown_hints = meta.is_of_unknown_hints(report);
         for shard in meta.losses.visible_shards(report) {
             let losses = by_node.entry(report.node).or_default();
-            losses.causes.insert(report.cause.name());
-            losses.shards.insert(shard.id);
+            if is_of_unknown_hints {
+                losses.has_unknown_hints = true;
+            } else {
+                losses.causes.insert(report.cause.name());
+                losses.shards.insert(shard.id);
+            }
             losses.ranges.add(&shard.database, &shard.retention_policy, shard.time);
         }
     }
     let mut problems = Vec::from_iter(by_node.into_iter().map(|(node, losses)| {
         let (name, shards) = (node_name(meta, node), counted(losses.shards.len() as u64, "shard"));
         let causes = Vec::from_iter(losses.causes).join(", ");
-        let cause = format!("{shards} of node {name} may have lost writes ({causes})");
+        let own = format!("{shards} of node {name} may have lost writes ({causes})");
+        let cause = match (losses.shards.is_empty(), losses.has_unknown_hints) {
+            (true, _) => format!("node {name} may have had the only copy of writes at any"),
+            (false, true) => format!("{own}, and it may have had the only copy of writes at any to others"),
+            (false, false) => own,
+        };
         losses.ranges.attach_to(Kind::DataLoss.problem(vec![name], cause))
     }));
     if meta.losses.unlisted_shards > 0 {

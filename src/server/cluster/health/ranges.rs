@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::admin::{AffectedRange, Problem};
 
-/// The most ranges in one problem. `SHOW REPLICATION` and `SHOW LOSS` list every shard.
+/// The most ranges in one problem. `SHOW REPLICATION` and `SHOW LOSS` list all of them.
 const LISTED_RANGES_MAX: usize = 20;
 
 /// The database, retention policy, start and end of some shard groups.
