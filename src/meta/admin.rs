@@ -4,8 +4,11 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use tidemark_engine::model::NodeId;
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::quote_ident;
+
+use crate::ClusterMeta;
 
 /// The most shards in one list. It keeps a response near 200 KB.
 const LISTED_SHARDS_MAX: usize = 1_000;
@@ -16,6 +19,11 @@ pub const WAITING_FOR_CLUSTER: &str = "is waiting for its cluster";
 /// Formats a count with a regular noun, as in "1 shard" and "2 shards".
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Names a node in a message the way an operator names it in commands. A former member has only its id.
+pub fn node_name(meta: &ClusterMeta, node: NodeId) -> String {
+    meta.node(node).map_or_else(|| node.to_string(), |info| info.name_among(&meta.nodes))
 }
 
 /// An entry in the list of what is wrong with a cluster.

@@ -505,6 +505,19 @@ impl NodeInfo {
                 || address.rsplit_once(':').is_some_and(|(name, _)| !name.is_empty() && name == host)
         })
     }
+
+    /// Returns the first of the node's host name, address and id that matches no other of `members`.
+    pub fn name_among(&self, members: &[NodeInfo]) -> String {
+        let address = if self.tcp_address.is_empty() { &self.http_address } else { &self.tcp_address };
+        let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+        let is_unique = |name: &&str| {
+            !name.is_empty() && members.iter().all(|other| other.id == self.id || !other.has_address(name))
+        };
+        [host, address.as_str()]
+            .into_iter()
+            .find(is_unique)
+            .map_or_else(|| self.id.to_string(), str::to_owned)
+    }
 }
 
 impl DatabaseInfo {

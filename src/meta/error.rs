@@ -4,7 +4,8 @@ use std::fmt;
 
 use tidemark_engine::model::{NodeId, ShardId};
 
-use super::data::NODES_MAX;
+use super::admin::node_name;
+use super::data::{ClusterMeta, NODES_MAX};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaError {
@@ -63,6 +64,23 @@ pub enum MetaError {
     NameChanged(String),
     /// The meta store could not commit the command. Contains the reason.
     Unavailable(String),
+}
+
+impl MetaError {
+    /// Returns the message, with the name of the node that it is about in place of the id.
+    pub fn with_node_name(&self, meta: &ClusterMeta) -> String {
+        match self {
+            Self::LossBeingRepaired { node, .. }
+            | Self::OnlyReplica { node, .. }
+            | Self::LastNode { node, .. }
+            | Self::DeletePending(node) => self.to_string().replacen(
+                &format!("node {node}"),
+                &format!("node {}", node_name(meta, *node)),
+                1,
+            ),
+            _ => self.to_string(),
+        }
+    }
 }
 
 impl fmt::Display for MetaError {

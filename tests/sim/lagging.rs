@@ -139,7 +139,7 @@ fn delete_is_refused_for_a_field_that_only_an_unreachable_node_may_have() {
             }
             for sources in ["job, unseen", "/job/"] {
                 let outcome = first.query(0, &format!("DELETE FROM {sources} WHERE host != 'b'")).await;
-                assert!(outcome.is_err_and(|error| error.contains("node 3 is down")), "{sources}");
+                assert!(outcome.is_err_and(|error| error.contains("node 10.0.0.3 is down")), "{sources}");
             }
             for statement in [
                 "DELETE WHERE state = 'ok'",

@@ -89,7 +89,8 @@ fn owner_may_restart_but_not_stay_down() {
         assert!(started.is_ok() && report.is_success(), "{report:?}");
         world.kill(2, false);
         let report = repair(&world).await;
-        assert!(report.verified == 0 && report.unverified[0].reason == "node 3 is unreachable", "{report:?}");
+        let reason = "node 10.0.0.3 is unreachable";
+        assert!(report.verified == 0 && report.unverified[0].reason == reason, "{report:?}");
     });
 }
 

@@ -153,6 +153,10 @@ impl Peers {
         self.state(node) != NodeState::Unreachable
     }
 
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        self.nodes().map_or_else(|| node.to_string(), |nodes| nodes.name(node))
+    }
+
     fn state(&self, node: NodeId) -> NodeState {
         self.nodes().map_or(NodeState::Unreachable, |nodes| nodes.state(node))
     }
@@ -181,7 +185,13 @@ impl Peers {
         lacks_series: impl Fn(NodeId, &[RemoteShard]) -> bool,
     ) -> Result<Vec<ScanStream>> {
         let failed_nodes = selector.avoided.clone();
-        let scan = Rc::new(SharedScan { request, account: account.clone(), is_long, failed_nodes });
+        let scan = Rc::new(SharedScan {
+            peers: self.clone(),
+            request,
+            account: account.clone(),
+            is_long,
+            failed_nodes,
+        });
         let send = async |node, shards: Vec<_>, limits| match lacks_series(node, &shards) {
             true => Ok(Default::default()),
             false => self.scan_node(node, shards, &scan, limits).await,
@@ -287,9 +297,10 @@ impl Peers {
         if unassigned.is_empty() {
             return Ok(by_node);
         }
+        let reasons = selector.failure_reasons(&unassigned, |node| self.name(node));
         Err(unavailable_error(
             covering_time_range(&unassigned),
-            &format!("no replica is available ({})", selector.failure_reasons(&unassigned)),
+            &format!("no replica is available ({reasons})"),
         ))
     }
 
@@ -495,6 +506,7 @@ enum ScanStart {
 
 /// What the streams of one scan have in common.
 struct SharedScan {
+    peers: Peers,
     /// The request with an empty shard list.
     request: ScanRequest,
     account: Account,
@@ -550,7 +562,8 @@ impl PeerScan {
                 Err(RemoteError::Unavailable(reason)) => reason,
             };
             self.shared.failed_nodes.insert(self.node);
-            return Err(unavailable_error(self.time, &format!("node {}: {reason}", self.node)));
+            let node = self.shared.peers.name(self.node);
+            return Err(unavailable_error(self.time, &format!("node {node}: {reason}")));
         }
     }
 }

@@ -195,12 +195,13 @@ impl ReplicaSelector {
     }
 
     /// Formats the reasons why the replicas of `shards` cannot be read.
-    pub(crate) fn failure_reasons(&self, shards: &[RemoteShard]) -> String {
+    pub(crate) fn failure_reasons(&self, shards: &[RemoteShard], name: impl Fn(NodeId) -> String) -> String {
         let failed = self.failed.borrow();
         let owners = shards.iter().flat_map(|remote| &remote.owners);
         let reason = |node: NodeId| failed.get(&node).map_or("replica is not serving reads", String::as_str);
         let nodes: BTreeSet<NodeId> = owners.map(|(node, _)| *node).collect();
-        Vec::from_iter(nodes.into_iter().map(|node| format!("node {node}: {}", reason(node)))).join("; ")
+        let describe = |node| format!("node {}: {}", name(node), reason(node));
+        Vec::from_iter(nodes.into_iter().map(describe)).join("; ")
     }
 }
 

@@ -37,8 +37,11 @@ pub(crate) async fn propose_bound(
 
 /// Like [`propose_bound`], but discards the outcome.
 pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
-    propose_bound(environment, command).await?;
-    Ok(())
+    propose_bound(environment, command).await.map(drop).map_err(|error| explain(environment, &error))
+}
+
+fn explain(environment: &impl Environment, error: &MetaError) -> QueryError {
+    QueryError::statement(error.with_node_name(&environment.meta()))
 }
 
 /// Proposes a drop, then removes any shards that it dropped.
@@ -89,8 +92,8 @@ pub(crate) async fn drop_server(environment: &impl Environment, id: NodeId, now:
         let refusal = running_server_refusal(&environment.meta(), &environment.cluster_status().await, id);
         return Err(QueryError::statement(refusal));
     }
-    environment.propose(Command::RemoveUnreachableNode { id, now }).await?;
-    Ok(())
+    let removed = environment.propose(Command::RemoveUnreachableNode { id, now }).await;
+    removed.map(drop).map_err(|error| explain(environment, &error))
 }
 
 /// Explains how to remove a running server. Stopping it is the wrong advice if other replicas depend on it.

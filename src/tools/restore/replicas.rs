@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
 use tidemark_engine::model::NodeId;
+use tidemark_meta::admin::node_name;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo};
 
 use crate::Result;
@@ -54,10 +55,11 @@ pub(crate) fn obstacle(group: &ShardGroupInfo, meta: &ClusterMeta, unreachable: 
         let mut deletes = meta.pending_deletes.iter().filter(|delete| delete.remaining.contains(&node));
         if unreachable.contains(&node) {
             Some(format!(
-                "node {node} has a replica and is unreachable; start it or remove it from the cluster"
+                "node {} has a replica and is unreachable; start it or remove it from the cluster",
+                node_name(meta, node)
             ))
         } else if deletes.any(|delete| delete.target.groups(meta).any(|(_, it)| it.id == group.id)) {
-            Some(format!("node {node} has not yet applied a delete"))
+            Some(format!("node {} has not yet applied a delete", node_name(meta, node)))
         } else {
             None
         }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use futures_lite::future::block_on;
 use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardId, TimeRange};
+use tidemark_meta::MetaError;
 use tidemark_meta::admin::Problem;
 use tidemark_net::mux::handshake::HandshakeError;
 
@@ -152,6 +153,12 @@ fn name_matches_only_one_member() {
         node_name(&meta, NodeId(1))
     };
     assert_eq!([["a:1", "b:1"], ["a:1", "a:2"], ["a:1", "a:1"]].map(name), ["a", "a:1", "1"]);
+}
+
+#[test]
+fn refused_command_names_its_node() {
+    let message = MetaError::DeletePending(NodeId(2)).with_node_name(&cluster("uu", 1).meta);
+    assert!(message.starts_with("node db2 is still applying"), "{message}");
 }
 
 #[test]

@@ -23,6 +23,7 @@ use tidemark_engine::{Error, binary_enum};
 use tidemark_meta::BackupPoint;
 
 use super::shard_files::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
+use crate::cluster::health::names::node_name;
 use crate::cluster::replication::status::{StatusRequest, local_status, peer_status};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, FileRequest};
@@ -154,6 +155,7 @@ pub(crate) async fn flush_and_list_files(
         let mut may_recover = false;
         for owner in owners {
             if backup_timestamp > 0 && progress.replica_staleness(owner, info) > 0 {
+                let owner = node_name(&cores.view().current(), owner);
                 last_error = ReplicaError::Unavailable(format!(
                     "cannot back up the shard from node {owner}: its replica has not caught up yet"
                 ));
@@ -229,7 +231,7 @@ pub(crate) async fn import(
             let is_restore = matches!(import_request, ImportRequest::Restore(_));
             let timeout = if is_restore { RESTORE_TIMEOUT } else { IMPORT_TIMEOUT };
             let body = encode(&(shard.shard, shard.group, import_request));
-            decode_response(owner, nodes.call(owner, RpcMethod::ImportFiles, body, timeout).await)
+            decode_response(nodes, owner, nodes.call(owner, RpcMethod::ImportFiles, body, timeout).await)
         }
     }
 }

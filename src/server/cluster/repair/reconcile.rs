@@ -17,6 +17,7 @@ use super::anti_entropy::AntiEntropy;
 use super::joins::{Joins, is_joining};
 use super::transfer;
 use crate::cluster::Nodes;
+use crate::cluster::health::names::node_name;
 use crate::cluster::replication::status::{ReplicationStatus, local_status, peer_status};
 use crate::cluster::replication::tracker::{Plan, RebuildCause, Repair, Tracker};
 use crate::cores::{ClusterProgress, CoreRequest, Cores, placement};
@@ -124,7 +125,10 @@ impl Reconciler {
         let Plan { progress, advances, repairs, activity, rolled_back, is_urgent } =
             self.tracker.finish_step(evaluation);
         for node in rolled_back {
-            tracing::warn!(%node, "a node has restarted without writes that it had stored; see SHOW LOSS");
+            tracing::warn!(
+                node = node_name(&meta, node),
+                "a node has restarted without writes that it had stored; see SHOW LOSS"
+            );
             let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
             self.cores.report_loss(node, LossCause::RolledBack, shards);
         }

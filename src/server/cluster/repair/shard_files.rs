@@ -88,7 +88,7 @@ pub(crate) async fn call_owner(
 ) -> Result<Vec<u8>, ReplicaError> {
     let request: ShardFilesRequest = (shard.shard, shard.group, op);
     let response = nodes.call(owner, RpcMethod::ShardFiles, encode(&request), RPC_TIMEOUT).await;
-    decode_response(owner, response)
+    decode_response(nodes, owner, response)
 }
 
 /// Like [`call_owner`], but `owner` may be this node.
@@ -107,10 +107,12 @@ pub(super) async fn call_replica(
 
 /// Decodes a response produced by [`encode_response`].
 pub(crate) fn decode_response(
+    nodes: &dyn Nodes,
     node: NodeId,
     response: Result<Vec<u8>, RpcError>,
 ) -> Result<Vec<u8>, ReplicaError> {
-    let unavailable = |reason: String| ReplicaError::Unavailable(format!("node {node}: {reason}"));
+    let unavailable =
+        |reason: String| ReplicaError::Unavailable(format!("node {}: {reason}", nodes.name(node)));
     let response = response.map_err(|error| unavailable(error.to_string()))?;
     match response.split_first() {
         Some((0, bytes)) => Ok(bytes.to_vec()),

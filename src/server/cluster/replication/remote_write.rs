@@ -256,7 +256,9 @@ impl ReplicaService {
             Some(authority) if authority == local_node => {
                 field_types::assign_types(&self.cores, &*self.nodes, group, fields).await
             }
-            Some(other) => Err(format!("node {other} assigns the field types of this shard group")),
+            Some(other) => {
+                Err(format!("node {} assigns the field types of this shard group", self.nodes.name(other)))
+            }
             None => Err(format!("no shard group {group}")),
         }
     }

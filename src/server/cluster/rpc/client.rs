@@ -17,6 +17,11 @@ pub trait Nodes: 'static {
     /// Returns this node's ID.
     fn local_id(&self) -> NodeId;
 
+    /// Returns the name of a node for messages, as [`tidemark_meta::admin::node_name`] does.
+    fn name(&self, node: NodeId) -> String {
+        node.to_string()
+    }
+
     fn state(&self, node: NodeId) -> NodeState;
 
     /// Returns how long a node has been unreachable, or zero if it is reachable. The default implementation

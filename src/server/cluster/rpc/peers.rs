@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, NodeInfo};
 use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
@@ -27,6 +27,7 @@ pub struct Peers(Rc<Inner>);
 struct Inner {
     handshaker: Handshaker,
     addresses: Addresses,
+    members: RefCell<Vec<NodeInfo>>,
     /// Whether this core stays connected to every node to monitor its reachability.
     is_monitor: bool,
     peers: RefCell<BTreeMap<NodeId, Rc<Peer>>>,
@@ -37,8 +38,8 @@ impl Peers {
     /// node sets it.
     pub fn start(handshaker: Handshaker, is_monitor: bool) -> Self {
         let runtime = handshaker.runtime.clone();
-        let (addresses, peers) = Default::default();
-        let inner = Rc::new(Inner { handshaker, addresses, is_monitor, peers });
+        let (addresses, members, peers) = Default::default();
+        let inner = Rc::new(Inner { handshaker, addresses, members, is_monitor, peers });
         let weak_inner = Rc::downgrade(&inner);
         runtime.clone().spawn(Priority::Control, async move {
             loop {
@@ -75,6 +76,7 @@ impl Inner {
         }
         self.handshaker
             .set_superseded(meta.members.iter().flat_map(|info| &info.superseded).copied().collect());
+        self.members.borrow_mut().clone_from(&meta.nodes);
         let others = meta.nodes.iter().filter(|info| info.id != local_node && !info.tcp_address.is_empty());
         let others = others.map(|info| (info.id, info.tcp_address.clone())).collect();
         let previous = self.addresses.replace(others);
@@ -139,6 +141,12 @@ fn is_latency_tracked(method: RpcMethod) -> bool {
 impl Nodes for Peers {
     fn local_id(&self) -> NodeId {
         self.0.handshaker.node()
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        let members = self.0.members.borrow();
+        let info = members.iter().find(|info| info.id == node);
+        info.map_or_else(|| node.to_string(), |info| info.name_among(&members))
     }
 
     fn state(&self, node: NodeId) -> NodeState {

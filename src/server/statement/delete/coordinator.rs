@@ -187,7 +187,7 @@ impl Deletes {
         let requests = reachable.map(|node| async move {
             if self.run_on_node(node, version, target).await.is_err() {
                 tracing::warn!(
-                    %node,
+                    node = self.peers.name(node),
                     "failed to free field types on a node without shards; repeat the delete"
                 );
             }

@@ -15,6 +15,7 @@ use tidemark_influxql::ast::{
     BinaryOp, DataType, DeleteStatement, DropSeriesStatement, Expr, Measurement, MeasurementName, Source,
 };
 use tidemark_influxql::display::rfc3339;
+use tidemark_meta::admin::node_name;
 use tidemark_meta::{ContainerName, DatabaseInfo, DeleteTarget, MetaError, RetentionPolicyInfo};
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_query::DataSource;
@@ -115,6 +116,7 @@ async fn delete_matching(
     }
     let require_all_writes = |problem: &str| match lagging {
         Some(node) => {
+            let node = node_name(&environment.meta(), node);
             Err(QueryError::statement(format!("node {node} is down or behind, so {problem}, or retry later")))
         }
         None => Ok(()),

@@ -377,7 +377,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             && self.local.lagging().record_unhinted(node, self.local.next_write_version().0)
         {
             tracing::warn!(
-                %node,
+                node = peers.nodes.name(node),
                 %error,
                 "failed to store hints; the node will fetch the writes from other replicas"
             );
@@ -446,7 +446,9 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let mut rejected = Vec::new();
         for (index, result) in batches.iter().zip(results) {
             match result {
-                Ok(outcome) if outcome.is_refused => acks.record_rejection(*index, node, refusal(node)),
+                Ok(outcome) if outcome.is_refused => {
+                    acks.record_rejection(*index, node, refusal(peers, node))
+                }
                 Ok(_) => {
                     acks.deliveries.record_stored(*index, node);
                     acks.record_ack(*index, node);
@@ -470,8 +472,11 @@ impl Response for Result<WriteOutcome, WriteError> {
 
 /// Returns the error for a batch that `node` refused. It gets no hint, which would be refused too. A retry
 /// has a higher version, because this node's clock follows those of its peers.
-fn refusal(node: NodeId) -> WriteError {
-    WriteError::ConsistencyNotMet(format!("this node's clock was behind that of node {node}"))
+fn refusal(peers: &PeerContext, node: NodeId) -> WriteError {
+    WriteError::ConsistencyNotMet(format!(
+        "this node's clock was behind that of node {}",
+        peers.nodes.name(node)
+    ))
 }
 
 /// The reason that another node rejected a batch.
@@ -520,7 +525,7 @@ async fn try_write_remote(
     };
     let state = peers.nodes.state(node);
     if state == NodeState::Unreachable {
-        return reject_all(format!("node {node} is unreachable"));
+        return reject_all(format!("node {} is unreachable", peers.nodes.name(node)));
     }
     let timeout = match (acks.consistency, state) {
         (Consistency::Reachable, NodeState::Up { .. }) => REACHABLE_HINT_DELAY,
@@ -529,7 +534,7 @@ async fn try_write_remote(
     };
     let Some(_credit) = peers.send_credits.reserve(&peers.runtime, acks, node, &batches, timeout).await
     else {
-        return reject_all(format!("too many writes are in flight to node {node}"));
+        return reject_all(format!("too many writes are in flight to node {}", peers.nodes.name(node)));
     };
     let mut call = pin!(send(peers, acks, node, &batch_epochs));
     let response = match (acks.consistency, state) {
@@ -568,17 +573,15 @@ async fn try_write_remote(
     for (index, result) in batches.iter().copied().zip(results) {
         match result {
             ReplicaWriteResult::Stored => acks.record_ack(index, node),
-            ReplicaWriteResult::Refused => acks.record_rejection(index, node, refusal(node)),
+            ReplicaWriteResult::Refused => acks.record_rejection(index, node, refusal(peers, node)),
             ReplicaWriteResult::ShardDropped => acks.mark_dropped(index),
             ReplicaWriteResult::OwnersChanged(epoch) => {
                 rejected.push((index, Rejection::OwnersChanged(epoch)))
             }
             ReplicaWriteResult::Rejected(reason) => rejected.push((index, Rejection::Other(reason))),
             ReplicaWriteResult::TooLarge(reason) => {
-                rejected.push((
-                    index,
-                    Rejection::TooLarge(format!("a point is too large for node {node}: {reason}")),
-                ));
+                let reason = format!("a point is too large for node {}: {reason}", peers.nodes.name(node));
+                rejected.push((index, Rejection::TooLarge(reason)));
             }
         }
     }
@@ -596,6 +599,7 @@ async fn send(
     let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
     let call = async |parts: &[Part<'_>]| {
         if peers.runtime.monotonic_ns() > deadline_ns {
+            let node = peers.nodes.name(node);
             return Err(format!("node {node} did not store all parts of a large write in time"));
         }
         let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());

@@ -55,7 +55,8 @@ impl RetryFilter {
         }
         Err(match reachable {
             0 => WriteError::ConsistencyNotMet(format!(
-                "write failed: node {first_unreachable} is unreachable"
+                "write failed: node {} is unreachable",
+                nodes.name(first_unreachable)
             )),
             _ => WriteError::too_few_replicas(),
         })

@@ -157,6 +157,7 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
             return resolved.map_err(local_error);
         }
         let remote_error = |reason: String| {
+            let authority = peers.nodes.name(authority);
             WriteError::Busy(format!("failed to register new field types on node {authority}: {reason}"))
         };
         if peers.nodes.state(authority) == NodeState::Unreachable {

@@ -71,13 +71,13 @@ async fn propose(cores: &Cores, node: NodeId, command: Command) -> Result<(), Ap
             ApiError::overload(format!("{error}; the request may or may not take effect, so repeat it"))
         }
         MetaError::NodeNotFound => ApiError::new(409, format!("node {node} has already been removed")),
-        error => ApiError::new(409, error.to_string()),
+        error => ApiError::new(409, error.with_node_name(&cores.view().current())),
     })
 }
 
 /// Fails with the reason if the decommission could not finish.
 pub(super) fn check(overview: &Overview, node: NodeId) -> Result<(), String> {
-    overview.meta.check_decommission(node).map_err(|error| error.to_string())?;
+    overview.meta.check_decommission(node).map_err(|error| error.with_node_name(&overview.meta))?;
     if overview.reports.get(&node).is_none_or(|report| report.is_fenced) {
         let node = overview.name(node);
         return Err(format!(

@@ -13,6 +13,7 @@ use tidemark_engine::store::VerifyCursor;
 use tidemark_meta::ShardInfo;
 
 use super::compare::{Digests, History, Outcome};
+use crate::cluster::health::names::node_name;
 use crate::cluster::repair::shard_files::{
     FileResult, ReplicaError, ShardFilesOp, call_replica, decode_response, encode_response, local_core,
 };
@@ -37,6 +38,10 @@ impl Replicas<'_> {
         self.cores.view().current().live_group(self.shard.group)?.shard(self.shard.shard).cloned()
     }
 
+    pub(super) fn name(&self, node: NodeId) -> String {
+        node_name(&self.cores.view().current(), node)
+    }
+
     /// Returns why unequal digests would not prove a difference now.
     pub(super) fn obstacle(&self, info: &ShardInfo) -> Option<String> {
         if info.is_moving() {
@@ -46,12 +51,12 @@ impl Replicas<'_> {
         info.owners.iter().map(|owner| owner.node).find_map(|node| {
             let peers = self.nodes.filter(|nodes| node != nodes.local_id());
             if peers.is_some_and(|nodes| nodes.state(node) == NodeState::Unreachable) {
-                Some(format!("node {node} is unreachable"))
+                Some(format!("node {} is unreachable", self.name(node)))
             } else if progress.replica_staleness(node, info) > 0 {
-                Some(format!("node {node} has not caught up"))
+                Some(format!("node {} has not caught up", self.name(node)))
             } else {
                 let is_pending = meta.pending_deletes.iter().any(|delete| delete.remaining.contains(&node));
-                is_pending.then(|| format!("node {node} has yet to apply a delete"))
+                is_pending.then(|| format!("node {} has yet to apply a delete", self.name(node)))
             }
         })
     }
@@ -82,11 +87,17 @@ impl Replicas<'_> {
         let (id, RepairRequest { source, ranges, is_outvoted }) = (self.shard.shard.0, request);
         match is_outvoted {
             true => tracing::warn!(
-                shard = id, %node, %source, ranges,
+                shard = id,
+                node = self.name(node),
+                source = self.name(source),
+                ranges,
                 "a replica differs from the majority; rebuilding it"
             ),
             false => tracing::error!(
-                shard = id, %node, %source, ranges,
+                shard = id,
+                node = self.name(node),
+                source = self.name(source),
+                ranges,
                 "replicas differ and none is known to be right; keeping the points of all, so check the \
                  shard for old values and deleted points"
             ),
@@ -113,7 +124,8 @@ impl Replicas<'_> {
         owner: NodeId,
         check: ReplicaCheck,
     ) -> Result<T, ReplicaError> {
-        let unavailable = |reason: &str| ReplicaError::Unavailable(format!("node {owner}: {reason}"));
+        let unavailable =
+            |reason: &str| ReplicaError::Unavailable(format!("node {}: {reason}", self.name(owner)));
         let response = if owner.0 == self.cores.node() {
             let result =
                 self.cores.runtime().timeout(CHECK_TIMEOUT, run(self.cores, self.shard, check)).await;
@@ -123,7 +135,11 @@ impl Replicas<'_> {
         } else {
             let nodes = self.nodes.ok_or_else(|| unavailable("not connected"))?;
             let request = encode(&(self.shard.shard, self.shard.group, check));
-            decode_response(owner, nodes.call(owner, RpcMethod::CheckReplica, request, CHECK_TIMEOUT).await)?
+            decode_response(
+                nodes,
+                owner,
+                nodes.call(owner, RpcMethod::CheckReplica, request, CHECK_TIMEOUT).await,
+            )?
         };
         decode_prefix(&response).map_err(|malformed| unavailable(malformed.0))
     }

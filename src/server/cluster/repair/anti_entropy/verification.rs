@@ -108,7 +108,7 @@ impl<'a> Verification<'a> {
         let down = info.serving_replicas().filter_map(|node| Some((self.downtime_ns(node)?, node)));
         if let Some((downtime_ns, node)) = down.max() {
             let setback = if downtime_ns < DOWNTIME_MAX_NS { Setback::Temporary } else { Setback::Permanent };
-            return Err(setback(format!("node {node} is unreachable")));
+            return Err(setback(format!("node {} is unreachable", self.replicas.name(node))));
         }
         verified?;
         if !info.serving_replicas().all(|node| self.intact.contains(&node)) {
@@ -138,6 +138,7 @@ impl<'a> Verification<'a> {
                 Err(error) => setbacks.push(self.classify(info, error)),
                 Ok((true, _)) => setbacks.push(self.record_corruption(info, node)),
                 Ok((_, true)) => {
+                    let node = replicas.name(node);
                     setbacks.push(Setback::Temporary(format!("node {node} is still repairing it")))
                 }
                 Ok(_) => unverified.extend((!self.intact.contains(&node)).then_some(node)),
@@ -186,6 +187,7 @@ impl<'a> Verification<'a> {
         }
         match replicas.cores.cluster_progress().unreachable.first() {
             Some((node, _)) => {
+                let node = replicas.name(*node);
                 unequal(&format!("node {node}, which may have writes for them, is unreachable"))
             }
             None if self.was_different => {
@@ -216,7 +218,8 @@ impl<'a> Verification<'a> {
     fn classify(&mut self, info: &ShardInfo, error: ReplicaError) -> Setback {
         match &error {
             ReplicaError::Rejected(node, cause @ Error::Corrupted { .. }) => {
-                tracing::warn!(shard = info.id.0, %node, %cause, "cluster repair found a corrupt file");
+                let name = self.replicas.name(*node);
+                tracing::warn!(shard = info.id.0, node = name, %cause, "cluster repair found a corrupt file");
                 self.record_corruption(info, *node)
             }
             ReplicaError::Unavailable(_) | ReplicaError::Rejected(_, Error::Closed | Error::Full { .. }) => {
@@ -230,6 +233,7 @@ impl<'a> Verification<'a> {
     fn record_corruption(&mut self, info: &ShardInfo, node: NodeId) -> Setback {
         self.was_corrupt = true;
         self.intact.remove(&node);
+        let node = self.replicas.name(node);
         match info.owners.len() {
             1 => Setback::Permanent("the only replica has a corrupt file; restore a backup".to_owned()),
             _ => Setback::Temporary(format!("node {node} has not repaired a corrupt file; see its log")),
