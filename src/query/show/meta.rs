@@ -347,9 +347,10 @@ pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut dyn 
             Cell::text(role),
             Cell::text(status.state(node.id)),
             Cell::text(version.map_or("", |member| &member.version)),
+            Cell::Boolean(status.unreachable.iter().any(|(unreachable, _)| *unreachable == node.id)),
         ]
     };
-    let columns = ["id", "http_addr", "tcp_addr", "role", "state", "version"];
+    let columns = ["id", "http_addr", "tcp_addr", "role", "state", "version", "unreachable"];
     let data_nodes = meta.nodes.iter().filter(|node| node.is_data).map(|node| row(node, "data"));
     send(sink, "data_nodes", &columns, data_nodes.collect()).await?;
     let role = |node: &NodeInfo| if status.leader == Some(node.id) { "leader" } else { "follower" };

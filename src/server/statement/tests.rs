@@ -221,7 +221,8 @@ fn dropping_a_database_removes_its_shards() {
         ("SHOW SHARD GROUPS", groups),
         (
             "SHOW SERVERS",
-            "data_nodes: 1 h:8086 h:8088 data catching up ; meta_nodes: 1 h:8086 h:8088 leader catching up ",
+            "data_nodes: 1 h:8086 h:8088 data catching up  false; \
+             meta_nodes: 1 h:8086 h:8088 leader catching up  false",
         ),
         ("SHOW REPLICATION", "replication: 1 db0 autogen 1969-12-29T00:00:00Z 1 0 1m1s 1 (catching up)"),
         ("DROP SHARD 99", ""),

@@ -72,7 +72,8 @@ fn nodes_agree_during_and_after_an_outage() {
     assert_point_count(&[&first, &third], 2_000);
     let servers = || third.client().query("", "SHOW SERVERS");
     wait_until("the killed node is listed as unreachable", || {
-        servers().matches("\"silent for ").count() == 2
+        let servers = servers();
+        servers.matches("\"silent for ").count() == 2 && servers.matches(",true]").count() == 2
     });
     assert_eq!(write(&first, "one", &lines(100)), 204);
     let status = write(&third, "all", &lines(200));
