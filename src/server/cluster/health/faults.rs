@@ -45,8 +45,11 @@ impl BinaryCodec for Fault {
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let kind = Kind::from_name(&String::take(bytes)?).unwrap_or(Kind::Overloaded);
-        Ok(Self { kind, cause: String::take(bytes)? })
+        let (name, cause) = (String::take(bytes)?, String::take(bytes)?);
+        Ok(match Kind::from_name(&name) {
+            Some(kind) => Self { kind, cause },
+            None => Self::new(Kind::Unknown, format!("{cause} ({name})")),
+        })
     }
 }
 

@@ -74,6 +74,8 @@ kinds! {
         "check the disk; other replicas repair the shard, and without any, restore it from a backup";
     DataLoss = "data_loss", Critical, "writes may have been lost",
         "review SHOW LOSS, resend or restore what you need, and then acknowledge it with DROP LOSS";
+    Unknown = "unknown", Warning, "a node with a later release has a problem",
+        "run `tidemarkd cluster status` through that node";
 }
 
 impl Kind {

@@ -146,6 +146,12 @@ fn report_details_are_optional() {
 }
 
 #[test]
+fn kind_of_a_later_release_is_listed_as_unknown() {
+    let fault = decode_exact::<Fault>(&encode(&("disk_slow".to_owned(), "core 0".to_owned())));
+    assert_eq!(fault, Ok(Fault { kind: Kind::Unknown, cause: "core 0 (disk_slow)".to_owned() }));
+}
+
+#[test]
 fn name_matches_only_one_member() {
     let name = |addresses: [&str; 2]| {
         let mut meta = (*cluster("uu", 1).meta).clone();
