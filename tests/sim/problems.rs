@@ -105,23 +105,51 @@ fn disk_faults_fail_only_their_own_node() {
     });
 }
 
+/// Starts one node, and lets a query find a corrupt byte. Returns its file and offset.
+async fn find_corruption(world: &World) -> (String, usize) {
+    world.start(0, 1).await.expect("failed to start the node");
+    let first = node(world, 0);
+    first.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
+    let lines = String::from_iter((0..2_000).map(|row| format!("m v={}i {row}\n", row * 7_919 % 10_007)));
+    first.write_with_consistency(One, 0, &lines).await.expect("write failed");
+    world.simulation.runtime().sleep(Duration::from_secs(10)).await;
+    let (path, bytes) = data_files(&world.disk(0)).pop().expect("no data file");
+    let offset = bytes.len() / 3;
+    world.disk(0).flip_bits(&path, offset, 0xff);
+    world.kill(0, false);
+    world.start(0, 1).await.expect("failed to start the node");
+
+    let first = node(world, 0);
+    assert!(first.query(0, "SELECT v FROM m").await.is_err());
+    expect(world, &[0], &["corruption n1", "data_loss n1"]).await;
+    (path, offset)
+}
+
+#[test]
+fn corruption_outlasts_restarts_until_the_file_is_intact() {
+    simulate_cluster(async |world| {
+        let (path, offset) = find_corruption(&world).await;
+        let runtime = world.simulation.runtime();
+        for _ in 0..2 {
+            runtime.sleep(Duration::from_secs(3)).await;
+            world.kill(0, false);
+            world.start(0, 1).await.expect("failed to start the node");
+            let found = show(&world, 0).await;
+            assert!(found.iter().any(|it| it == "corruption n1"), "{found:?}");
+        }
+        runtime.sleep(Duration::from_secs(3)).await;
+        world.disk(0).flip_bits(&path, offset, 0xff);
+        world.kill(0, false);
+        world.start(0, 1).await.expect("failed to start the node");
+        expect(&world, &[0], &["data_loss n1"]).await;
+    });
+}
+
 #[test]
 fn corruption_outlasts_the_acknowledgment_of_its_loss() {
     simulate_cluster(async |world| {
-        world.start(0, 1).await.expect("failed to start the node");
+        find_corruption(&world).await;
         let first = node(&world, 0);
-        first.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
-        let lines = String::from_iter((0..2_000).map(|row| format!("m v={}i {row}\n", row * 7_919 % 10_007)));
-        first.write_with_consistency(One, 0, &lines).await.expect("write failed");
-        world.simulation.runtime().sleep(Duration::from_secs(10)).await;
-        let (path, bytes) = data_files(&world.disk(0)).pop().expect("no data file");
-        world.disk(0).flip_bits(&path, bytes.len() / 3, 0xff);
-        world.kill(0, false);
-        world.start(0, 1).await.expect("failed to start the node");
-
-        let first = node(&world, 0);
-        assert!(first.query(0, "SELECT v FROM m").await.is_err());
-        expect(&world, &[0], &["corruption n1", "data_loss n1"]).await;
         let status = first.cluster_commands(0).status().await.expect("no status");
         assert!(
             status.problems.is_empty() && status.problem_list[1].ranges[0].database == "db",

@@ -29,9 +29,8 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;
 use super::serve::{
-    NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
+    CorruptionWatch, NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
     log_file_cleanup_problem, propagate_read_only, run_background_work, run_mailbox_loop,
-    watch_for_corruption,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
@@ -226,6 +225,7 @@ pub(crate) async fn open<D: Disk>(
     }
     log_replays(&store);
     log_field_corruption(&store);
+    let corruption = CorruptionWatch::open(store.clone(), disk.clone(), cores.clone()).await?;
 
     let (commit_end, commit_ended) = flume::bounded(1);
     let commit_store = store.clone();
@@ -234,8 +234,14 @@ pub(crate) async fn open<D: Disk>(
         let _ = commit_end.send(());
     });
     let meta_store = bootstrap.map(|(meta_store, _)| meta_store);
-    let server =
-        Rc::new(Server::new(store.clone(), disk.clone(), cores.clone(), meta_store.clone(), services));
+    let server = Rc::new(Server::new(
+        store.clone(),
+        disk.clone(),
+        cores.clone(),
+        meta_store.clone(),
+        services,
+        Rc::clone(&corruption),
+    ));
     server.update_replicas(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
@@ -258,7 +264,7 @@ pub(crate) async fn open<D: Disk>(
     cores.raise_recovered_until(if has_lost_data { u64::MAX } else { store.stored_until() });
 
     runtime.spawn(Priority::Background, run_background_work(store.clone(), runtime.clone()));
-    runtime.spawn(Priority::Control, watch_for_corruption(store.clone(), cores.clone()));
+    runtime.spawn(Priority::Control, corruption.run());
     runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
     Ok(Core { cores, store, runtime, connections, barrier, commit_ended, on_close: Box::pin(async {}) })
 }

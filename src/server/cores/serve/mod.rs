@@ -38,7 +38,7 @@ use super::message::Message;
 use super::{CoreRequest, Cores};
 
 pub(super) use background::{log_field_corruption, log_file_cleanup_problem, run_background_work};
-pub(super) use corruption::watch_for_corruption;
+pub(super) use corruption::CorruptionWatch;
 pub(crate) use server::Server;
 pub use services::NodeServices;
 

@@ -19,6 +19,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
 use tidemark_runtime::LocalFuture;
 
+use super::corruption::CorruptionWatch;
 use super::digest::DigestThrottle;
 use super::opening_reads::OpeningReads;
 use super::replica_check::CheckState;
@@ -59,6 +60,7 @@ pub(crate) struct Server<D: Disk> {
     pub(super) services: Rc<dyn NodeServices>,
     pub(super) digest_throttle: DigestThrottle,
     pub(super) checks: CheckState,
+    corruption: Rc<CorruptionWatch<D>>,
     /// The shards whose files are being verified at another node's request.
     pub(super) verifying: RefCell<BTreeSet<ShardId>>,
     pub(super) reports: ReportState,
@@ -103,6 +105,7 @@ impl<D: Disk> Server<D> {
         cores: Cores,
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
+        corruption: Rc<CorruptionWatch<D>>,
     ) -> Self {
         let (digest_throttle, checks, verifying, reports, moved) = Default::default();
         let schema_leases = SchemaLeases::new(cores.clone());
@@ -114,6 +117,7 @@ impl<D: Disk> Server<D> {
             services,
             digest_throttle,
             checks,
+            corruption,
             verifying,
             reports,
             moved,
@@ -214,7 +218,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
             CoreRequest::CoreHealth => CoreReply::CoreHealth(CoreHealth {
                 broken_links: self.services.broken_links(),
-                corrupt_shards: self.store.corrupt_shards(),
+                corrupt_shards: self.corruption.shards().into_iter().collect(),
             }),
             CoreRequest::ClusterHealth => CoreReply::ClusterHealth(self.services.cluster_health()),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
