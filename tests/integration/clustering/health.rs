@@ -125,6 +125,19 @@ fn secret(letter: &str) -> String {
 }
 
 #[test]
+fn restarted_voter_is_ready_although_its_only_peer_has_a_wrong_secret() {
+    let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, &secret("a"), |_| {});
+    let mut voter = start("");
+    let mut peer = start(&voter.bind_address);
+    peer.stop();
+    peer.configuration = secret("b");
+    peer.restart();
+    voter.stop();
+    voter.restart();
+    wait_until("the checks pass", || checks(&voter) == [200; 3]);
+}
+
+#[test]
 fn wrong_secret_is_named_by_members_and_by_a_waiting_node() {
     let start = |join: &str| Node::start_member_at("127.0.0.1", free_port(), join, &secret("a"), |_| {});
     let (first, cause) = (start(""), "different secrets (nodes.shared-secret)");

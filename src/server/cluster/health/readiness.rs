@@ -4,7 +4,8 @@
 //! - A peer that does not respond is ignored, and no peer's readiness is read, so no two nodes wait for each
 //!   other.
 //! - A node without a majority is ready only if its missing peers are known to have stopped. Otherwise the
-//!   fault may be its own: a wrong secret, or a network that comes up late.
+//!   fault may be its own: a wrong secret, or a network that comes up late. An only voter is a majority by
+//!   itself, so it is the peers that must match its credentials.
 //! - The evidence is a call from the peer, and its report of no broken link. Every release provides both.
 //! - Once the node is ready and part of a majority, the check ends. Later failures are problems of the
 //!   cluster, and must not take this node out of a load balancer.
@@ -56,7 +57,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
         let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
         let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !nodes.has_stopped(*peer);
         let may_be_at_fault = (is_cut_off && peers.iter().any(may_be_running))
-            || (reports.is_empty() && is_rejected(&cores).await);
+            || (reports.is_empty() && !cores.has_lease() && is_rejected(&cores).await);
         // Neither one missed report ends the wait, nor a silence that may be this node's fault.
         if may_be_at_fault {
             awaited.values_mut().for_each(|seen_ns| *seen_ns = now_ns);
