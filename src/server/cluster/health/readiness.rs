@@ -55,7 +55,9 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
             }
         }
         let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
-        let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !nodes.has_stopped(*peer);
+        // A firewall also refuses connections.
+        let has_stopped = |peer: &NodeId| nodes.has_stopped(*peer) && !callers.contains(peer);
+        let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !has_stopped(peer);
         let may_be_at_fault = (is_cut_off && peers.iter().any(may_be_running))
             || (reports.is_empty() && !cores.has_lease() && is_rejected(&cores).await);
         // Neither one missed report ends the wait, nor a silence that may be this node's fault.
