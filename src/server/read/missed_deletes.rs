@@ -3,7 +3,7 @@
 //! The metadata lists those nodes with each delete, so every node derives the same replicas without a
 //! message.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, TimeRange};
@@ -19,8 +19,8 @@ const DELETE_WAIT_MAX: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct MissedDeletes {
     pub meta_index: u64,
-    counts: BTreeMap<NodeId, usize>,
-    covered: BTreeSet<(NodeId, ShardGroupId)>,
+    /// The replicas that a missed delete covers, each with its number of [awaited](Self::awaited) deletes.
+    covered: BTreeMap<(NodeId, ShardGroupId), usize>,
 }
 
 impl MissedDeletes {
@@ -28,23 +28,27 @@ impl MissedDeletes {
     /// the groups, not their product.
     pub(super) fn new(meta: &ClusterMeta) -> Self {
         let mut missed = Self { meta_index: meta.index, ..Self::default() };
-        let mut ranges = BTreeMap::<_, Vec<TimeRange>>::new();
+        let mut counts = BTreeMap::<NodeId, usize>::new();
+        let mut scopes = BTreeMap::<_, (usize, Vec<TimeRange>)>::new();
         for delete in meta.pending_deletes.iter().filter(|delete| delete.is_acknowledged) {
             let target = &delete.target;
             for node in &delete.remaining {
-                *missed.counts.entry(*node).or_default() += 1;
-                ranges
-                    .entry((*node, target.database, target.retention_policy))
-                    .or_default()
-                    .push(target.time);
+                let count = counts.entry(*node).or_default();
+                *count += 1;
+                let (awaited, ranges) =
+                    scopes.entry((*node, target.database, target.retention_policy)).or_default();
+                *awaited = *count;
+                ranges.push(target.time);
             }
         }
-        for ((node, database, policy_id), ranges) in ranges {
+        for ((node, database, policy_id), (awaited, ranges)) in scopes {
             let Some(database) = meta.database_by_id(database) else { continue };
             let (policies, ranges) = (database.retention_policies.iter(), without_overlaps(ranges));
             for policy in policies.filter(|policy| policy_id.is_none_or(|id| id == policy.id)) {
-                let groups = ranges.iter().flat_map(|range| policy.groups_in(*range));
-                missed.covered.extend(groups.map(|group| (node, group.id)));
+                for group in ranges.iter().flat_map(|range| policy.groups_in(*range)) {
+                    let known = missed.covered.entry((node, group.id)).or_default();
+                    *known = awaited.max(*known);
+                }
             }
         }
         missed
@@ -52,12 +56,13 @@ impl MissedDeletes {
 
     /// Returns whether `node` has missed a delete that covers part of `group`.
     pub(super) fn covers(&self, node: NodeId, group: ShardGroupId) -> bool {
-        self.covered.contains(&(node, group))
+        self.awaited(node, group).is_some()
     }
 
-    /// Returns how many deletes `node` has yet to apply, in all databases.
-    pub(super) fn count(&self, node: NodeId) -> usize {
-        self.counts.get(&node).copied().unwrap_or(0)
+    /// Returns how many deletes `node` must apply before it serves `group`, or `None` if it has missed none
+    /// there. It applies them in order, so those of other databases count only if they come earlier.
+    pub(super) fn awaited(&self, node: NodeId, group: ShardGroupId) -> Option<usize> {
+        self.covered.get(&(node, group)).copied()
     }
 }
 
@@ -94,7 +99,41 @@ fn without_overlaps(mut ranges: Vec<TimeRange>) -> Vec<TimeRange> {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::model::DatabaseId;
+    use tidemark_meta::{DeleteTarget, PendingDelete};
+
     use super::*;
+    use crate::cluster::admin::tests::cluster;
+
+    #[test]
+    fn read_awaits_no_later_deletes_of_other_databases() {
+        let awaited = |are_own: &[bool]| {
+            let (mut meta, node) = ((*cluster("u", 1).meta).clone(), NodeId(1));
+            let own = meta.databases[0].id;
+            meta.pending_deletes.extend(are_own.iter().map(|is_own| PendingDelete {
+                id: 1,
+                version: (1, 1),
+                coordinator: node,
+                target: DeleteTarget {
+                    database: if *is_own { own } else { DatabaseId(u64::MAX) },
+                    retention_policy: None,
+                    measurements: None,
+                    series: None,
+                    time: TimeRange::ALL,
+                    drops_measurements: false,
+                    pattern: None,
+                    fields: None,
+                },
+                remaining: vec![node],
+                is_acknowledged: true,
+            }));
+            let (group, _) = meta.live_shards().next().expect("no shard");
+            MissedDeletes::new(&meta).awaited(node, group.id)
+        };
+        assert_eq!(awaited(&[false]), None);
+        assert_eq!(awaited(&[true, false, false]), Some(1));
+        assert_eq!(awaited(&[true, false, true, false]), Some(3));
+    }
 
     #[test]
     fn wait_lasts_while_the_missed_deletes_become_fewer() {

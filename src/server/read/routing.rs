@@ -183,10 +183,9 @@ impl Router<'_> {
                 shards.stale_range = with_group(shards.stale_range);
                 return shards.local.entry(core).or_default().push(shard);
             }
-            let deleting = info
-                .serving_replicas()
-                .filter(|node| self.missed.covers(*node, group.id) && self.is_reachable(*node));
-            if !is_uncompared && let Some(count) = deleting.map(|node| self.missed.count(node)).min() {
+            let reachable = info.serving_replicas().filter(|node| self.is_reachable(*node));
+            let awaited = reachable.filter_map(|node| self.missed.awaited(node, group.id));
+            if !is_uncompared && let Some(count) = awaited.min() {
                 shards.blocked_range = with_group(shards.blocked_range);
                 shards.awaited_deletes = shards.awaited_deletes.max(count);
             }
