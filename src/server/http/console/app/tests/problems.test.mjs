@@ -25,12 +25,17 @@ after(async () => {
 })
 
 // The simulation tests cause the faults. Here a stub reports each kind that the server's metric lists.
+// A unit test checks that the manual has every kind, so the comparison with it shows that none is skipped.
 test(
   'every kind of problem is shown with its nodes, data and next step',
   withPage(async () => {
     const metrics = await (await fetch(server.url + 'metrics')).text()
-    const kinds = [...metrics.matchAll(/^tidemark_problems\{kind="(\w+)",severity="(\w+)"\} 0$/gm)]
-    assert.ok(kinds.length > 10, metrics)
+    const kinds = [...metrics.matchAll(/^tidemark_problems\{kind="(\w+)",severity="(\w+)"\} /gm)]
+    const manual = readFileSync(new URL('../../../../../../docs/monitoring.md', import.meta.url), 'utf8')
+    const documented = [...manual.matchAll(/^\| `(\w+)` \| (?:critical|warning) \|/gm)]
+    const names = matches => matches.map(([, kind]) => kind).sort()
+    assert.ok(kinds.length > 0, metrics)
+    assert.deepEqual(names(kinds), names(documented))
     const ranges = [{ database: 'db', retention_policy: 'rp', start: 0, end: 1e18 }]
     let json
     await page.route('**/ui/api/problems', route => route.fulfill({ json }))
