@@ -15,8 +15,8 @@ use tidemark_runtime::sim::Simulation;
 use tidemark_runtime::{LocalFuture, SharedAtomics};
 
 use super::*;
-use crate::cluster::replication::remote_write::decode_batches;
-use crate::cluster::{ResponseStream, RpcError};
+use crate::cluster::replication::remote_write::{ReplicaWriteResult, decode_batches};
+use crate::cluster::{NodeState, ResponseStream, RpcError, RpcMethod};
 use crate::write::{WriteRequest, WriteSummary, Writer};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
