@@ -84,7 +84,7 @@ fn later_write_of_a_cut_off_node_survives_a_drop_after_a_power_failure_of_all() 
 
 #[test]
 fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clock() {
-    for is_clean in [true, false] {
+    for (is_clean, next_boot_id) in [(true, 1), (false, 1), (true, 2), (false, 2)] {
         simulate_cluster(async move |world| {
             world.simulation.set_boot_id(1);
             start_written_cluster(&world).await;
@@ -97,6 +97,7 @@ fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clo
                 true => stop_cleanly(&world, 2).await,
                 false => world.kill(2, false),
             }
+            world.simulation.set_boot_id(next_boot_id);
             let while_cut_off = async {
                 sleep(&world, 20).await;
                 cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
@@ -107,6 +108,25 @@ fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clo
             assert_values(&world, "0i 1i").await;
         });
     }
+}
+
+#[test]
+fn node_whose_slow_clock_is_corrected_by_a_reboot_does_not_run_ahead() {
+    simulate_cluster(async |world| {
+        start_written_cluster(&world).await;
+        world.set_clock(2, -60_000);
+        sleep(&world, 20).await;
+        world.kill(2, true);
+        world.set_clock(2, 0);
+        let while_cut_off = async {
+            start(&world, 2).await;
+            node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+            sleep(&world, 1).await;
+            cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
+        };
+        world.partition(&world.links_of(2), while_cut_off).await;
+        assert_values(&world, "0i").await;
+    });
 }
 
 #[test]

@@ -45,6 +45,8 @@ pub struct ClusterProgress {
     pub last_in_sync_ns: BTreeMap<NodeId, u64>,
     /// The time of day at which local monotonic time began, according to a majority of the nodes.
     pub time_origin: Option<TimeBounds>,
+    /// The same by the median system clock, which follows a step at once. `None` without a majority.
+    pub median_time_origin: Option<TimeBounds>,
     /// The nodes whose system clock is too far from the others, each with how many seconds it is ahead.
     pub skewed_clocks: Vec<(NodeId, i64)>,
 }

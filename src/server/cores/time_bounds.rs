@@ -42,7 +42,7 @@ impl TimeBounds {
         self.width_ns() <= ERROR_MAX_NS
     }
 
-    pub(super) fn after(self, elapsed_ns: u64) -> Self {
+    pub(crate) fn after(self, elapsed_ns: u64) -> Self {
         let [earliest, latest] =
             [self.earliest, self.latest].map(|time| time.saturating_add_unsigned(elapsed_ns));
         Self { earliest, latest }

@@ -30,19 +30,21 @@ const MARGIN_NS: u64 = 2_000_000_000;
 /// The lead of release b23b4cde, which does not record it.
 const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
 
-/// A smaller advance of [`Boot::timestamp`] is not saved. Writes that are closer than this have no guaranteed
-/// order.
+/// A smaller change of [`Boot::timestamp`] or [`Header::offset_ns`] is not saved. Writes that are closer than
+/// this have no guaranteed order.
 const DRIFT_MAX_NS: u64 = 10_000_000;
 
 /// Size at which the journal is replaced by its last record: after 256 records.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
 /// Relates a ceiling to the clocks at the time when it was saved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Header {
     /// How far the ceiling was ahead of the HLC. Zero after a clean stop.
     lead_ns: u64,
     boot: Option<Boot>,
+    /// How far the HLC was ahead of the cluster's median system clock, when a majority was last heard from.
+    offset_ns: u64,
 }
 
 /// A boot of the machine.
@@ -53,11 +55,11 @@ struct Boot {
     timestamp: u64,
 }
 
-binary_struct!(Header { lead_ns, boot });
+binary_struct!(Header { lead_ns, boot, offset_ns });
 binary_struct!(Boot { id, timestamp });
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Ceiling {
+pub(crate) struct Ceiling {
     pub timestamp: u64,
     /// `None` if release b23b4cde saved the ceiling, or if there is none.
     header: Option<Header>,
@@ -73,13 +75,33 @@ impl Ceiling {
         self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
     }
 
-    /// Returns what the HLC would read now if the node had kept running, unless the machine has rebooted. The
-    /// wall clock cannot tell, because it may have been set meanwhile.
-    pub(super) fn extrapolate(self, runtime: &Runtime) -> Option<u64> {
-        let (boot, uptime) = (self.header?.boot?, runtime.uptime()?);
-        // A container's time namespace can shift the uptime by any amount.
-        let limit = (runtime.wall_ns().max(0) as u64).saturating_add(CLOCK_SKEW_MAX_NS);
-        (boot.id == uptime.boot_id).then(|| boot.timestamp.saturating_add(uptime.ns).min(limit))
+    /// Returns what the HLC would read now if the node had kept running. After a reboot, this relies on the
+    /// system clock.
+    pub(super) fn extrapolate(self, runtime: &Runtime) -> u64 {
+        let Header { boot, offset_ns, .. } = self.header.unwrap_or_default();
+        let by_system_clock = (runtime.wall_ns().max(0) as u64).saturating_add(offset_ns);
+        match boot.zip(runtime.uptime()).filter(|(boot, uptime)| boot.id == uptime.boot_id) {
+            Some((boot, uptime)) => {
+                // A container's time namespace can shift the uptime by any amount.
+                let limit = by_system_clock.saturating_add(CLOCK_SKEW_MAX_NS);
+                boot.timestamp.saturating_add(uptime.ns).min(limit)
+            }
+            None => by_system_clock,
+        }
+    }
+}
+
+/// Returns the current [`Header::offset_ns`], which is `saved_ns` unless a majority's clocks contradict that.
+fn measure_offset(cores: &Cores, saved_ns: u64) -> u64 {
+    let Some(origin) = cores.cluster_progress().median_time_origin else { return saved_ns };
+    let (now, runtime) = (cores.next_version().0, cores.runtime());
+    let median = origin.after(runtime.monotonic_ns());
+    let offset_from = |time: i64| now.saturating_sub(time.max(0) as u64);
+    let nearest = |offset_ns: u64| offset_ns.clamp(offset_from(median.latest), offset_from(median.earliest));
+    match nearest(saved_ns).abs_diff(saved_ns) > DRIFT_MAX_NS {
+        // The local clock is read without a round trip, so it is the best value within the bounds.
+        true => nearest(offset_from(runtime.wall_ns())),
+        false => saved_ns,
     }
 }
 
@@ -90,7 +112,7 @@ fn read_clock(cores: &Cores) -> (u64, Option<Boot>) {
 }
 
 /// Returns the saved ceiling, which is 0 if there is none.
-pub(super) async fn load<D: Disk>(disk: &D) -> Result<Ceiling> {
+pub(crate) async fn load<D: Disk>(disk: &D) -> Result<Ceiling> {
     if disk.list(DIR).await?.is_empty() {
         return Ok(Ceiling::default());
     }
@@ -101,12 +123,12 @@ pub(super) async fn load<D: Disk>(disk: &D) -> Result<Ceiling> {
 
 /// Starts the task that maintains the ceiling, on core 0. Awaiting the result ends the node's promises, and
 /// saves the exact ceiling of a clean stop.
-pub(crate) fn start<D: Disk>(cores: &Cores, disk: D) -> LocalFuture<()> {
+pub(crate) fn start<D: Disk>(cores: &Cores, disk: D, loaded: Ceiling) -> LocalFuture<()> {
     let ((stop, stopped), (running, finished)) = (flume::bounded(1), flume::bounded::<()>(0));
     // The task's own sender keeps it running if the result is dropped.
     let (guards, task_cores) = ((stop.clone(), running), cores.clone());
     cores.runtime().spawn(Priority::Control, async move {
-        maintain(&task_cores, &disk, &stopped).await;
+        maintain(&task_cores, &disk, loaded, &stopped).await;
         drop(guards);
     });
     Box::pin(async move {
@@ -115,8 +137,9 @@ pub(crate) fn start<D: Disk>(cores: &Cores, disk: D) -> LocalFuture<()> {
     })
 }
 
-async fn maintain<D: Disk>(cores: &Cores, disk: &D, stopped: &flume::Receiver<()>) {
+async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &flume::Receiver<()>) {
     let (mut journal, mut has_failed, mut saved_boot) = (None, false, None);
+    let mut saved_offset_ns = loaded.header.unwrap_or_default().offset_ns;
     loop {
         let meta = cores.view().current();
         let (has_peers, next_index) = (meta.nodes.len() > 1, meta.index + 1);
@@ -125,14 +148,15 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, stopped: &flume::Receiver<()
         let timestamp = |boot: Option<Boot>| boot.map_or(0, |boot| boot.timestamp);
         let has_drifted = timestamp(boot).saturating_sub(timestamp(saved_boot)) > DRIFT_MAX_NS;
         let is_due = cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(MARGIN_NS);
-        if has_peers && (is_due || has_drifted) {
+        let offset_ns = measure_offset(cores, saved_offset_ns);
+        if has_peers && (is_due || has_drifted || offset_ns != saved_offset_ns) {
             let boot = if has_drifted { boot } else { saved_boot };
             let ceiling = now.saturating_add(LEAD_NS);
-            let saved = save(disk, &mut journal, ceiling, Header { lead_ns: LEAD_NS, boot }).await;
+            let saved = save(disk, &mut journal, ceiling, Header { lead_ns: LEAD_NS, boot, offset_ns }).await;
             match &saved {
                 Ok(()) => {
                     cores.set_hlc_upper_bound(ceiling);
-                    saved_boot = boot;
+                    (saved_boot, saved_offset_ns) = (boot, offset_ns);
                 }
                 Err(_) if has_failed => {}
                 Err(error) => {
@@ -160,8 +184,9 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, stopped: &flume::Receiver<()
         // This comes first, so that every promise precedes the reading of the clock.
         cores.set_hlc_upper_bound(0);
         let (now, boot) = read_clock(cores);
+        let header = Header { lead_ns: 0, boot, offset_ns: measure_offset(cores, saved_offset_ns) };
         // If this fails, the previous ceiling remains valid.
-        let _ = save(disk, &mut journal, now, Header { lead_ns: 0, boot }).await;
+        let _ = save(disk, &mut journal, now, header).await;
     }
 }
 
@@ -226,7 +251,7 @@ mod tests {
     fn saving_ceiling_takes_one_write_and_bounded_space() {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
-            let header = Header { lead_ns: LEAD_NS, boot: Some(Boot { id: 4, timestamp: 5 }) };
+            let header = Header { lead_ns: LEAD_NS, boot: Some(Boot { id: 4, timestamp: 5 }), offset_ns: 6 };
             for ceiling in 1..=600 {
                 save(&disk, &mut journal, ceiling, header).await.expect("failed to save the ceiling");
                 assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
@@ -241,7 +266,7 @@ mod tests {
     fn ceiling_of_the_previous_release_does_not_inherit_the_header_of_a_clean_stop() {
         futures_lite::future::block_on(async {
             let (disk, mut cached) = (SimDisk::new(1), None);
-            let header = Header { lead_ns: 0, boot: None };
+            let header = Header { lead_ns: 0, ..Header::default() };
             save(&disk, &mut cached, 6, header).await.expect("failed to save the ceiling");
             let (journal, _) = cached.expect("the journal is closed");
             journal.append(&encode(&7_u64)).await.expect("failed to append");

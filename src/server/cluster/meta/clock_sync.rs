@@ -2,23 +2,21 @@
 //!
 //! A node promises its peers that it will send no write below some timestamp, and replicas then refuse such
 //! writes. A node that started with its clock behind would break that promise. Before serving, a node
-//! therefore adopts the clock of any peer whose clock is initialized, and passes its own saved [`ceiling`].
+//! therefore adopts the clock of any peer whose clock is initialized, and passes its own saved [`Ceiling`].
 //!
 //! The clock never jumps to a ceiling that is still in the future. The node's writes would then outlive later
 //! deletes on other nodes, and its deletes would remove their later writes. Nor may it fall behind the peers'
-//! clocks, so a node that reaches none of them adds its downtime, if the machine's uptime shows that.
+//! clocks, so a node that reaches none of them [extrapolates](Ceiling::extrapolate) its saved clock.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.
 
 use std::time::Duration;
 
-use tidemark_engine::Result;
-use tidemark_engine::disk::Disk;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
-use super::ceiling;
+use super::ceiling::Ceiling;
 use super::raft_transport::MetaService;
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
@@ -28,21 +26,21 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Initializes the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node
 /// ID).
-pub(crate) async fn initialize<D: Disk>(
+pub(crate) async fn initialize(
     cores: &Cores,
     nodes: &dyn Nodes,
     meta_service: &MetaService,
-    disk: &D,
-) -> Result<()> {
-    let (ceiling, meta) = (ceiling::load(disk).await?, meta_service.meta_with_current_addresses());
+    ceiling: Ceiling,
+) {
+    let meta = meta_service.meta_with_current_addresses();
     // These have certainly passed, but a peer that has just started may not know that.
     let removals = meta.removals.iter().map(|removal| removal.version.0);
     cores.observe_timestamp(removals.fold(ceiling.saved_at(), u64::max));
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
     let has_peer = exchange(cores, nodes, &addresses).await;
-    if !has_peer && let Some(timestamp) = ceiling.extrapolate(cores.runtime()) {
-        cores.observe_timestamp(timestamp);
+    if !has_peer {
+        cores.observe_timestamp(ceiling.extrapolate(cores.runtime()));
     }
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
@@ -51,7 +49,6 @@ pub(crate) async fn initialize<D: Disk>(
     meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses).await;
-    Ok(())
 }
 
 /// Waits until the clock has passed the ceiling. That takes at most its lead, even if the wall clock was set

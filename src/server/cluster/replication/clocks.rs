@@ -39,6 +39,8 @@ impl BinaryCodec for ClockReading {
 struct MemberClock {
     wall_ns: i64,
     bounds: TimeBounds,
+    /// The clocks may be ahead by up to this much.
+    round_trip_ns: u64,
     received_ns: u64,
 }
 
@@ -60,7 +62,8 @@ impl MemberClocks {
             let [wall_ns, steady_ns] =
                 [wall_ns, steady_ns].map(|time| time.saturating_sub_unsigned(received_ns));
             let bounds = TimeBounds::exactly(wall_ns).including(steady_ns);
-            self.0.insert(node, MemberClock { wall_ns, bounds, received_ns });
+            let round_trip_ns = received_ns.saturating_sub(requested_ns);
+            self.0.insert(node, MemberClock { wall_ns, bounds, round_trip_ns, received_ns });
         }
     }
 
@@ -78,6 +81,20 @@ impl MemberClocks {
         latest.sort_unstable();
         let minority = self.0.len() / 2;
         Some(TimeBounds { earliest: *earliest.get(minority)?, latest: *latest.get(minority)? })
+    }
+
+    /// Returns bounds for the median system clock, or the later of two. Needs readings from a majority of the
+    /// `members`, so that one node's slow clock never decides.
+    pub(super) fn median_origin(&self, members: usize) -> Option<TimeBounds> {
+        let median = |time: fn(&MemberClock) -> i64| {
+            let mut times = Vec::from_iter(self.0.values().map(time));
+            times.sort_unstable();
+            times[times.len() / 2]
+        };
+        (2 * self.0.len() > members).then(|| TimeBounds {
+            earliest: median(|clock| clock.wall_ns),
+            latest: median(|clock| clock.wall_ns.saturating_add_unsigned(clock.round_trip_ns)),
+        })
     }
 
     /// Returns the nodes whose system clock is not close to those of a majority, each with how many seconds
@@ -125,6 +142,16 @@ mod tests {
         check(&[(5, 5), (1, 1), (5, 5)], (5, 5), &[2]);
         check(&[(5, 1), (5, 5), (5, 5)], (5, 5), &[]);
         check(&[(9, 5), (9, 5), (9, 5)], (5, 9), &[]);
+    }
+
+    #[test]
+    fn median_needs_a_majority() {
+        let check = |hours: &[(i64, i64)], expected: Option<i64>| {
+            assert_eq!(clocks(hours).median_origin(3), expected.map(|hour| TimeBounds::exactly(hour * HOUR)));
+        };
+        check(&[(1, 1)], None);
+        check(&[(1, 1), (5, 5)], Some(5));
+        check(&[(1, 1), (9, 9), (5, 2)], Some(5));
     }
 
     #[test]

@@ -68,9 +68,10 @@ pub async fn start<D: Disk>(
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
     if let Some((nodes, meta_service)) = &cluster_handles {
-        clock_sync::initialize(&core.cores, &**nodes, meta_service, &state_disk).await.map_err(error_text)?;
+        let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
+        clock_sync::initialize(&core.cores, &**nodes, meta_service, saved).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
-        core.on_close = ceiling::start(&core.cores, state_disk);
+        core.on_close = ceiling::start(&core.cores, state_disk, saved);
     }
     if meta.is_some() {
         core.cores.record_start();

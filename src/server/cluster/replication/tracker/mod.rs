@@ -420,6 +420,7 @@ impl Tracker {
             newest_index: self.members.values().map(Member::index).max().unwrap_or(0),
             oldest_missing,
             time_origin: self.clocks.origin(),
+            median_time_origin: self.clocks.median_origin(self.members.len()),
             skewed_clocks: self.clocks.skewed(),
             ..ClusterProgress::default()
         }
