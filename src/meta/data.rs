@@ -346,7 +346,7 @@ impl ClusterMeta {
     pub fn reduce_to_level_4(&mut self) {
         self.repositories.clear();
         for report in &mut Arc::make_mut(&mut self.losses).reports {
-            if report.cause == LossCause::MisdirectedWrites {
+            if matches!(report.cause, LossCause::MisdirectedWrites | LossCause::WrongClock) {
                 report.cause = LossCause::DroppedHints;
             }
         }

@@ -48,9 +48,14 @@ pub enum LossCause {
     LostShard,
     /// The node had missed a change of names, and wrote to the policy that used to have the name.
     MisdirectedWrites,
+    /// The node accepted writes while it was cut off and its clock differed from the others.
+    WrongClock,
 }
 
 impl LossCause {
+    /// The feature level at which all nodes can decode [`Self::WrongClock`].
+    pub const WRONG_CLOCK_LEVEL: u32 = 5;
+
     /// Returns the name that `SHOW LOSS` prints.
     pub fn name(self) -> &'static str {
         match self {
@@ -63,6 +68,7 @@ impl LossCause {
             Self::CorruptFile => "corrupt file",
             Self::LostShard => "lost shard",
             Self::MisdirectedWrites => "misdirected writes",
+            Self::WrongClock => "wrong clock",
         }
     }
 
@@ -73,6 +79,7 @@ impl LossCause {
             Self::CorruptFile => "the file's unreadable points",
             Self::DroppedHints => "only writes at any, which include continuous queries, INTO and collectd",
             Self::MisdirectedWrites => "writes under an outdated name",
+            Self::WrongClock => "points that were also written or deleted through another node",
             Self::LostDataDirectory => "writes that only this node had: all, if it had the only replica",
             Self::LostWal | Self::CorruptWal | Self::RolledBack | Self::RemovedNode => {
                 "writes that only this node had"

@@ -130,6 +130,42 @@ fn node_whose_slow_clock_is_corrected_by_a_reboot_does_not_run_ahead() {
 }
 
 #[test]
+fn writes_of_a_cut_off_node_are_reported_only_if_its_clock_was_wrong() {
+    let cases = [-20_000, 0, 20_000].into_iter().flat_map(|clock_ms| [(clock_ms, false), (clock_ms, true)]);
+    for (clock_ms, is_restarted) in cases {
+        simulate_cluster(async move |world| {
+            world.simulation.set_boot_id(1);
+            start_written_cluster(&world).await;
+            world.kill(2, true);
+            world.simulation.set_boot_id(2);
+            world.set_clock(2, clock_ms);
+            let while_cut_off = async {
+                sleep(&world, 30).await;
+                start(&world, 2).await;
+                node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+                sleep(&world, 2).await;
+                if is_restarted {
+                    world.kill(2, false);
+                }
+            };
+            world.partition(&world.links_of(2), while_cut_off).await;
+            if is_restarted {
+                start(&world, 2).await;
+            }
+            sleep(&world, 20).await;
+            let listed = cells(&node(&world, 0), "SHOW LOSS").await;
+            let is_expected = if clock_ms == 0 { listed.is_empty() } else { listed.contains("wrong clock") };
+            assert!(is_expected, "{clock_ms} ms, restarted: {is_restarted}: {listed}");
+            cells(&node(&world, 0), "DROP LOSS ALL").await;
+            world.kill(2, false);
+            start(&world, 2).await;
+            sleep(&world, 10).await;
+            assert_eq!(cells(&node(&world, 0), "SHOW LOSS").await, "");
+        });
+    }
+}
+
+#[test]
 fn clean_restart_without_peers_neither_waits_nor_goes_back() {
     for clock_ms in [0, -100_000] {
         simulate_cluster(async move |world| {

@@ -134,6 +134,7 @@ binary_enum!(LossCause {
     6 => CorruptFile,
     7 => LostShard,
     8 => MisdirectedWrites,
+    9 => WrongClock,
 });
 
 binary_enum!(DropTarget {

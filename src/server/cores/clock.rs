@@ -14,6 +14,10 @@ use tidemark_runtime::SharedAtomics;
 /// them.
 const NODE_BITS: u32 = 48;
 
+/// Clocks that differ by more than this count as wrong, and the writes that they may misorder are reported.
+/// A right clock can be off by less after a reboot, because hardware clocks count whole seconds.
+pub(crate) const CLOCK_ERROR_MAX_NS: u64 = 1_000_000_000;
+
 /// The clock state that all cores of a node share.
 #[derive(Clone)]
 pub(super) struct SharedClock {
@@ -23,11 +27,14 @@ pub(super) struct SharedClock {
     /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
     /// resolution is milliseconds on some machines.
     last_issued: SharedAtomics,
+    /// Per core, the latest timestamp at which two running nodes are known to have had different clocks.
+    mismatches: SharedAtomics,
 }
 
 impl SharedClock {
     pub(crate) fn new(cores: usize) -> Self {
-        Self { offsets: SharedAtomics::new(cores), last_issued: SharedAtomics::new(cores) }
+        let [offsets, last_issued, mismatches] = std::array::from_fn(|_| SharedAtomics::new(cores));
+        Self { offsets, last_issued, mismatches }
     }
 }
 
@@ -57,6 +64,19 @@ impl Clock {
         let timestamp = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
         self.shared.last_issued.set(self.core, timestamp);
         (timestamp, (self.core as u64) << NODE_BITS | self.node)
+    }
+
+    /// Returns whether `timestamp` is further ahead than a right clock could be.
+    pub(crate) fn is_far_behind(&self, timestamp: u64, monotonic_ns: u64) -> bool {
+        timestamp.saturating_sub(self.now(monotonic_ns)) > CLOCK_ERROR_MAX_NS
+    }
+
+    pub(crate) fn last_mismatch(&self) -> u64 {
+        self.shared.mismatches.max()
+    }
+
+    pub(crate) fn record_mismatch(&self, timestamp: u64) {
+        self.shared.mismatches.set(self.core, timestamp.max(self.last_mismatch()));
     }
 
     fn now(&self, monotonic_ns: u64) -> u64 {

@@ -51,6 +51,11 @@ impl Destination {
         })
     }
 
+    /// Returns whether this is the shard group that has received the points.
+    pub(super) fn is_group(&self, group: &ShardGroupInfo) -> bool {
+        group.shards.first().is_some_and(|shard| shard.id == self.first_shard)
+    }
+
     /// Returns the policy that has the name in `meta`.
     fn intended_policy(&self, meta: &ClusterMeta) -> Option<RetentionPolicyId> {
         meta.databases.iter().find_map(|database| {

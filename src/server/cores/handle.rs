@@ -219,7 +219,21 @@ impl Cores {
 
     /// Advances the HLC so that all later versions have a timestamp greater than `timestamp`.
     pub(crate) fn observe_timestamp(&self, timestamp: u64) {
-        self.0.clock.observe(timestamp, self.0.runtime.monotonic_ns());
+        let monotonic_ns = self.0.runtime.monotonic_ns();
+        if self.0.clock.is_far_behind(timestamp, monotonic_ns) && self.start_timestamp() != 0 {
+            self.record_clock_mismatch(timestamp);
+        }
+        self.0.clock.observe(timestamp, monotonic_ns);
+    }
+
+    /// Returns the latest timestamp at which the HLCs of any two running nodes are known to have differed by
+    /// more than [`CLOCK_ERROR_MAX_NS`](super::CLOCK_ERROR_MAX_NS), or 0.
+    pub(crate) fn last_clock_mismatch(&self) -> u64 {
+        self.0.clock.last_mismatch()
+    }
+
+    pub(crate) fn record_clock_mismatch(&self, timestamp: u64) {
+        self.0.clock.record_mismatch(timestamp);
     }
 
     /// Records the HLC timestamp at which this run of the node started, which separates its versions from

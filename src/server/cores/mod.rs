@@ -42,6 +42,7 @@ mod time_bounds;
 mod type_resets;
 pub(crate) mod unconfirmed_writes;
 
+pub(crate) use clock::CLOCK_ERROR_MAX_NS;
 pub use copies::CopyProgress;
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use file_request::{FileRequest, RepairRequest};

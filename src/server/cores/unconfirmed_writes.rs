@@ -1,8 +1,12 @@
-//! Reports the writes that an outdated name has sent to the wrong retention policy.
+//! Reports the writes of a cut-off node that used an outdated name or a wrong clock.
 //!
 //! Writes at `any` and `one` need no metadata lease, so their node may have missed a rename. Before such a
 //! write is acknowledged, its destination is recorded as an empty directory, whose creation is atomic. Once
-//! the node has the lease, it resolves the name again, reports a difference, and removes the directory.
+//! the node has the lease, it resolves the name again and reports a difference.
+//!
+//! It also reports the destinations if the nodes' clocks turn out to have differed, because the writes may
+//! then be misordered with writes and deletes on other nodes. That covers both sides of a partition, since
+//! only one has the lease. The directories are removed after both checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +15,7 @@ use futures_lite::future::or;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Command, LostShard};
+use tidemark_meta::{Command, LossCause, LostShard};
 use tidemark_runtime::Priority;
 
 use super::Cores;
@@ -21,6 +25,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Limits each wait for the disk or the leader. It holds up writes, so it is far below the write timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A status that a peer returns this long after the lease has returned shows its clock. It spans two polls.
+const CLOCK_EXCHANGE_NS: u64 = 2_000_000_000;
+
+/// An empty directory among the destinations, which marks them all as written with a wrong clock.
+const WRONG_CLOCK: &str = "wrong-clock";
 
 /// Records the destinations of a write. Returns `None` after the write timeout.
 pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Option<()> {
@@ -32,10 +42,23 @@ pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Opt
     cores.runtime().timeout(cores.write_timeout(), request).await?
 }
 
-/// Starts the task that records and checks destinations, including those of earlier processes.
-pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D) -> Result<()> {
-    let pending = disk.list(DIR).await?.iter().filter_map(|entry| Destination::parse(&entry.name)).collect();
-    let checker = Checker { cores: cores.clone(), disk: disk.clone(), pending, logged: Vec::new() };
+/// Starts the task that records and checks destinations, including those of earlier processes, to which
+/// `was_clock_wrong` refers. The clock must be initialized.
+pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D, was_clock_wrong: bool) -> Result<()> {
+    let entries = disk.list(DIR).await?;
+    let mut checker = Checker {
+        cores: cores.clone(),
+        disk: disk.clone(),
+        pending: entries.iter().filter_map(|entry| Destination::parse(&entry.name)).collect(),
+        checked: BTreeSet::new(),
+        pending_since: cores.next_version().0,
+        is_clock_wrong: entries.iter().any(|entry| entry.name == WRONG_CLOCK),
+        unconfirmed_ns: cores.runtime().monotonic_ns(),
+        logged: Vec::new(),
+    };
+    if was_clock_wrong && !checker.pending.is_empty() {
+        checker.mark_wrong_clock().await;
+    }
     cores.runtime().spawn(Priority::Control, checker.run());
     Ok(())
 }
@@ -45,6 +68,14 @@ struct Checker<D> {
     disk: D,
     /// Has at most two entries for each shard group and name that it has had.
     pending: BTreeSet<Destination>,
+    /// The pending destinations whose names have been checked. They wait for the comparison of the clocks.
+    checked: BTreeSet<Destination>,
+    /// A clock mismatch after this timestamp concerns the pending writes.
+    pending_since: u64,
+    /// Set from such a mismatch until it is reported.
+    is_clock_wrong: bool,
+    /// The monotonic time at which the node last lacked the lease.
+    unconfirmed_ns: u64,
     /// The findings of the last check, which are not logged again.
     logged: Vec<LostShard>,
 }
@@ -54,7 +85,7 @@ impl<D: Disk> Checker<D> {
         let requests = self.cores.admission().unconfirmed_writes.receiver.clone();
         loop {
             let tick = async {
-                match self.pending.is_empty() {
+                match self.pending.is_empty() && !self.is_clock_wrong {
                     true => std::future::pending().await,
                     false => self.cores.runtime().sleep(CHECK_INTERVAL).await,
                 }
@@ -65,14 +96,20 @@ impl<D: Disk> Checker<D> {
                     self.save(destinations).await;
                     let _ = reply.send(());
                 }
-                None if self.cores.has_lease() => self.check().await,
-                None => {}
+                None => self.check().await,
             }
         }
     }
 
     /// A failed or stalled disk does not fail the write, which other replicas may have stored.
     async fn save(&mut self, mut destinations: Vec<Destination>) {
+        self.unconfirmed_ns = self.cores.runtime().monotonic_ns();
+        if self.pending.is_empty() {
+            // The write got its version before it was stored.
+            let timeout_ns = self.cores.write_timeout().as_nanos() as u64;
+            self.pending_since = self.cores.next_version().0.saturating_sub(timeout_ns);
+        }
+        destinations.iter().for_each(|destination| _ = self.checked.remove(destination));
         destinations.retain(|destination| self.pending.insert(*destination));
         let saving = async {
             for destination in destinations {
@@ -89,11 +126,70 @@ impl<D: Disk> Checker<D> {
         self.cores.runtime().timeout(STEP_TIMEOUT, work).await.unwrap_or(Err(Error::Cancelled))
     }
 
-    /// Reports the misdirected writes. They stay pending without a leader, and during an upgrade.
+    /// Reports what is wrong with the writes. They stay pending without a leader, and during an upgrade.
     async fn check(&mut self) {
+        let has_compared_clocks = self.has_compared_clocks();
+        if self.cores.last_clock_mismatch() > self.pending_since {
+            self.mark_wrong_clock().await;
+        }
+        if !self.cores.has_lease() {
+            self.unconfirmed_ns = self.cores.runtime().monotonic_ns();
+            return;
+        }
+        self.check_names().await;
+        if has_compared_clocks
+            && (!self.is_clock_wrong || self.report_wrong_clock().await)
+            && let Err(error) = self.forget_checked().await
+        {
+            tracing::warn!(%error, "failed to clear checked writes; the next startup checks them again");
+        }
+    }
+
+    fn has_compared_clocks(&self) -> bool {
+        let is_recent = |(node, contact_ns): (&NodeId, &u64)| {
+            node.0 != self.cores.node() && *contact_ns >= self.unconfirmed_ns + CLOCK_EXCHANGE_NS
+        };
+        self.cores.view().current().nodes.len() < 2
+            || self.cores.cluster_progress().last_contact_ns.iter().any(is_recent)
+    }
+
+    async fn mark_wrong_clock(&mut self) {
+        if std::mem::replace(&mut self.is_clock_wrong, true) {
+            return;
+        }
+        tracing::warn!("this node has accepted writes while its clock differed from others; see SHOW LOSS");
+        let marker = format!("{DIR}/{WRONG_CLOCK}");
+        if let Err(error) = self.within_step(self.disk.create_dir_all(&marker)).await {
+            tracing::warn!(%error, "failed to record a possible loss on disk");
+        }
+    }
+
+    /// Returns whether the report has been committed.
+    async fn report_wrong_clock(&mut self) -> bool {
+        let (meta, runtime) = (self.cores.view().current(), self.cores.runtime());
+        if meta.feature_level < LossCause::WRONG_CLOCK_LEVEL {
+            return false;
+        }
+        let written =
+            meta.live_shards().filter(|(group, _)| self.pending.iter().any(|it| it.is_group(group)));
+        let shards = written.map(|(_, shard)| shard.id).collect();
+        let (node, now, reported_at) =
+            (NodeId(self.cores.node()), runtime.wall_ns(), self.cores.next_version().0);
+        let report =
+            self.cores.propose(Command::ReportLoss { node, cause: LossCause::WrongClock, shards, now });
+        if !matches!(runtime.timeout(STEP_TIMEOUT, report).await, Some(Ok(_))) {
+            return false;
+        }
+        (self.is_clock_wrong, self.pending_since) = (false, reported_at);
+        // If this fails, the next startup repeats the report at worst.
+        let _ = self.within_step(self.disk.remove_dir(&format!("{DIR}/{WRONG_CLOCK}"))).await;
+        true
+    }
+
+    async fn check_names(&mut self) {
         let (meta, runtime) = (self.cores.view().current(), self.cores.runtime());
         let (mut settled, mut shards) = (Vec::new(), Vec::new());
-        for destination in &self.pending {
+        for destination in self.pending.difference(&self.checked) {
             match destination.loss(&meta) {
                 Some(shard) => shards.push(shard),
                 None => settled.push(*destination),
@@ -112,14 +208,12 @@ impl<D: Disk> Checker<D> {
                 settled = self.pending.iter().copied().collect();
             }
         }
-        if let Err(error) = self.forget(&settled).await {
-            tracing::warn!(%error, "failed to clear checked writes; the next startup checks them again");
-        }
+        self.checked.extend(settled);
     }
 
-    async fn forget(&mut self, settled: &[Destination]) -> Result<()> {
-        for destination in settled {
-            self.pending.remove(destination);
+    async fn forget_checked(&mut self) -> Result<()> {
+        while let Some(destination) = self.checked.pop_first() {
+            self.pending.remove(&destination);
             self.within_step(self.disk.remove_dir(&destination.path())).await?;
             self.within_step(self.disk.sync_dir(DIR)).await?;
         }

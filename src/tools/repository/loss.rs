@@ -45,7 +45,11 @@ impl LossRecord {
 pub(crate) fn affects_files(cause: LossCause) -> bool {
     !matches!(
         cause,
-        LossCause::DroppedHints | LossCause::MisdirectedWrites | LossCause::LostWal | LossCause::CorruptWal
+        LossCause::DroppedHints
+            | LossCause::MisdirectedWrites
+            | LossCause::WrongClock
+            | LossCause::LostWal
+            | LossCause::CorruptWal
     )
 }
 

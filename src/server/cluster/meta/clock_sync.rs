@@ -9,7 +9,7 @@
 //! clocks, so a node that reaches none of them [extrapolates](Ceiling::extrapolate) its saved clock.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
-//! timestamp, or `None` if its clock is not initialized yet.
+//! timestamp from before the request, or `None` if its clock is not initialized yet.
 
 use std::time::Duration;
 
@@ -19,28 +19,30 @@ use tidemark_engine::task::join::join_all;
 use super::ceiling::Ceiling;
 use super::raft_transport::MetaService;
 use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::Cores;
+use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
 const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Initializes the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node
-/// ID).
+/// ID). Returns true if a peer's clock shows that the previous process may have had a wrong one.
 pub(crate) async fn initialize(
     cores: &Cores,
     nodes: &dyn Nodes,
     meta_service: &MetaService,
     ceiling: Ceiling,
-) {
+) -> bool {
     let meta = meta_service.meta_with_current_addresses();
     // These have certainly passed, but a peer that has just started may not know that.
     let removals = meta.removals.iter().map(|removal| removal.version.0);
     cores.observe_timestamp(removals.fold(ceiling.saved_at(), u64::max));
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
-    let has_peer = exchange(cores, nodes, &addresses).await;
+    let before = ceiling.extrapolate(cores.runtime());
+    let peer_clock = exchange(cores, nodes, &addresses).await;
+    let (has_peer, after) = (peer_clock.is_some(), ceiling.extrapolate(cores.runtime()));
     if !has_peer {
-        cores.observe_timestamp(ceiling.extrapolate(cores.runtime()));
+        cores.observe_timestamp(after);
     }
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
@@ -49,6 +51,8 @@ pub(crate) async fn initialize(
     meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses).await;
+    let expected = before.saturating_sub(CLOCK_ERROR_MAX_NS)..=after.saturating_add(CLOCK_ERROR_MAX_NS);
+    peer_clock.is_some_and(|timestamp| !expected.contains(&timestamp))
 }
 
 /// Waits until the clock has passed the ceiling. That takes at most its lead, even if the wall clock was set
@@ -62,8 +66,8 @@ async fn wait_until(cores: &Cores, ceiling: u64) {
     cores.observe_timestamp(ceiling);
 }
 
-/// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
-async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
+/// Sends this node's timestamp to the peers and observes theirs. Returns the greatest, if any peer has one.
+async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> Option<u64> {
     let exchange_with = async |address: &String| {
         let request = nodes.call_at(
             address.clone(),
@@ -74,7 +78,7 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
         let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
         decode_prefix::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
     };
-    join_all(addresses.iter().map(exchange_with).collect()).await.iter().any(Option::is_some)
+    join_all(addresses.iter().map(exchange_with).collect()).await.into_iter().flatten().max()
 }
 
 /// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
@@ -82,7 +86,8 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let timestamp = decode_prefix(body).ok()?;
     Some(encode(&cores.map(|cores| {
+        let own = cores.next_version().0;
         cores.observe_timestamp(timestamp);
-        cores.next_version().0
+        own
     })))
 }

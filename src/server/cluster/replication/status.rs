@@ -14,7 +14,7 @@ use tidemark_engine::task::join::join_all;
 
 use super::clocks::ClockReading;
 use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::{Availability, Cores, ReplicaHealth, ReportRequest};
+use crate::cores::{Availability, CLOCK_ERROR_MAX_NS, Cores, ReplicaHealth, ReportRequest};
 
 /// A node that takes longer to return its status counts as unreachable.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -111,11 +111,17 @@ pub(crate) async fn peer_status(
     node: NodeId,
     request: &StatusRequest,
 ) -> Option<ReplicationStatus> {
+    let requested_at = cores.next_version().0;
     // The call's own timeout does not include the time that it takes to connect.
     let call = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT);
     let response = cores.runtime().timeout(STATUS_TIMEOUT, call).await?;
     let status = decode_prefix::<Option<ReplicationStatus>>(&response.ok()?).ok()??;
     cores.observe_timestamp(status.clock);
+    // A peer that was behind either still is, or has recorded a mismatch when it caught up.
+    if requested_at.saturating_sub(status.clock) > CLOCK_ERROR_MAX_NS {
+        cores.record_clock_mismatch(requested_at);
+    }
+    cores.record_clock_mismatch(status.time_of_day.last_mismatch());
     Some(status)
 }
 
@@ -149,7 +155,6 @@ pub(crate) async fn local_status(
         is_complete: true,
         health: progress.health.get(&NodeId(cores.node())).cloned().unwrap_or_default(),
         complete_until: progress.complete_until,
-        time_of_day: ClockReading::now(cores.runtime()),
         availability: cores.availability(),
         ..ReplicationStatus::default()
     };
@@ -170,6 +175,8 @@ pub(crate) async fn local_status(
         status.newest = status.newest.max(report.changes.newest);
         status.recovered_until = status.recovered_until.max(report.recovered_until);
     }
+    // This follows the cores' reports, so that it covers any jump of the clock that they include.
+    status.time_of_day = ClockReading::now(cores);
     // After a restart, the node may resume its clock from the persisted upper bound.
     status.promise = pending.values().copied().fold(status.clock.min(cores.hlc_upper_bound()), u64::min);
     status.pending = pending.into_iter().collect();
@@ -183,11 +190,11 @@ mod tests {
     #[test]
     fn status_of_the_last_release_has_normal_availability() {
         // The last release sends neither of the two last fields.
-        let time_of_day = decode_prefix(&[0, 0]).expect("failed to decode a clock reading");
+        let time_of_day = decode_prefix(&[0, 0, 0]).expect("failed to decode a clock reading");
         let status =
             ReplicationStatus { time_of_day, availability: Availability::Stopping, ..Default::default() };
         let bytes = encode(&status);
         assert_eq!(decode_prefix(&bytes), Ok(status));
-        assert_eq!(decode_prefix(&bytes[..bytes.len() - 3]), Ok(ReplicationStatus::default()));
+        assert_eq!(decode_prefix(&bytes[..bytes.len() - 4]), Ok(ReplicationStatus::default()));
     }
 }

@@ -63,17 +63,18 @@ pub async fn start<D: Disk>(
         .map_err(error_text)?;
     if meta.is_some() {
         losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
-        unconfirmed_writes::start(&core.cores, &state_disk).await.map_err(error_text)?;
     }
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
+    let mut was_clock_wrong = false;
     if let Some((nodes, meta_service)) = &cluster_handles {
         let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
-        clock_sync::initialize(&core.cores, &**nodes, meta_service, saved).await;
+        was_clock_wrong = clock_sync::initialize(&core.cores, &**nodes, meta_service, saved).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
-        core.on_close = ceiling::start(&core.cores, state_disk, saved);
+        core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved);
     }
     if meta.is_some() {
+        unconfirmed_writes::start(&core.cores, &state_disk, was_clock_wrong).await.map_err(error_text)?;
         core.cores.record_start();
     }
     // Clean up interrupted deletes. In a cluster this needs a quorum, so a background task does it after

@@ -1,6 +1,6 @@
 //! G8: `SHOW LOSS` covers every acknowledged write that is gone, within the limits of decision 014.
 
-use tidemark_meta::ShardInfo;
+use tidemark_meta::{LossCause, ShardInfo};
 
 use super::Verdict;
 use crate::cluster::audit::Audit;
@@ -29,7 +29,9 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
     let may_lose_data = run.world.shape.hint_max_age.is_some()
         || run.scenario.faults.contains(&Fault::DeleteHints)
         || run.timeline.borrow().episodes.iter().any(|episode| episode.fault.destroys_data());
-    match run.audit.borrow().meta.losses.reports.first() {
+    let has_clock_step = run.timeline.borrow().episodes.iter().any(|it| it.fault == Fault::ClockSteps);
+    let audit = run.audit.borrow();
+    match audit.meta.losses.reports.iter().find(|it| it.cause != LossCause::WrongClock || !has_clock_step) {
         Some(report) if !may_lose_data => Err(format!("no fault explains {report:?}")),
         _ => Ok(()),
     }

@@ -265,6 +265,7 @@ fn unrepairable_loss(meta: &ClusterMeta, info: &ShardInfo) -> Option<LossCause> 
             is_only_replica || unaffected.is_empty()
         }
         LossCause::RemovedNode | LossCause::DroppedHints | LossCause::MisdirectedWrites => false,
+        LossCause::WrongClock => false,
     };
     reports.find(is_unrepairable).map(|report| report.cause)
 }
