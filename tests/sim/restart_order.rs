@@ -111,22 +111,27 @@ fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clo
 }
 
 #[test]
-fn node_whose_slow_clock_is_corrected_by_a_reboot_does_not_run_ahead() {
-    simulate_cluster(async |world| {
-        start_written_cluster(&world).await;
-        world.set_clock(2, -60_000);
-        sleep(&world, 20).await;
-        world.kill(2, true);
-        world.set_clock(2, 0);
-        let while_cut_off = async {
+fn node_that_reboots_cut_off_does_not_run_ahead() {
+    // A slow clock that the reboot corrects, and a fast one that stays.
+    for (before_ms, after_ms) in [(-60_000, 0), (60_000, 60_000)] {
+        simulate_cluster(async move |world| {
+            start_written_cluster(&world).await;
+            world.kill(2, true);
+            world.set_clock(2, before_ms);
             start(&world, 2).await;
-            node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
-            sleep(&world, 1).await;
-            cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
-        };
-        world.partition(&world.links_of(2), while_cut_off).await;
-        assert_values(&world, "0i").await;
-    });
+            sleep(&world, 20).await;
+            world.kill(2, true);
+            world.set_clock(2, after_ms);
+            let while_cut_off = async {
+                start(&world, 2).await;
+                node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+                sleep(&world, 1).await;
+                cells(&node(&world, 0), "DELETE FROM n WHERE time > 0").await;
+            };
+            world.partition(&world.links_of(2), while_cut_off).await;
+            assert_values(&world, "0i").await;
+        });
+    }
 }
 
 #[test]

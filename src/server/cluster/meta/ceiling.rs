@@ -34,6 +34,10 @@ const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
 /// this have no guaranteed order.
 const DRIFT_MAX_NS: u64 = 10_000_000;
 
+/// Covers a clock that was set to any time zone. A greater offset more likely comes from clocks that were
+/// reset, and must not be added once they are right again.
+const OFFSET_MAX_NS: u64 = 86_400_000_000_000;
+
 /// Size at which the journal is replaced by its last record: after 256 records.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
@@ -43,7 +47,8 @@ struct Header {
     /// How far the ceiling was ahead of the HLC. Zero after a clean stop.
     lead_ns: u64,
     boot: Option<Boot>,
-    /// How far the HLC was ahead of the cluster's median system clock, when a majority was last heard from.
+    /// How far the HLC was ahead of both this node's system clock and the median one of a majority. Either
+    /// alone would make the node run ahead: after its slow clock is corrected, or while its fast one is not.
     offset_ns: u64,
 }
 
@@ -95,14 +100,10 @@ impl Ceiling {
 fn measure_offset(cores: &Cores, saved_ns: u64) -> u64 {
     let Some(origin) = cores.cluster_progress().median_time_origin else { return saved_ns };
     let (now, runtime) = (cores.next_version().0, cores.runtime());
-    let median = origin.after(runtime.monotonic_ns());
-    let offset_from = |time: i64| now.saturating_sub(time.max(0) as u64);
-    let nearest = |offset_ns: u64| offset_ns.clamp(offset_from(median.latest), offset_from(median.earliest));
-    match nearest(saved_ns).abs_diff(saved_ns) > DRIFT_MAX_NS {
-        // The local clock is read without a round trip, so it is the best value within the bounds.
-        true => nearest(offset_from(runtime.wall_ns())),
-        false => saved_ns,
-    }
+    let (median, own) = (origin.after(runtime.monotonic_ns()), runtime.wall_ns());
+    let offset_from = |time: i64| now.saturating_sub(time.max(own).max(0) as u64).min(OFFSET_MAX_NS);
+    let (least, greatest) = (offset_from(median.latest), offset_from(median.earliest));
+    if saved_ns.clamp(least, greatest).abs_diff(saved_ns) > DRIFT_MAX_NS { greatest } else { saved_ns }
 }
 
 /// Reads the HLC and then the uptime, so that a delay in between can only lower the boot's timestamp.
