@@ -171,6 +171,33 @@ fn writes_of_a_cut_off_node_are_reported_only_if_its_clock_was_wrong() {
 }
 
 #[test]
+fn first_write_at_quorum_after_a_partition_wins_despite_a_slow_clock() {
+    // The partition ends at different points between two status polls.
+    for delay_ms in [0, 250, 500, 750] {
+        simulate_cluster(async move |world| {
+            let runtime = world.simulation.runtime();
+            start_written_cluster(&world).await;
+            world.kill(2, true);
+            world.set_clock(2, -20_000);
+            let while_cut_off = async {
+                sleep(&world, 30).await;
+                start(&world, 2).await;
+                runtime.sleep(Duration::from_millis(6_000 + delay_ms)).await;
+                node(&world, 0).write_with_consistency(Quorum, 0, "n v=1i 1").await.expect("write failed");
+            };
+            world.partition(&world.links_of(2), while_cut_off).await;
+            let write = async {
+                while node(&world, 2).write_with_consistency(Quorum, 0, "n v=2i 1").await.is_err() {
+                    runtime.sleep(Duration::from_millis(5)).await;
+                }
+            };
+            runtime.timeout(Duration::from_secs(30), write).await.expect("no write succeeded");
+            assert_values(&world, "0i 2i").await;
+        });
+    }
+}
+
+#[test]
 fn clean_restart_without_peers_neither_waits_nor_goes_back() {
     for clock_ms in [0, -100_000] {
         simulate_cluster(async move |world| {

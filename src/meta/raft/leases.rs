@@ -48,8 +48,14 @@ impl MetaStore {
         renewal.expiry_ns(&view.current())
     }
 
+    /// The grantor's clock follows its response, except in release b23b4cde. A node that was cut off thus
+    /// catches up with that clock before it versions a delete, or a write at `quorum`.
     async fn request_lease(&self, node: NodeId, applied: u64) -> Option<LeaseResponse> {
-        decode_prefix(&self.shared.transport.call(node, RaftRpc::Lease, encode(&applied)).await?).ok()
+        let bytes = self.shared.transport.call(node, RaftRpc::Lease, encode(&applied)).await?;
+        if let Ok((_, timestamp)) = decode_prefix::<(LeaseResponse, u64)>(&bytes) {
+            self.shared.transport.observe_clock(timestamp);
+        }
+        decode_prefix(&bytes).ok()
     }
 
     /// Handles a lease request from a node that has applied the index `applied`.

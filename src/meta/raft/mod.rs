@@ -342,7 +342,9 @@ impl MetaStore {
                 Vec::new()
             }
             RaftRpc::Lease => match binary::decode_prefix(&body) {
-                Ok(applied) => binary::encode(&self.grant_lease(from, applied).await),
+                Ok(applied) => {
+                    binary::encode(&(self.grant_lease(from, applied).await, self.shared.transport.clock()))
+                }
                 Err(_) => Vec::new(),
             },
             RaftRpc::LeaseReport => binary::encode(&self.lease_report()),

@@ -24,6 +24,14 @@ pub trait RaftTransport: 'static {
     fn has_applied(&self, _node: NodeId, _index: u64) -> LocalFuture<bool> {
         Box::pin(std::future::ready(false))
     }
+
+    /// Returns this node's hybrid logical clock, or 0 if it is not initialized.
+    fn clock(&self) -> u64 {
+        0
+    }
+
+    /// Advances this node's hybrid logical clock past a peer's.
+    fn observe_clock(&self, _timestamp: u64) {}
 }
 
 /// The RPC methods between Raft members.

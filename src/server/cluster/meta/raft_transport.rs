@@ -2,7 +2,7 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_lite::future::zip;
@@ -30,16 +30,27 @@ const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(6);
 const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_REQUEST_BYTES: usize = 128 * 1024;
 
+/// Holds the service of the meta store that is open.
+pub(crate) type ServiceSlot = RefCell<Option<Rc<MetaService>>>;
+
 /// Carries Raft traffic to the other members.
 pub(crate) struct RpcRaftTransport {
     nodes: Rc<dyn Nodes>,
+    /// Weak, because the service owns this transport.
+    service: Weak<ServiceSlot>,
     barrier: Rc<ApplyBarrier>,
     snapshot_bytes_max: u64,
 }
 
 impl RpcRaftTransport {
-    pub(crate) fn new(nodes: Rc<dyn Nodes>, snapshot_bytes_max: u64) -> Self {
-        Self { nodes, barrier: Rc::default(), snapshot_bytes_max }
+    pub(crate) fn new(nodes: Rc<dyn Nodes>, service: &Rc<ServiceSlot>, snapshot_bytes_max: u64) -> Self {
+        Self { nodes, service: Rc::downgrade(service), barrier: Rc::default(), snapshot_bytes_max }
+    }
+
+    /// Returns `None` until the clock is initialized.
+    fn cores(&self) -> Option<Cores> {
+        let service = self.service.upgrade()?.borrow().clone()?;
+        service.cores().cloned()
     }
 }
 
@@ -72,6 +83,16 @@ impl RaftTransport for RpcRaftTransport {
     fn wait_applied(&self, members: Vec<NodeId>, index: u64, applied_index: u64) -> LocalFuture<()> {
         let (nodes, barrier) = (Rc::clone(&self.nodes), Rc::clone(&self.barrier));
         Box::pin(async move { barrier.wait(&*nodes, members, index, applied_index).await })
+    }
+
+    fn clock(&self) -> u64 {
+        self.cores().map_or(0, |cores| cores.next_version().0)
+    }
+
+    fn observe_clock(&self, timestamp: u64) {
+        if let Some(cores) = self.cores() {
+            cores.observe_timestamp(timestamp);
+        }
     }
 }
 

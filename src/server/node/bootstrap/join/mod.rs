@@ -92,7 +92,9 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let joins = peers.as_ref().is_some_and(|peers| !peers.join.is_empty());
     let transport: Rc<dyn RaftTransport> = match &peers {
-        Some(peers) => Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes), snapshot_bytes_max)),
+        Some(peers) => {
+            Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes), &peers.meta_service, snapshot_bytes_max))
+        }
         None => Rc::new(NoTransport),
     };
     let start_mode = if joins { StartMode::Join } else { StartMode::Bootstrap };
