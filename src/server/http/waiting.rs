@@ -1,4 +1,4 @@
-//! The responses of a node that is waiting to join or form a cluster. It has no users to check.
+//! The responses of a node whose startup waits for other nodes. It has no users to check.
 
 use http::Response;
 use http::header::{CONNECTION, HeaderValue};
@@ -11,8 +11,12 @@ use crate::cluster::health::kind::Kind;
 use crate::error::ApiError;
 
 /// Gives the `reason` for waiting: as the only problem of `/cluster/status`, and with 503 on any other path.
-pub(crate) fn respond(path: &str, address: &str, reason: &str) -> Response<ResponseBody> {
-    let cause = format!("node {address} {WAITING_FOR_CLUSTER}: {reason}");
+/// It is `None` if the wait has ended.
+pub(crate) fn respond(path: &str, address: &str, reason: Option<&str>) -> Response<ResponseBody> {
+    let cause = match reason {
+        Some(reason) => format!("node {address} {WAITING_FOR_CLUSTER}: {reason}"),
+        None => format!("node {address} is completing its startup"),
+    };
     let result = if path == "/cluster/status" {
         let problem = Kind::Starting.problem(vec![address.to_owned()], cause);
         let problems = vec![problem.to_string()];

@@ -19,8 +19,11 @@ use tidemark_runtime::{Priority, Runtime};
 use super::accept::{self, ACCEPT_RETRY_DELAY};
 use crate::http::waiting;
 
-/// How often the reason is checked. Most joins take less, and so never listen here.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Most joins take less than this, and so never listen here.
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
+
+/// How often the reason is checked afterwards.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often the socket is checked for a connection.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,6 +46,7 @@ pub(super) async fn serve<T>(
     waiting_for: Option<Rc<RefCell<Option<String>>>>,
 ) -> T {
     let Some((socket, waiting_for)) = socket.zip(waiting_for) else { return pending().await };
+    runtime.sleep(INITIAL_DELAY).await;
     while waiting_for.borrow().is_none() {
         runtime.sleep(POLL_INTERVAL).await;
     }
@@ -72,7 +76,8 @@ pub(super) async fn serve<T>(
                 let stream = accept::open(accepted, tls, connections.budget(), &task_runtime).await.ok()?;
                 let served = connections.serve(stream, |_, request| {
                     let reason = waiting_for.borrow();
-                    let reason = reason.as_deref().filter(|_| !is_private).unwrap_or("see its log");
+                    let reason =
+                        reason.as_deref().map(|reason| if is_private { "see its log" } else { reason });
                     ready(waiting::respond(request.uri().path(), address, reason))
                 });
                 served.await.ok()

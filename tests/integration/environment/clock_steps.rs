@@ -2,7 +2,7 @@
 
 use crate::support::clock::Clock;
 use crate::support::points::{QUIET, assert_points, execute, write};
-use crate::support::{Node, wait_until};
+use crate::support::{Node, free_port, wait_until};
 
 const YEAR_SECONDS: i64 = 365 * 86_400;
 
@@ -260,4 +260,36 @@ fn corrected_clock_repeats_each_run_that_was_missed() {
     wait_for_scheduled_round(&node, "returned");
     let results = [0, 1, 2, 3].map(|at| format!("n v={} {}", at + 1, hour + at));
     assert_points(&node, "o", &results.each_ref().map(String::as_str));
+}
+
+#[test]
+fn node_without_peers_answers_503_until_its_clock_ceiling_has_passed() {
+    let (clock, mut first) = (Clock::new(), Node::start_member(""));
+    let (join, configuration) = (first.bind_address.clone(), "[engine]\ncores = 1");
+    let mut second = Node::start_member_at("127.0.0.1", free_port(), &join, configuration, clock.preload());
+    let client = second.client();
+    execute(&second, "CREATE DATABASE d WITH REPLICATION 2");
+    wait_until("a write succeeds", || client.write("db=d&consistency=all", "m v=1 1").status == 204);
+    first.kill();
+    let mut ahead_seconds = 0;
+    // A busy machine can miss the wait of one startup.
+    wait_until("both responses give the reason", || {
+        second.kill();
+        // With its clock set back, the node cannot count its downtime toward the wait.
+        ahead_seconds -= 3_600;
+        clock.set_ahead(ahead_seconds);
+        let starts = second.log().matches("tidemarkd is ready").count();
+        second.spawn();
+        let has_reason = |method, path| {
+            let reply = client.try_request(method, path, &[], b"");
+            reply.is_some_and(|reply| reply.status == 503 && reply.body.contains("clock ceiling"))
+        };
+        let mut is_explained = false;
+        wait_until("the node has started", || {
+            is_explained |= has_reason("GET", "/ready") && has_reason("POST", "/write?db=d");
+            second.log().matches("tidemarkd is ready").count() > starts
+        });
+        is_explained
+    });
+    assert!(!client.request("GET", "/ready", &[], b"").body.contains("clock ceiling"));
 }

@@ -11,6 +11,7 @@
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp from before the request, or `None` if its clock is not initialized yet.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tidemark_engine::model::binary::{decode_prefix, encode};
@@ -24,6 +25,9 @@ use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
 const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
+/// The reason that clients get with their 503.
+const NO_PEER: &str = "no peer responds, so it waits up to 30 s for its saved clock ceiling to pass";
+
 /// Initializes the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node
 /// ID). Returns true if a peer's clock shows that the previous process may have had a wrong one.
 pub(crate) async fn initialize(
@@ -31,6 +35,7 @@ pub(crate) async fn initialize(
     nodes: &dyn Nodes,
     meta_service: &MetaService,
     ceiling: Ceiling,
+    waiting_for: &RefCell<Option<String>>,
 ) -> bool {
     let meta = meta_service.meta_with_current_addresses();
     // These have certainly passed, but a peer that has just started may not know that.
@@ -43,11 +48,13 @@ pub(crate) async fn initialize(
     let (has_peer, after) = (peer_clock.is_some(), ceiling.extrapolate(cores.runtime()));
     if !has_peer {
         cores.observe_timestamp(after);
+        waiting_for.replace(Some(NO_PEER.to_owned()));
     }
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
         wait_until(cores, ceiling.timestamp).await;
     }
+    waiting_for.take();
     meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses).await;

@@ -47,6 +47,7 @@ pub async fn start<D: Disk>(
     services: Rc<dyn NodeServices>,
 ) -> Result<StartedCore<D>, String> {
     let error_text = |error: tidemark_engine::Error| error.to_string();
+    let waiting_for = peers.as_ref().map(|peers| Rc::clone(&peers.waiting_for)).unwrap_or_default();
     let cluster_handles = peers
         .as_ref()
         .map(|cluster_handles| (Rc::clone(&cluster_handles.nodes), Rc::clone(&cluster_handles.meta_service)));
@@ -57,6 +58,7 @@ pub async fn start<D: Disk>(
         0 => Some(open_meta(runtime, meta_disk, &state_disk, descriptor, peers, snapshot_bytes_max).await?),
         _ => None,
     };
+    waiting_for.take();
     let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());
     let mut core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
         .await
@@ -69,7 +71,8 @@ pub async fn start<D: Disk>(
     let mut was_clock_wrong = false;
     if let Some((nodes, meta_service)) = &cluster_handles {
         let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
-        was_clock_wrong = clock_sync::initialize(&core.cores, &**nodes, meta_service, saved).await;
+        was_clock_wrong =
+            clock_sync::initialize(&core.cores, &**nodes, meta_service, saved, &waiting_for).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
         core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved);
     }

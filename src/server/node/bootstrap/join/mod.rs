@@ -68,7 +68,7 @@ pub struct BootstrapPeers {
     pub meta_service: Rc<RefCell<Option<Rc<MetaService>>>>,
     /// Called with an error message if this node was removed while it was down, or its cluster was recovered.
     pub on_removed: Rc<dyn Fn(String)>,
-    /// Why the startup is waiting for other nodes, once it does.
+    /// Why the startup is waiting for other nodes, while it does.
     pub waiting_for: Rc<RefCell<Option<String>>>,
 }
 
