@@ -15,6 +15,9 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 pub(super) const ELECTION_TICKS: usize = 5;
 pub(super) const HEARTBEAT_TICKS: usize = 2;
 
+/// A member that has missed heartbeats for longer than any election timeout is not relied on.
+pub(super) const LIVENESS_TIMEOUT: Duration = TICK.saturating_mul(3 * ELECTION_TICKS as u32);
+
 /// Limits on entry bytes per message, messages in flight per member, and uncommitted bytes.
 pub(super) const MESSAGE_BYTES: u64 = 64 * 1024;
 const MESSAGES_IN_FLIGHT: usize = 32;

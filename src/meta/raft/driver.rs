@@ -21,7 +21,9 @@ use tidemark_engine::pool::Reservation;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{LocalFuture, Priority};
 
-use super::config::{ELECTION_TICKS, HEARTBEAT_TICKS, TICK, is_only_voter, new_raw_node, stable_voters};
+use super::config::{
+    ELECTION_TICKS, HEARTBEAT_TICKS, LIVENESS_TIMEOUT, TICK, is_only_voter, new_raw_node, stable_voters,
+};
 use super::log::Log;
 use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
@@ -34,7 +36,7 @@ use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
 use crate::store::{SnapshotState, Store};
 
-/// How long a leader that is shutting down waits for the leadership transfer.
+/// How long a leader that resigns waits for the leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits on the applied entries that are retained after a snapshot, so that members that were down briefly
@@ -74,6 +76,8 @@ pub(crate) enum Input {
         last_applied: (u64, u64),
         reply: flume::Sender<Status>,
     },
+    /// Requests a leadership transfer. The reply follows its end, whether or not it succeeded.
+    Resign(flume::Sender<()>),
     Stop(flume::Sender<Result<()>>),
 }
 
@@ -115,8 +119,9 @@ pub(crate) struct Driver<D: Disk> {
     backoff: ElectionBackoff,
     leader_grace: LeaderGrace,
     pub(super) last_membership_check_ns: u64,
-    /// The pending stop request and the time it arrived.
-    stop_request: Option<(flume::Sender<Result<()>>, u64)>,
+    /// The pending request to resign and the time it arrived.
+    resignation: Option<(flume::Sender<()>, u64)>,
+    stop_request: Option<flume::Sender<Result<()>>>,
 }
 
 fn nanos(time: Duration) -> u64 {
@@ -162,6 +167,7 @@ impl<D: Disk> Driver<D> {
             backoff: ElectionBackoff::default(),
             leader_grace: LeaderGrace::default(),
             last_membership_check_ns: now_ns,
+            resignation: None,
             stop_request: None,
             shared,
         };
@@ -183,6 +189,7 @@ impl<D: Disk> Driver<D> {
                 self.recover().await.unwrap_or_else(|error| self.handle_error(error));
             }
             self.tick();
+            self.poll_resignation();
             self.send_proposals();
             self.reads.start_round(&mut self.raw_node);
             while !self.has_failed() && self.raw_node.has_ready() {
@@ -196,11 +203,8 @@ impl<D: Disk> Driver<D> {
             self.publish_status();
             let leader_term = self.is_leader().then_some(self.raw_node.raft.term);
             self.reads.reply(leader_term, self.applied, self.state_machine.meta.index);
-            if self.poll_stop() {
-                let result = self.store.close().await;
-                if let Some((reply, _)) = self.stop_request.take() {
-                    let _ = reply.send(result);
-                }
+            if let Some(reply) = self.stop_request.take() {
+                let _ = reply.send(self.store.close().await);
                 return;
             }
         }
@@ -211,7 +215,7 @@ impl<D: Disk> Driver<D> {
         let first = match self.needs_ticks() {
             false => Some(self.inbox.recv_async().await),
             true => {
-                let is_idle = self.proposals.is_empty() && self.stop_request.is_none();
+                let is_idle = self.proposals.is_empty() && self.resignation.is_none();
                 let due_ns = self.last_tick_ns + nanos(TICK) * if is_idle { self.idle_ticks() } else { 1 };
                 let wait = Duration::from_nanos(due_ns.saturating_sub(self.now_ns()));
                 self.shared.runtime.timeout(wait, self.inbox.recv_async()).await
@@ -257,7 +261,7 @@ impl<D: Disk> Driver<D> {
 
     fn needs_ticks(&self) -> bool {
         let is_recovering = self.shared.recovery.get().is_some();
-        !self.has_failed() && (!self.is_single_node() || is_recovering) || self.stop_request.is_some()
+        !self.has_failed() && (!self.is_single_node() || is_recovering)
     }
 
     /// Returns whether this is the only node in the cluster.
@@ -311,7 +315,8 @@ impl<D: Disk> Driver<D> {
                 let _ = reply.send(());
             }
             Input::Survey { last_applied, reply } => _ = reply.send(self.status(last_applied)),
-            Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
+            Input::Resign(reply) => self.resignation = Some((reply, self.now_ns())),
+            Input::Stop(reply) => self.stop_request = Some(reply),
         }
     }
 
@@ -690,10 +695,13 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Transfers leadership to the most up-to-date voter. Returns `false` if there is no other voter.
+    /// Transfers leadership to the most up-to-date voter that responds. Returns `false` if there is none.
     fn transfer_leadership(&mut self) -> bool {
-        let local = self.shared.member.get();
-        let others = self.members.voters.iter().filter(|member| **member != local);
+        let (local, now_ns) = (self.shared.member.get(), self.now_ns());
+        let is_live = |member: &u64| {
+            self.last_contact_ns.get(member).is_some_and(|at_ns| now_ns <= at_ns + nanos(LIVENESS_TIMEOUT))
+        };
+        let others = self.members.voters.iter().filter(|member| **member != local && is_live(member));
         let matched =
             |member: &&u64| self.raw_node.raft.prs().get(**member).map_or(0, |progress| progress.matched);
         let Some(next) = others.max_by_key(matched).copied() else { return false };
@@ -703,12 +711,15 @@ impl<D: Disk> Driver<D> {
         true
     }
 
-    /// Returns whether a requested stop can proceed. On the leader, this first starts a leadership transfer
-    /// and returns `false` until the transfer completes or times out.
-    fn poll_stop(&mut self) -> bool {
-        let Some(since_ns) = self.stop_request.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
+    /// Starts the leadership transfer of a resignation, and replies once that has completed or timed out.
+    fn poll_resignation(&mut self) {
+        let Some(since_ns) = self.resignation.as_ref().map(|(_, since_ns)| *since_ns) else { return };
         let has_timed_out = self.now_ns() >= since_ns + nanos(TRANSFER_TIMEOUT);
-        has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership()
+        if (has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership())
+            && let Some((reply, _)) = self.resignation.take()
+        {
+            let _ = reply.send(());
+        }
     }
 
     /// Handles a failed iteration. Running out of disk space or file descriptors may be temporary, so Raft

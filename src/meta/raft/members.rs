@@ -18,16 +18,13 @@ use ::raft::eraftpb::ConfState;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, binary};
 
-use super::config::{ELECTION_TICKS, TICK};
+use super::config::LIVENESS_TIMEOUT;
 use super::driver::Driver;
 use super::state_machine::{MemberChange, MemberRole, to_conf_change};
 use crate::{ClusterMeta, MemberInfo};
 
 /// A voter that has been unreachable for this long is replaced.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A member that has missed heartbeats for longer than any election timeout is not relied on.
-const LIVENESS_TIMEOUT: Duration = TICK.saturating_mul(3 * ELECTION_TICKS as u32);
 
 /// Interval between membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

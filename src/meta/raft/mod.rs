@@ -391,8 +391,15 @@ impl MetaStore {
         }
     }
 
-    /// Transfers leadership if this node is the leader, then stops the driver.
+    /// Transfers leadership if this node is the leader. The transfer needs the successor's messages, so this
+    /// node must still accept RPCs.
+    pub async fn resign(&self) {
+        self.request(Input::Resign).await;
+    }
+
+    /// [Resigns](Self::resign), then stops the driver.
     pub async fn close(&self) -> Result<()> {
+        self.resign().await;
         self.request(Input::Stop).await.unwrap_or(Ok(()))
     }
 }

@@ -428,6 +428,32 @@ fn stopping_leader_transfers_leadership_immediately() {
 }
 
 #[test]
+fn leader_resigns_to_a_running_voter_before_it_stops_accepting_messages() {
+    // 0 stops no node. The log is idle, so a stopped voter is as up to date as any.
+    for (nodes, stopped) in [(3, 0), (5, 2), (5, 3), (5, 4), (5, 5)] {
+        let simulation = Simulation::new(8);
+        let handle = simulation.clone();
+        simulation.block_on(async move {
+            let world = stable_cluster(&handle, nodes).await;
+            if stopped != 0 {
+                world.stop(NodeId(stopped), false);
+            }
+            world.runtime().sleep(Duration::from_secs(2)).await;
+            let leader = world.node(NodeId(1)).expect("the node is down");
+            assert_eq!(leader.leader(), Leader::Local);
+            let since_ms = world.runtime().monotonic_ms();
+            leader.resign().await;
+            world.net.blocked_links.borrow_mut().extend((2..=nodes).map(|peer| (NodeId(peer), NodeId(1))));
+            let peer = world.node(NodeId(if stopped == 2 { 3 } else { 2 })).expect("the node is down");
+            assert!(peer.propose(marked_command("decided")).await.outcome.is_ok());
+            let elapsed_ms = world.runtime().monotonic_ms() - since_ms;
+            assert!(elapsed_ms < 450, "without node {stopped} of {nodes}, it took {elapsed_ms} ms");
+            world.net.nodes.borrow_mut().clear();
+        });
+    }
+}
+
+#[test]
 fn leader_with_a_slow_disk_returns_no_stale_read_index() {
     let simulation = Simulation::new(9);
     let handle = simulation.clone();

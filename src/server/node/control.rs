@@ -10,6 +10,8 @@ pub(crate) enum Event {
     Serving,
     /// The reply to [`ControlCommand::Drain`].
     Drained,
+    /// The reply to [`ControlCommand::Resign`].
+    Resigned,
     /// The reply to [`ControlCommand::StopRpc`].
     RpcStopped,
     /// The reply to [`ControlCommand::Close`].
@@ -29,6 +31,8 @@ pub(crate) enum ControlCommand {
     FailReadiness,
     /// Stop accepting client requests, points and scans, and finish those in flight.
     Drain,
+    /// Hand the leader's work to another node.
+    Resign,
     /// Stop accepting RPCs from other nodes.
     StopRpc,
     /// Close the store.

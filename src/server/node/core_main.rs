@@ -20,7 +20,7 @@ use super::process::recent_logs::RecentWarnings;
 use super::registry::ServiceRegistry;
 use super::rpc_dispatch::{MetaRpcChannel, RpcDispatcher};
 use super::services::{Services, attach_to_cluster};
-use super::shutdown::{self, LATE_RANGES_TIMEOUT};
+use super::shutdown::{self, RESIGN_TIMEOUT};
 use super::sockets::Sockets;
 use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{accept, inputs, rpc_listener, waiting};
@@ -175,10 +175,17 @@ impl CoreMain {
         shutdown::drain(&services, &input_shutdown).await;
         let _ = self.events.send(Event::Drained);
 
-        // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
-        // group, and Raft messages may arrive on any core.
+        // A write on any core may need Raft to create a shard group, so this waits until all have drained.
         let _ = self.commands.recv_async().await;
-        persist_late_ranges(&runtime, &registry).await;
+        if let Some(meta) = &meta
+            && runtime.timeout(RESIGN_TIMEOUT, resign(&registry, meta)).await.is_none()
+        {
+            tracing::warn!("timed out resigning as leader; continuous queries may miss the last late points");
+        }
+        let _ = self.events.send(Event::Resigned);
+
+        // Raft messages may arrive on any core, so all serve RPCs until core 0 has resigned.
+        let _ = self.commands.recv_async().await;
         shutdown::stop_rpc(&runtime, &rpc_server).await;
         let _ = self.events.send(Event::RpcStopped);
 
@@ -217,16 +224,13 @@ fn start_node_tasks(
     }
 }
 
-/// Persists the time ranges of this node's late points, so that their windows are recomputed after a restart.
-/// Does nothing except on core 0 of the leader.
-async fn persist_late_ranges(runtime: &Runtime, registry: &ServiceRegistry) {
-    let Some(service) = registry.continuous_queries.get() else { return };
-    let (sender, done) = flume::bounded(1);
-    let persisted = async {
+/// Persists the time ranges of this node's late points, so that their windows are recomputed after a restart,
+/// and transfers the leadership. Does nothing except on the leader.
+async fn resign(registry: &ServiceRegistry, meta: &MetaStore) {
+    if let Some(service) = registry.continuous_queries.get() {
+        let (sender, done) = flume::bounded(1);
         let _ = service.send_async(continuous_query::Request::PersistLateRanges(sender)).await;
         let _ = done.recv_async().await;
-    };
-    if runtime.timeout(LATE_RANGES_TIMEOUT, persisted).await.is_none() {
-        tracing::warn!("timed out persisting continuous query progress; the last late points may be ignored");
     }
+    meta.resign().await;
 }

@@ -318,6 +318,7 @@ impl Node<'_> {
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
         for (command, expected_event) in [
             (ControlCommand::Drain, Event::Drained),
+            (ControlCommand::Resign, Event::Resigned),
             (ControlCommand::StopRpc, Event::RpcStopped),
             (ControlCommand::Close, Event::Closed),
         ] {

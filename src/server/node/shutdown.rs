@@ -1,8 +1,8 @@
 //! The time limits of a shutdown, and the steps in which a core waits for its work to finish.
 //!
 //! ```text
-//! signal   drain period   0 s                       20 s                                   30 s
-//!   │ fail /ready, serve  │ finish requests, scans  │ cancel │ deliver │ close RPC │ flush │ exit
+//! signal  drain period   0 s                      20 s                                            30 s
+//!   │ fail /ready, serve │ finish requests, scans │ cancel │ deliver │ resign │ close RPC │ flush │ exit
 //! ```
 //!
 //! Each step ends as soon as its work is done. Until the RPC port closes, the node stores the writes of other
@@ -27,9 +27,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// queries, delivering acknowledged writes, and the peers' closing of their connections.
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long shutdown waits for late ranges to be persisted. It takes one metadata commit, which cannot
-/// succeed if the other nodes have already stopped.
-pub(super) const LATE_RANGES_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a leader may take to persist its late ranges and transfer its leadership. Neither can succeed if
+/// the other nodes have already stopped.
+pub(super) const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a store may spend flushing its caches, and the time that it must leave for closing the journals.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const _: () = assert!(
     DRAIN_TIMEOUT.as_secs()
         + 3 * ROUND_TRIP_TIMEOUT.as_secs()
-        + LATE_RANGES_TIMEOUT.as_secs()
+        + RESIGN_TIMEOUT.as_secs()
         + CLOSE_RESERVE.as_secs()
         < SHUTDOWN_TIMEOUT.as_secs()
 );
