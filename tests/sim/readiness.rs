@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidemark::cluster::RpcMethod;
 use tidemark::write::Consistency::{All, One, Quorum};
 
 use crate::cluster::{NODES, World};
@@ -51,6 +52,28 @@ fn node_is_not_ready_until_its_peers_reach_it() {
             node(&world, 0).write_with_consistency(All, 0, "m v=1i 1").await.expect("write failed");
         });
     }
+}
+
+#[test]
+fn node_waits_for_peers_that_are_too_busy_to_report() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        world.kill(2, false);
+        for peer in [node(&world, 0), node(&world, 1)] {
+            for core in 0..peer.core_count() {
+                peer.dispatcher(core).ignored.set(Some(RpcMethod::NodeReport));
+            }
+        }
+        let unreachable = async {
+            restart(&world, 2).await;
+            for second in 0..20 {
+                world.simulation.runtime().sleep(Duration::from_secs(1)).await;
+                assert!(readiness(&world, 2).await.is_err(), "ready after {second} s");
+            }
+        };
+        world.refuse_calls_to(2, &[0, 1], unreachable).await;
+        wait_until_ready(&world, 2, 4 * READY_WITHIN).await;
+    });
 }
 
 #[test]

@@ -43,6 +43,9 @@ pub struct RpcDispatcher {
     meta: flume::Sender<ForwardedRpc>,
     /// Set once this core's store is open.
     data: OnceCell<DataHandlers>,
+    /// A method that gets no response, as if the node were too busy for it.
+    #[cfg(feature = "sim")]
+    pub ignored: std::cell::Cell<Option<RpcMethod>>,
 }
 
 /// The handlers that need the core's store.
@@ -54,7 +57,12 @@ struct DataHandlers {
 
 impl RpcDispatcher {
     pub fn new(channel: &MetaRpcChannel) -> Rc<Self> {
-        Rc::new(Self { meta: channel.0.clone(), data: OnceCell::new() })
+        Rc::new(Self {
+            meta: channel.0.clone(),
+            data: OnceCell::new(),
+            #[cfg(feature = "sim")]
+            ignored: Default::default(),
+        })
     }
 
     /// Starts serving data RPCs.
@@ -70,6 +78,10 @@ impl RpcDispatcher {
         body: Vec<u8>,
         responder: &mut dyn Responder,
     ) {
+        #[cfg(feature = "sim")]
+        if self.ignored.get() == Some(method) {
+            return std::future::pending().await;
+        }
         // The caller treats a missing response as a failure, so there is nothing more to report.
         let _ = self.route(from, method, body, responder).await;
     }

@@ -2,7 +2,7 @@
 //! waits for `/ready` can then stop the next node.
 //!
 //! - A peer that does not respond is ignored, and no peer's readiness is read, so no two nodes wait for each
-//!   other.
+//!   other. One that is only too busy to report in time is still awaited.
 //! - A node without a majority is ready only if its missing peers are known to have stopped. Otherwise the
 //!   fault may be its own: a wrong secret, or a network that comes up late. An only voter is a majority by
 //!   itself, so it is the peers that must match its credentials.
@@ -19,9 +19,9 @@ use tidemark_engine::task::join::join_all;
 
 use super::links;
 use super::majority::{self, OUTAGE_MIN_NS};
-use crate::cluster::Nodes;
 use crate::cluster::admin::overview::missed_deletes;
 use crate::cluster::admin::report::{self, NodeReport};
+use crate::cluster::{NodeState, Nodes};
 use crate::cores::{Cores, Readiness};
 
 /// The time between rounds at first. Peers reconnect within two seconds of a restart.
@@ -31,6 +31,9 @@ const FAST_ROUNDS: u32 = 25;
 /// How long the replicas may catch up once the peers can deliver their hints. The next node to stop may have
 /// the only current replicas. A longer repair must not keep the node from serving its other shards.
 const CATCH_UP_MAX_NS: u64 = 10_000_000_000;
+
+/// How long a connected peer may answer nothing before it counts as hung rather than busy.
+const BUSY_MAX_NS: u64 = 30_000_000_000;
 
 /// Runs on core 0 until the node is ready.
 pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
@@ -43,8 +46,11 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
         let peers = Vec::from_iter(meta.nodes.iter().map(|node| node.id).filter(|node| *node != local));
         let requests =
             peers.iter().map(async |peer| Some((*peer, report::fetch(&cores, Some(&*nodes), *peer).await?)));
-        let reports = join_all(requests.collect()).await.into_iter().flatten();
-        let reports = BTreeMap::from_iter(reports.filter(|(_, report)| !report.is_fenced));
+        let mut reports = BTreeMap::from_iter(join_all(requests.collect()).await.into_iter().flatten());
+        let busy = Vec::from_iter(
+            peers.iter().filter(|it| !reports.contains_key(it) && responds(&cores, &*nodes, **it)),
+        );
+        reports.retain(|_, report| !report.is_fenced);
         callers.extend(cores.readiness().take_callers());
         let (absent, now_ns) = (peers.len() - reports.len(), runtime.monotonic_ns());
         for (peer, report) in &reports {
@@ -54,6 +60,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
                 awaited.insert(*peer, now_ns);
             }
         }
+        awaited.extend(busy.into_iter().filter(|peer| !callers.contains(peer)).map(|peer| (*peer, now_ns)));
         let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
         // A firewall also refuses connections.
         let has_stopped = |peer: &NodeId| nodes.has_stopped(*peer) && !callers.contains(peer);
@@ -84,6 +91,13 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
             false => runtime.housekeeping_tick().await,
         }
     }
+}
+
+/// Returns whether a peer is connected, and has answered the replication tracker lately.
+fn responds(cores: &Cores, nodes: &dyn Nodes, peer: NodeId) -> bool {
+    let contact_ns = cores.cluster_progress().last_contact_ns.get(&peer).copied();
+    nodes.state(peer) != NodeState::Unreachable
+        && contact_ns.is_some_and(|ns| cores.runtime().monotonic_ns() < ns + BUSY_MAX_NS)
 }
 
 /// Returns whether a peer fails to reach others too, or cannot learn of this node. Waiting for such a peer
