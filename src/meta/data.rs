@@ -9,7 +9,7 @@ use tidemark_engine::model::{
 
 use crate::catch_up::CatchUp;
 use crate::groups::ShardGroups;
-use crate::loss::{LossCause, LossReport, Losses};
+use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 pub use crate::shards::{OwnerState, ShardGroupInfo, ShardInfo, ShardOwner, shard_position};
 use crate::topology::Topology;
@@ -360,6 +360,29 @@ impl ClusterMeta {
     /// were for, or whether there were any, so the report lists all candidates and is evidence about none.
     pub fn is_of_unknown_hints(&self, report: &LossReport) -> bool {
         report.cause == LossCause::DroppedHints && self.node(report.node).is_none()
+    }
+
+    /// Returns the rows that `SHOW LOSS` has for a report, each as its first shard, its `shard` column and its
+    /// time range. Unknown hints have one row for each unbroken time range of a retention policy.
+    pub fn loss_rows<'a>(
+        &'a self,
+        report: &'a LossReport,
+    ) -> Vec<(&'a LostShard, Option<ShardId>, TimeRange)> {
+        let shards = self.losses.visible_shards(report);
+        if !self.is_of_unknown_hints(report) {
+            return shards.map(|shard| (shard, Some(shard.id), shard.time)).collect();
+        }
+        let policy = |shard: &'a LostShard| (&shard.database, &shard.retention_policy);
+        let mut rows = Vec::from_iter(shards.map(|shard| (shard, None, shard.time)));
+        rows.sort_by_key(|&(shard, _, time)| (policy(shard), time.start));
+        rows.dedup_by(|(next, _, next_time), (first, _, time)| {
+            let is_adjacent = policy(next) == policy(first) && next_time.start <= time.end;
+            if is_adjacent {
+                time.end = time.end.max(next_time.end);
+            }
+            is_adjacent
+        });
+        rows
     }
 
     /// Returns the last delete that applied to `shard`, and those from `watermark` on that are remembered.

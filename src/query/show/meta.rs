@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::{NodeId, ShardId, TimeRange};
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
 use tidemark_meta::admin::Problem;
-use tidemark_meta::{
-    ClusterMeta, LossReport, LostShard, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo,
-};
+use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
 
 use crate::Reject;
 use crate::error::{Result, bail};
@@ -215,26 +213,6 @@ pub async fn shard_groups(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Resu
     send(sink, "shard groups", &columns, rows).await
 }
 
-/// Returns the rows of a report, each as its first shard, its `shard` cell and its time range. A report that
-/// is evidence about no shard has one row for each unbroken time range of a retention policy.
-fn loss_rows<'a>(meta: &'a ClusterMeta, report: &'a LossReport) -> Vec<(&'a LostShard, Cell, TimeRange)> {
-    let shards = meta.losses.visible_shards(report);
-    if !meta.is_of_unknown_hints(report) {
-        return shards.map(|shard| (shard, integer(shard.id.0), shard.time)).collect();
-    }
-    let policy = |shard: &'a LostShard| (&shard.database, &shard.retention_policy);
-    let mut rows = Vec::from_iter(shards.map(|shard| (shard, Cell::Null, shard.time)));
-    rows.sort_by_key(|&(shard, _, time)| (policy(shard), time.start));
-    rows.dedup_by(|(next, _, next_time), (first, _, time)| {
-        let is_adjacent = policy(next) == policy(first) && next_time.start <= time.end;
-        if is_adjacent {
-            time.end = time.end.max(next_time.end);
-        }
-        is_adjacent
-    });
-    rows
-}
-
 /// Lists the unacknowledged reports of possible data loss.
 pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
     let unlisted = meta.losses.unlisted_shards;
@@ -243,12 +221,12 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
         sink.message("warning", &warning).await?;
     }
     let rows = meta.losses.reports.iter().flat_map(|report| {
-        loss_rows(meta, report).into_iter().map(move |(shard, id, time)| {
+        meta.loss_rows(report).into_iter().map(move |(shard, id, time)| {
             vec![
                 integer(report.id),
                 Cell::text(shard.database.as_str()),
                 Cell::text(shard.retention_policy.as_str()),
-                id,
+                id.map_or(Cell::Null, |id| integer(id.0)),
                 Cell::text(format_time(time.start)),
                 Cell::text(format_time(time.end)),
                 integer(report.node.0),
