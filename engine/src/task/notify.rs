@@ -3,6 +3,7 @@
 //! Both are single-threaded and work with any executor. Waiting is cancellation safe.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -98,16 +99,25 @@ impl Signal {
     }
 }
 
-/// An async mutex for the tasks of one core. Unlocking wakes all waiters.
+/// An async mutex for the tasks of one core. They get it in the order in which they asked, so that busy tasks
+/// cannot starve one of lower priority.
 #[derive(Debug, Clone, Default)]
-pub struct LocalMutex {
-    locked: Rc<Cell<bool>>,
+pub struct LocalMutex(Rc<MutexState>);
+
+#[derive(Debug, Default)]
+struct MutexState {
+    /// The ticket of the holder, followed by those of the waiters, in ascending order.
+    tickets: RefCell<VecDeque<u64>>,
+    next_ticket: Cell<u64>,
     unlocked: Signal,
 }
 
-/// Unlocks a [`LocalMutex`] on drop.
+/// Unlocks a [`LocalMutex`] on drop, or gives up the place in its queue.
 #[derive(Debug)]
-pub struct LocalMutexGuard(LocalMutex);
+pub struct LocalMutexGuard {
+    state: Rc<MutexState>,
+    ticket: u64,
+}
 
 impl LocalMutex {
     pub fn new() -> Self {
@@ -115,16 +125,22 @@ impl LocalMutex {
     }
 
     pub async fn lock(&self) -> LocalMutexGuard {
-        self.unlocked.until(|| !self.locked.get()).await;
-        self.locked.set(true);
-        LocalMutexGuard(self.clone())
+        let state = &self.0;
+        let ticket = state.next_ticket.replace(state.next_ticket.get() + 1);
+        state.tickets.borrow_mut().push_back(ticket);
+        let guard = LocalMutexGuard { state: Rc::clone(state), ticket };
+        state.unlocked.until(|| state.tickets.borrow().front() == Some(&ticket)).await;
+        guard
     }
 }
 
 impl Drop for LocalMutexGuard {
     fn drop(&mut self) {
-        self.0.locked.set(false);
-        self.0.unlocked.raise();
+        let position = self.state.tickets.borrow().partition_point(|ticket| *ticket < self.ticket);
+        self.state.tickets.borrow_mut().remove(position);
+        if position == 0 {
+            self.state.unlocked.raise();
+        }
     }
 }
 
@@ -142,6 +158,18 @@ mod tests {
         assert!(block_on(poll_once(&mut second)).is_none());
         drop(guard);
         assert!(block_on(poll_once(&mut second)).is_some());
+    }
+
+    #[test]
+    fn mutex_goes_to_the_longest_waiter_that_remains() {
+        let mutex = LocalMutex::new();
+        let guard = block_on(mutex.lock());
+        let [mut canceled, mut waiting, mut later] = [(); 3].map(|()| Box::pin(mutex.lock()));
+        assert!(block_on(poll_once(zip(&mut canceled, &mut waiting))).is_none());
+        drop((guard, canceled));
+        assert!(block_on(poll_once(&mut later)).is_none());
+        assert!(block_on(poll_once(&mut waiting)).is_some());
+        assert!(block_on(poll_once(&mut later)).is_some());
     }
 
     #[test]
