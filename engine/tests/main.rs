@@ -4,6 +4,7 @@
 mod allocator;
 mod corruption;
 mod crash;
+mod delete_cost;
 mod drop_field;
 mod export;
 mod faults;

@@ -9,6 +9,8 @@
 //! 3. A new manifest is written for each shard whose files may contain matching rows. Files without matching
 //!    series get no tombstone.
 //!
+//! A running compaction continues, and passes the new tombstones on to its output.
+//!
 //! Cached rows are newer than rows in files, so removing a cached row first could expose an older value of
 //! the same point. Masking the files first prevents that, even if a later step fails.
 //!
@@ -276,8 +278,6 @@ impl<D: Disk> Store<D> {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
             return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
         }
-        // A running compaction may already have read rows that are being deleted.
-        self.0.background.cancel_compaction(Some(shard.id)).await?;
         let mut manifest = (*file_set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
         if let Some((replica, span)) = shard.replica().zip(span) {

@@ -16,7 +16,7 @@ pub(super) mod state;
 use std::ops::Range;
 use std::rc::Rc;
 
-use self::state::RunningCompaction;
+use self::state::{RunningCompaction, was_applied};
 use super::Store;
 use super::state::space::Work;
 use super::versions::version_floor;
@@ -354,7 +354,8 @@ impl<D: Disk> Store<D> {
     /// Completes the output file and replaces the input files with it in the shard's manifest.
     async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
-        let RunningCompaction { shard, merge, work, inputs, id, level, omitted_versions, .. } = running;
+        let RunningCompaction { shard, merge, work, inputs, applied, id, level, omitted_versions, .. } =
+            running;
         let (meta, counts) = merge.finish().await?;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*file_set.manifest).clone();
@@ -365,8 +366,14 @@ impl<D: Disk> Store<D> {
             manifest.files.insert(at, manifest_entry(id, level, meta, &omitted_versions));
         }
         self.record_settled(&shard, &mut manifest, omitted_versions.end, false);
-        for (_, files) in &mut manifest.tombstones {
+        for (predicate, files) in &mut manifest.tombstones {
+            // A delete that arrived during the compaction masks its output, as if it had arrived just after.
+            let is_late =
+                files.iter().any(|it| inputs.contains(it) && !was_applied(&applied, predicate, *it));
             files.retain(|file| !inputs.contains(file));
+            if is_late && meta.is_some() {
+                files.insert(files.partition_point(|file| *file < id), id);
+            }
         }
         self.prune_tombstones(&shard, &mut manifest);
         self.discard_unlisted(&shard, id, self.replace_files(&shard, &file_set, manifest).await).await?;
@@ -403,12 +410,13 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Starts a compaction of the first shard that needs one. Returns false if none does.
+    /// Starts a compaction of the next shard that needs one. Returns false if none does. Shards take turns,
+    /// because frequent deletes can make one need another compaction as soon as its last has finished.
     async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         let mut candidates =
             inner.background.work_list.filter_map(|shard| shard.needs_planning().then_some(shard));
-        candidates.sort_by_key(|shard| shard.id);
+        candidates.sort_by_key(|shard| (shard.id <= inner.background.last_compacted.get(), shard.id));
         for shard in candidates {
             inner.yield_budget.consume(PLANNING_COST_NS).await;
             let work = Work::Compaction(shard.id);
@@ -433,6 +441,7 @@ impl<D: Disk> Store<D> {
                 shard.set_needs_planning(!is_final);
                 continue;
             };
+            inner.background.last_compacted.set(shard.id);
             self.start_plan(&shard, &file_set, plan, work).await?;
             return Ok(true);
         }
@@ -452,9 +461,10 @@ impl<D: Disk> Store<D> {
         let files = &file_set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
         let omitted_versions = self.omittable_versions(shard, file_set, plan);
-        let needs_rewrite =
-            inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
-                || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
+        let masking = file_set.tombstones.iter().filter(|it| inputs.iter().any(|id| it.masks_file(*id)));
+        let applied = Rc::new(Vec::from_iter(masking.cloned()));
+        let needs_rewrite = !applied.is_empty()
+            || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
         let tier = match plan.level {
             LEVEL_FULL if inner.options.cold_codec => CompressionTier::Cold,
             _ => CompressionTier::Hot,
@@ -471,7 +481,7 @@ impl<D: Disk> Store<D> {
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
         let filter = VersionFilter::All(omitted_versions.clone());
         let disk = inner.disk.with_claim(matches!(work, Work::Purge(..)).then_some(Claim::Rewrite));
-        let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), file_set.tombstones.clone());
+        let (pool, path, tombstones) = (&inner.pools.compaction, shard.path(id), applied.clone());
         let merge = Merge::start(&disk, pool, &inner.block_cache, &path, files, tombstones, filter, tier);
         let merge = merge.await.inspect_err(|error| {
             shard.set_needs_planning(matches!(error, Error::DiskFull { .. }));
@@ -483,6 +493,7 @@ impl<D: Disk> Store<D> {
             work,
             bytes_total,
             inputs,
+            applied,
             id,
             level: plan.level,
             omitted_versions,

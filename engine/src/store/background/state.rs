@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use crate::compact::merge::Merge;
+use crate::compact::tombstone::{Predicate, Tombstone};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardId, Version};
@@ -23,6 +24,8 @@ pub(in crate::store) struct BackgroundState<D: Disk> {
     pub(super) next_search_ns: Cell<u64>,
     /// When this core's WAL was last written.
     pub wal_written_at_ns: Cell<u64>,
+    /// The shard whose compaction started last.
+    pub(super) last_compacted: Cell<ShardId>,
     pub(super) compaction: RefCell<Option<RunningCompaction<D>>>,
     /// True while the background task has taken the value out of `compaction` to work on it.
     pub(super) is_compacting: Cell<bool>,
@@ -36,6 +39,7 @@ impl<D: Disk> BackgroundState<D> {
             work_list,
             next_search_ns: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
+            last_compacted: Cell::default(),
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
         }
@@ -62,6 +66,8 @@ pub(super) struct RunningCompaction<D: Disk> {
     pub bytes_total: u64,
     /// IDs of the input files.
     pub inputs: Vec<u64>,
+    /// The tombstones that the merge applies, which are those that masked an input when it started.
+    pub applied: Rc<Vec<Rc<Tombstone>>>,
     /// ID of the output file.
     pub id: u64,
     /// Compaction level of the output file.
@@ -69,4 +75,9 @@ pub(super) struct RunningCompaction<D: Disk> {
     /// Row versions in this range are no longer needed to resolve conflicts, so the output does not store
     /// them.
     pub omitted_versions: Range<Version>,
+}
+
+/// Returns whether a merge that applied the tombstones `applied` removed the rows of `predicate` from `file`.
+pub(super) fn was_applied(applied: &[Rc<Tombstone>], predicate: &Predicate, file: u64) -> bool {
+    applied.iter().any(|tombstone| tombstone.masks_file(file) && tombstone.predicate == *predicate)
 }
