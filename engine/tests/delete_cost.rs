@@ -1,6 +1,6 @@
 //! Checks that deletes starve no background work, and still remove all older rows.
 
-use futures_lite::future::block_on;
+use futures_lite::future::{block_on, poll_once, zip};
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{ShardId, TagFilter, TimeRange};
 use tidemark_engine::store::{DeleteRequest, Store, StoreOptions};
@@ -104,4 +104,24 @@ fn compaction_passes_on_only_the_deletes_that_arrive_after_its_start() {
         assert_eq!(node.store.stats().compactions, 1);
         node.check();
     }
+}
+
+#[test]
+fn snapshot_that_overtakes_a_delete_is_masked_too() {
+    let mut node = Compacting::new();
+    let store = &node.store;
+    run(store, async {
+        write(store, &[point(0, 30)], 1, SECOND).await.expect("write failed");
+        node.disk.set_max_delay_polls(8);
+        let (snapshots, mut delete) =
+            (store.stats().snapshots, Box::pin(store.delete(delete_series(0), SECOND)));
+        // The delete is now reading an index, which does not keep the snapshot waiting.
+        assert!(poll_once(&mut delete).await.is_none());
+        store.background_step(SECOND, 1).await.expect("step failed");
+        assert_eq!(store.stats().snapshots, snapshots + 1);
+        let (deleted, stepped) = zip(delete, run_until_idle(store, SECOND)).await;
+        deleted.and(stepped).expect("delete failed");
+    });
+    node.model.remove(&key(0, 0));
+    node.check();
 }

@@ -22,6 +22,8 @@
 
 use std::rc::Rc;
 
+use hashbrown::HashMap;
+
 use super::commit::state::CommitOperation;
 use super::replay::CONCURRENT_DIR_READS;
 use super::{DeleteRequest, Store};
@@ -30,7 +32,7 @@ use crate::compact::tombstone::{Predicate, Tombstone, predicate_from_bytes};
 use crate::disk::{Claim, Disk};
 use crate::error::{Error, Result};
 use crate::limits::{CACHE_GENERATION_BYTES_MAX, SORT_RUN_MAX};
-use crate::model::ShardRef;
+use crate::model::{ShardId, ShardRef};
 use crate::scan::select::matching_positions;
 use crate::shard::{FileSet, Shard};
 use crate::task::join_all;
@@ -39,6 +41,9 @@ use crate::task::join_all;
 /// cache without reserving memory, and cannot yield within a series. This size holds about 20,000 short rows,
 /// which take a few milliseconds.
 const REWRITTEN_CACHE_BYTES_MAX: u64 = 256 << 10;
+
+/// Whether each file that was searched, given by its shard and ID, has series that a delete matches.
+type Matches = HashMap<(ShardId, u64), bool>;
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
@@ -65,7 +70,17 @@ impl<D: Disk> Store<D> {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
         self.wait_for_wal_replay().await?;
+        let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
+        let _turn = inner.delete_lock.lock().await;
+        // Reading the indexes takes most of the time, and must not hold up background work. While these
+        // shards are in use, no others can take their IDs.
+        let existing = |shard: &ShardRef| inner.shards.borrow().get(&shard.shard).cloned();
+        let searched = Vec::from_iter(shards.iter().filter_map(existing));
+        let matches = self.search_files(&searched, &tombstone).await;
         let _guard = inner.shard_files_lock.lock().await;
+        if inner.is_closing.get() {
+            return Err(Error::Closed);
+        }
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.
         let expects_late_rows = |shard: &ShardRef| {
@@ -73,10 +88,9 @@ impl<D: Disk> Store<D> {
         };
         let find = |shard: &ShardRef| match expects_late_rows(shard) {
             true => Some(self.shard(*shard)),
-            false => inner.shards.borrow().get(&shard.shard).cloned(),
+            false => existing(shard),
         };
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
-        let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         for shard in shards.iter().filter(|_| predicate.fields.is_some()) {
             // Another replay would check such batches against the fields' next types, and drop whole rows.
             if inner.replay.has_unchecked.get() || shard.cache_size().row_bytes > REWRITTEN_CACHE_BYTES_MAX {
@@ -89,7 +103,8 @@ impl<D: Disk> Store<D> {
         }
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
-            let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &tombstone)).collect();
+            let lookups =
+                shards.iter().map(|shard| self.files_to_mask(shard, &tombstone, &matches)).collect();
             files.extend(join_all(lookups).await);
         }
         // Applying a delete again could remove rows that were restored since. One below the watermark was
@@ -186,7 +201,8 @@ impl<D: Disk> Store<D> {
 
     /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
     pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
-        let files = self.files_to_mask(shard, &Tombstone::new(predicate.clone(), Vec::new())?).await?;
+        let delete = Tombstone::new(predicate.clone(), Vec::new())?;
+        let files = self.files_to_mask(shard, &delete, &Matches::new()).await?;
         let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
         shard.set_files(next, true);
         match self.persist_manifest(shard).await {
@@ -210,9 +226,29 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
+    /// Searches the files of `shards` ahead of [`files_to_mask`](Self::files_to_mask), which deals with those
+    /// that are not loaded, cannot be read or appear later.
+    async fn search_files(&self, shards: &[Rc<Shard<D>>], delete: &Tombstone) -> Matches {
+        let search = async |shard: &Rc<Shard<D>>| {
+            let (mut found, files) =
+                (Vec::new(), shard.loaded_files().map(|set| set.files).unwrap_or_default());
+            for file in files.iter().filter(|file| file.time_range().overlaps(&delete.predicate.time)) {
+                if let Ok(is_match) = self.has_series(file, delete).await {
+                    found.push(((shard.id, file.entry.id), is_match));
+                }
+            }
+            found
+        };
+        let mut matches = Matches::new();
+        for shards in shards.chunks(CONCURRENT_DIR_READS) {
+            matches.extend(join_all(shards.iter().map(&search).collect()).await.into_iter().flatten());
+        }
+        matches
+    }
+
     /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
     /// tombstone yet.
-    async fn files_to_mask(&self, shard: &Shard<D>, delete: &Tombstone) -> Result<Vec<u64>> {
+    async fn files_to_mask(&self, shard: &Shard<D>, delete: &Tombstone, known: &Matches) -> Result<Vec<u64>> {
         let predicate = &delete.predicate;
         let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let mut files = Vec::new();
@@ -220,10 +256,13 @@ impl<D: Disk> Store<D> {
             let id = file.entry.id;
             let is_masked =
                 |tombstone: &Rc<Tombstone>| tombstone.predicate == *predicate && tombstone.masks_file(id);
-            // Mask an unreadable file too. The next reader of the file reports the error.
-            if !file_set.tombstones.iter().any(is_masked)
-                && self.has_series(file, delete).await.unwrap_or(true)
-            {
+            let is_match = match known.get(&(shard.id, id)) {
+                _ if file_set.tombstones.iter().any(is_masked) => false,
+                Some(is_match) => *is_match,
+                // Mask an unreadable file too. The next reader of the file reports the error.
+                None => self.has_series(file, delete).await.unwrap_or(true),
+            };
+            if is_match {
                 files.push(id);
             }
         }

@@ -50,6 +50,7 @@ impl<D: Disk> Store<D> {
             replay: Default::default(),
             background: BackgroundState::new(work_list),
             shard_files_lock: LocalMutex::new(),
+            delete_lock: LocalMutex::new(),
             scrubbing: RefCell::default(),
             corrupt_files: RefCell::default(),
             replaced_files: RefCell::new(Vec::new()),

@@ -70,6 +70,8 @@ pub(super) struct Inner<D: Disk> {
     /// Held by snapshots, compactions, imports and deletes while they change a shard's files or flush its
     /// cache.
     pub shard_files_lock: LocalMutex,
+    /// Held by a delete, so that background work waits for at most one before it gets `shard_files_lock`.
+    pub delete_lock: LocalMutex,
     pub scrubbing: RefCell<ScrubState<D>>,
     /// The paths of the files in which a reader has found corruption, by shard.
     pub corrupt_files: RefCell<BTreeMap<ShardId, BTreeSet<String>>>,
