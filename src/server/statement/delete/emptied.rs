@@ -20,6 +20,9 @@ use tidemark_query::source::PolicyName;
 
 /// Memory for the measurement names of one group on one core: about half a million names.
 const NAMES_BYTES_MAX: u64 = 64 << 20;
+/// This many adjacent groups share a search for any matching series, and are asked for their names only if it
+/// finds one. It is about the square root of the number of daily groups in a few years.
+const GROUPS_PER_SEARCH: usize = 32;
 
 /// A shard group in which a delete may remove the last series of some measurements.
 pub(crate) struct AffectedGroup {
@@ -40,18 +43,31 @@ pub(crate) async fn affected(
 ) -> Result<Vec<AffectedGroup>> {
     let Some(database) = meta.database_by_id(target.database) else { return Ok(Vec::new()) };
     let mut affected = Vec::new();
-    for (policy, group) in target.groups(meta).filter(|(_, group)| !target.clears_field_types_in(group)) {
+    let groups =
+        Vec::from_iter(target.groups(meta).filter(|(_, group)| !target.clears_field_types_in(group)));
+    let policies = groups.chunk_by(|(one, _), (other, _)| one.id == other.id);
+    for run in policies.flat_map(|groups| groups.chunks(GROUPS_PER_SEARCH)) {
+        let ((policy, first), (_, last)) = (run[0], run[run.len() - 1]);
         let location = PolicyName { database: database.name.clone(), retention_policy: policy.name.clone() };
-        let (time, measurements) = (group.range(), target.measurements.clone());
-        let names =
-            measurements_with_series(source, &location, time, measurements, target.series.clone()).await?;
-        if !names.is_empty() {
-            affected.push(AffectedGroup {
-                policy: policy.id,
-                location,
-                time,
-                measurements: names.into_iter().collect(),
-            });
+        let matching = |time, limit| {
+            let (measurements, series) = (target.measurements.clone(), target.series.clone());
+            measurements_with_series(source, &location, time, measurements, series, limit)
+        };
+        // The search is only a shortcut. If it fails, for example on its memory limit, single groups may not.
+        let whole = TimeRange::new(first.range().start, last.range().end);
+        if run.len() > 1 && matching(whole, 1).await.is_ok_and(|names| names.is_empty()) {
+            continue;
+        }
+        for time in run.iter().map(|(_, group)| group.range()) {
+            let measurements = Vec::from_iter(matching(time, 0).await?);
+            if !measurements.is_empty() {
+                affected.push(AffectedGroup {
+                    policy: policy.id,
+                    location: location.clone(),
+                    time,
+                    measurements,
+                });
+            }
         }
     }
     Ok(affected)
@@ -67,7 +83,7 @@ pub(crate) async fn types_to_free(
     let mut deletes: Vec<DeleteTarget> = Vec::new();
     for AffectedGroup { policy, location, time, mut measurements } in affected {
         let remaining =
-            measurements_with_series(source, &location, time, Some(measurements.clone()), None).await?;
+            measurements_with_series(source, &location, time, Some(measurements.clone()), None, 0).await?;
         measurements.retain(|name| !remaining.contains(name));
         if measurements.is_empty() {
             continue;
@@ -96,17 +112,17 @@ pub(crate) async fn types_to_free(
 }
 
 /// Returns the subset of `measurements` (`None` means all) with a matching series in the groups within
-/// `time`.
+/// `time`. Each core returns at most `limit` names, unless that is 0.
 async fn measurements_with_series(
     source: &impl DataSource,
     location: &PolicyName,
     time: TimeRange,
     measurements: Option<Vec<Vec<u8>>>,
     series: Option<TagFilter>,
+    limit: u64,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let (kind, budget_bytes) = (SchemaQueryKind::Measurements, NAMES_BYTES_MAX);
-    let request =
-        SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit: 0, budget_bytes };
+    let request = SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit, budget_bytes };
     let mut matching_names = BTreeSet::new();
     for reply in source.query_schema(location, &request).await? {
         if let SchemaQueryReply::Measurements(names) = reply {
