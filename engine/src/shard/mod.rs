@@ -22,6 +22,7 @@ mod memory;
 mod range_writes;
 mod reorder_buffer;
 mod replica;
+mod unsaved_deletes;
 pub(crate) mod work_list;
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
@@ -31,6 +32,7 @@ use self::directory::remove_leftovers;
 use self::memory::ShardMemory;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
+use self::unsaved_deletes::UnsavedDeletes;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts, TimeFilter};
 use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::{Manifest, advance_sequence};
@@ -70,11 +72,12 @@ pub(crate) struct Shard<D: Disk> {
     hot_sequences: RefCell<Vec<(u64, u64)>>,
     /// For each WAL ID, the last sequence number applied to the sealed generation.
     sealed_sequences: RefCell<Vec<(u64, u64)>>,
+    unsaved_deletes: RefCell<Option<Box<UnsavedDeletes>>>,
     /// Loaded on first use.
     files: RefCell<Option<FileSet<D>>>,
     /// Paths of TSM files that were found without a manifest and renamed, and that have not been logged yet.
     pub(crate) orphans: RefCell<Vec<String>>,
-    /// True if `files` has tombstones that are not in the on-disk manifest yet.
+    /// True if `files` has tombstones that a delete has yet to write to the on-disk manifest.
     is_manifest_dirty: Cell<bool>,
     /// True if a read view has been requested since startup.
     has_been_read: Cell<bool>,
@@ -229,6 +232,7 @@ impl<D: Disk> Shard<D> {
             reorder_buffer: RefCell::default(),
             hot_sequences: RefCell::default(),
             sealed_sequences: RefCell::default(),
+            unsaved_deletes: RefCell::default(),
             files: RefCell::new(None),
             orphans: RefCell::default(),
             is_manifest_dirty: Cell::new(false),
@@ -405,6 +409,7 @@ impl<D: Disk> Shard<D> {
     /// Records a batch's WAL sequence number and whether it is late, and resolves its series and row layouts
     /// in the index.
     fn register_batch(&self, batch: &Batch, wal_id: u64, sequence: u64) -> BatchPositions {
+        self.unsaved_deletes.take();
         self.record_sequence(wal_id, sequence);
         self.range_writes.borrow_mut().iter_mut().for_each(|writes| writes.record(batch.times()));
         let cache = self.cache.borrow();
@@ -516,15 +521,6 @@ impl<D: Disk> Shard<D> {
         advance_sequence(&mut self.hot_sequences.borrow_mut(), wal_id, sequence);
     }
 
-    /// Records that a delete has been applied. The hot generation also tracks its version, because WAL replay
-    /// can repeat the delete until that generation is snapshotted.
-    pub(crate) fn record_delete(&self, wal_id: u64, sequence: u64, version: Option<Version>) {
-        self.record_sequence(wal_id, sequence);
-        if let Some(version) = version.filter(|_| self.tracks_versions()) {
-            self.cache.borrow().hot.borrow_mut().expect_version(version);
-        }
-    }
-
     /// Returns whether there are rows or applied WAL entries that the manifest does not cover.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.cache.borrow().sealed.is_some() || !self.hot_sequences.borrow().is_empty()
@@ -574,6 +570,7 @@ impl<D: Disk> Shard<D> {
         if cache.sealed.is_some() {
             return false;
         }
+        self.unsaved_deletes.take();
         cache.sealed = Some(std::mem::take(&mut cache.hot));
         self.update_replica(Replica::seal);
         let mut sealed = std::mem::take(&mut *self.hot_sequences.borrow_mut());
@@ -596,7 +593,7 @@ impl<D: Disk> Shard<D> {
         self.sealed_sequences.borrow().clone()
     }
 
-    /// Returns whether the in-memory file set differs from the on-disk manifest.
+    /// Returns whether a delete has yet to write the in-memory manifest to disk.
     pub(crate) fn is_manifest_dirty(&self) -> bool {
         self.is_manifest_dirty.get()
     }

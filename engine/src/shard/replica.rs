@@ -108,7 +108,7 @@ impl Replica {
         batch.span().unwrap_or_else(|| Span::untracked(self.log.node, batch.version().0))
     }
 
-    /// Records a batch whose rows are in the WAL and the cache.
+    /// Records a batch or a delete that is in the WAL and has been applied.
     pub(crate) fn add(&mut self, span: Span) {
         self.hot.add(span);
         self.state.coverage.add(span);

@@ -7,7 +7,8 @@
 //! 2. A WAL entry makes the delete durable for the caches and orders it relative to writes. The rows are then
 //!    removed from the caches.
 //! 3. A new manifest is written for each shard whose files may contain matching rows. Files without matching
-//!    series get no tombstone.
+//!    series get no tombstone. Other replicas leave the delete to their next snapshot
+//!    (background/unsaved_deletes.rs).
 //!
 //! A running compaction continues, and passes the new tombstones on to its output.
 //!
@@ -22,7 +23,7 @@
 
 use std::rc::Rc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::commit::state::CommitOperation;
 use super::replay::CONCURRENT_DIR_READS;
@@ -41,9 +42,21 @@ use crate::task::join_all;
 /// cache without reserving memory, and cannot yield within a series. This size holds about 20,000 short rows,
 /// which take a few milliseconds.
 const REWRITTEN_CACHE_BYTES_MAX: u64 = 256 << 10;
+/// Approximate cost of copying a manifest and compiling its tombstones.
+const TOMBSTONE_COST_NS: u64 = 10_000;
 
 /// Whether each file that was searched, given by its shard and ID, has series that a delete matches.
 type Matches = HashMap<(ShardId, u64), bool>;
+
+/// A tombstone that has taken effect in a shard's memory.
+struct Change<'a, D: Disk> {
+    shard: &'a Shard<D>,
+    previous: FileSet<D>,
+    /// Whether an earlier delete had failed to write the manifest.
+    was_dirty: bool,
+    /// False if the WAL entry is enough to make the delete durable.
+    needs_manifest: bool,
+}
 
 impl<D: Disk> Store<D> {
     /// Deletes rows. On return the delete is durable and visible to all later scans. Disk space is reclaimed
@@ -70,7 +83,7 @@ impl<D: Disk> Store<D> {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
         self.wait_for_wal_replay().await?;
-        let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
+        let tombstone = Rc::new(Tombstone::new(predicate.clone(), Vec::new())?);
         let _turn = inner.delete_lock.lock().await;
         // Reading the indexes takes most of the time, and must not hold up background work. While these
         // shards are in use, no others can take their IDs.
@@ -101,6 +114,9 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
+        let span = predicate.span().filter(|_| self.has_peers());
+        let may_stay_unsaved =
+            span.is_some() && self.make_room_for_unsaved_delete(&shards, body.len()).await?;
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let lookups =
@@ -110,7 +126,6 @@ impl<D: Disk> Store<D> {
         // Applying a delete again could remove rows that were restored since. One below the watermark was
         // applied before or was never acknowledged, and could remove newer rows, whose versions are gone. The
         // lookups above have loaded the replicas' states.
-        let span = predicate.span();
         let is_obsolete = |shard: &Shard<D>| {
             shard.replica().zip(span).is_some_and(|(replica, span)| {
                 span.start < replica.state().watermark || replica.state().coverage.contains(&span)
@@ -118,47 +133,83 @@ impl<D: Disk> Store<D> {
         };
         let (shards, files): (Vec<_>, Vec<_>) =
             shards.into_iter().zip(files).filter(|(shard, _)| !is_obsolete(shard)).unzip();
-        let mut masked = Vec::new();
-        for (shard, files) in shards.iter().zip(files) {
-            match self.with_tombstone(shard, &predicate, files?).await {
-                Ok(Some((previous, next))) => {
-                    masked.push((shard, previous, shard.is_manifest_dirty()));
-                    shard.set_files(next, true);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    unmask(masked);
-                    return Err(error);
-                }
-            }
+        let files = files.into_iter().collect::<Result<_>>()?;
+        let mut changes = self.mask_in_memory(&shards, files, &predicate, may_stay_unsaved).await?;
+        let body = Rc::from(body);
+        let mut logged = self.log_delete(&shards, &changes, &body, &tombstone).await;
+        if may_stay_unsaved && matches!(logged, Err(Error::DiskFull { .. })) {
+            // The WAL may have its own file system, so the manifests may still fit.
+            changes.iter_mut().for_each(|change| change.needs_manifest = true);
+            logged = self.log_delete(&shards, &changes, &body, &tombstone).await;
         }
-        // Choose the shards only now. Until the tombstones took effect, a late write could still put matching
-        // rows into a cache that was empty when the delete began.
-        //
-        // Include shards with an empty cache if they still need a snapshot. Such a shard may have been
-        // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so the
-        // WAL must contain the delete after that record.
-        let shards_to_log: Vec<_> =
-            shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
-        // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
-        // returns.
-        let bytes = body.len() * shards_to_log.len();
-        let operation = CommitOperation::Delete { shards: shards_to_log, body, tombstone };
-        if let Err(error) = self.enqueue_and_wait(operation, bytes, None).await {
-            unmask(masked);
+        if let Err(error) = logged {
+            unmask(changes);
             return Err(error);
         }
         self.record_schema_change();
         let mut persisted = Ok(());
-        for (shard, ..) in masked {
-            // Continue with the other shards after an error, to leave as little as possible for a retry.
-            persisted = persisted.and(self.persist_manifest(shard).await);
+        for Change { shard, needs_manifest, .. } in changes {
+            match span.filter(|_| !needs_manifest) {
+                Some(span) => shard.cover_logged_delete(span),
+                // Continue with the other shards after an error, to leave as little as possible for a retry.
+                None => persisted = persisted.and(self.persist_manifest(shard).await),
+            }
         }
         inner.space.record_deletion();
         inner.background.signal.raise();
         persisted?;
         inner.stats.borrow_mut().deletes += 1;
         Ok(())
+    }
+
+    /// Puts tombstones for each shard's `files` into effect. Changes nothing if it fails.
+    async fn mask_in_memory<'a>(
+        &self,
+        shards: &'a [Rc<Shard<D>>],
+        files: Vec<Vec<u64>>,
+        predicate: &Predicate,
+        may_stay_unsaved: bool,
+    ) -> Result<Vec<Change<'a, D>>> {
+        let mut changes = Vec::new();
+        for (shard, files) in shards.iter().zip(files) {
+            let was_dirty = shard.is_manifest_dirty();
+            let needs_manifest = !may_stay_unsaved || was_dirty || !files.is_empty();
+            match self.with_tombstone(shard, predicate, files).await {
+                Ok(Some((previous, next))) => {
+                    changes.push(Change { shard, previous, was_dirty, needs_manifest });
+                    shard.set_files(next, true);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    unmask(changes);
+                    return Err(error);
+                }
+            }
+            self.0.yield_budget.consume(TOMBSTONE_COST_NS).await;
+        }
+        Ok(changes)
+    }
+
+    /// Appends a delete to the WAL for the shards that need an entry, and applies it to their caches. Commits
+    /// even if none does, so that earlier writes are applied on return.
+    ///
+    /// The tombstones must be in effect, or a late write could still put matching rows into an empty cache.
+    async fn log_delete(
+        &self,
+        shards: &[Rc<Shard<D>>],
+        changes: &[Change<'_, D>],
+        body: &Rc<[u8]>,
+        tombstone: &Rc<Tombstone>,
+    ) -> Result<()> {
+        let unsaved = changes.iter().filter(|change| !change.needs_manifest);
+        let unsaved: HashSet<ShardId> = unsaved.map(|change| change.shard.id).collect();
+        // A shard can have unsaved writes and an empty cache, if it was snapshotted while a WAL record was
+        // partly applied. Replay applies that whole record again, so the delete must follow it.
+        let logged = shards.iter().filter(|shard| shard.has_unsaved_writes() || unsaved.contains(&shard.id));
+        let shards = Vec::from_iter(logged.map(|shard| shard.reference()));
+        let bytes = body.len() * shards.len();
+        let operation = CommitOperation::Delete { shards, body: body.clone(), tombstone: tombstone.clone() };
+        self.enqueue_and_wait(operation, bytes, None).await
     }
 
     /// Returns whether fields may be dropped from a large cache that does not fit on the disk. The copies
@@ -202,9 +253,19 @@ impl<D: Disk> Store<D> {
     /// Adds a tombstone for the shard's current files. Call this only during startup, before other tasks run.
     pub(super) async fn mask_files(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<()> {
         let delete = Tombstone::new(predicate.clone(), Vec::new())?;
+        let all = shard.loaded_files().map(|set| set.files).unwrap_or_default();
+        for file in all.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
+            // Cache the reader, because the WAL may have many deletes for this shard.
+            let _ = file.reader().await;
+        }
         let files = self.files_to_mask(shard, &delete, &Matches::new()).await?;
+        let unsaved = predicate.span().filter(|_| files.is_empty() && !shard.is_manifest_dirty());
         let Some((_, next)) = self.with_tombstone(shard, predicate, files).await? else { return Ok(()) };
         shard.set_files(next, true);
+        if let Some(span) = unsaved {
+            shard.cover_logged_delete(span);
+            return Ok(());
+        }
         match self.persist_manifest(shard).await {
             // The WAL keeps the delete until the shard's next snapshot, whose manifest has the tombstone.
             Err(Error::DiskFull { .. }) => Ok(()),
@@ -327,10 +388,9 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Rolls back tombstones that have taken effect only in memory. Each tuple holds a shard, its previous file
-/// set, and whether its manifest already had unsaved changes.
-fn unmask<D: Disk>(masked: Vec<(&Rc<Shard<D>>, FileSet<D>, bool)>) {
-    for (shard, before, was_dirty) in masked {
-        shard.set_files(before, was_dirty);
+/// Rolls back tombstones that have taken effect only in memory.
+fn unmask<D: Disk>(changes: Vec<Change<'_, D>>) {
+    for Change { shard, previous, was_dirty, .. } in changes {
+        shard.set_files(previous, was_dirty);
     }
 }

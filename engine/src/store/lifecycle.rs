@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use super::background::state::BackgroundState;
+use super::replay::CONCURRENT_DIR_READS;
 use super::state::Inner;
 use super::state::removal::Removals;
 use super::{ForeignEntry, Store, StoreOptions};
@@ -15,7 +16,7 @@ use crate::pool::Pools;
 use crate::shard::Shard;
 use crate::shard::work_list::WorkList;
 use crate::stats::Stats;
-use crate::task::{LocalMutex, Signal, YieldBudget};
+use crate::task::{LocalMutex, Signal, YieldBudget, join_all};
 use crate::tsm::BlockCache;
 
 impl<D: Disk> Store<D> {
@@ -105,8 +106,15 @@ impl<D: Disk> Store<D> {
         inner.background.cancel_compaction(None).await?;
         if snapshot && self.read_only_error().is_none() {
             let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
-            for shard in shards.iter().filter(|shard| shard.needs_snapshot()) {
+            let (with_deletes, others): (Vec<_>, Vec<_>) =
+                shards.iter().partition(|shard| shard.unsaved_deletes().is_some());
+            for shard in others.into_iter().filter(|shard| shard.needs_snapshot()) {
                 self.snapshot(shard).await?;
+            }
+            // These may be thousands, and each writes only a manifest.
+            for shards in with_deletes.chunks(CONCURRENT_DIR_READS) {
+                let snapshots = shards.iter().map(|shard| self.snapshot(shard)).collect();
+                join_all(snapshots).await.into_iter().collect::<Result<()>>()?;
             }
         }
         inner.type_authority.close().await

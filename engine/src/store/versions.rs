@@ -101,10 +101,16 @@ impl<D: Disk> Store<D> {
     }
 
     /// Removes tombstones that mask no file and can no longer match a late write. Returns whether any were
-    /// removed.
-    pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
-        let (settled, count_before) = (self.settled_version(shard, true), manifest.tombstones.len());
-        self.record_settled(shard, manifest, settled, false);
+    /// removed. Set `has_sealed_rows` if the manifest's files hold the sealed generation.
+    pub(super) fn prune_tombstones(
+        &self,
+        shard: &Shard<D>,
+        manifest: &mut Manifest,
+        has_sealed_rows: bool,
+    ) -> bool {
+        let (settled, count_before) =
+            (self.settled_version(shard, !has_sealed_rows), manifest.tombstones.len());
+        self.record_settled(shard, manifest, settled, has_sealed_rows);
         manifest.tombstones.retain(|(predicate, files)| {
             !files.is_empty() || predicate.before.is_some_and(|before| before >= settled)
         });

@@ -31,6 +31,7 @@ use crate::task::Signal;
 use rate::WriteRate;
 use watermark::Watermarks;
 
+pub(crate) use entry::ENTRY_HEADER_BYTES;
 pub use entry::{Entry, EntryKind, decode_entries, encode_record};
 pub use replay::{ReplayedGroup, WalReplay};
 
@@ -165,6 +166,11 @@ impl<D: Disk> Wal<D> {
     /// Returns the shard that pins the oldest segment, and its lowest unsnapshotted sequence.
     pub(crate) fn oldest_unsnapshotted(&self) -> Option<(ShardId, u64)> {
         self.watermarks.borrow().lowest()
+    }
+
+    /// Returns the number of unreleased segments that begin after the record `sequence`.
+    pub(crate) fn segments_after(&self, sequence: u64) -> u64 {
+        self.journal.segments_after(sequence) as u64
     }
 
     /// Returns the highest sequence assigned so far.

@@ -278,6 +278,13 @@ impl<D: Disk> Journal<D> {
         state.sealed.len() + usize::from(state.active.is_some())
     }
 
+    /// Returns the number of unreleased segments that begin after the record `sequence`.
+    pub(crate) fn segments_after(&self, sequence: u64) -> usize {
+        let state = self.state.borrow();
+        let segments = state.sealed.iter().chain(state.active.as_ref().map(|active| &active.segment));
+        segments.filter(|segment| segment.id.first_sequence > sequence).count()
+    }
+
     pub(crate) fn spare_count(&self) -> usize {
         self.state.borrow().spares.len()
     }

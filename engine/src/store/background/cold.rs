@@ -55,11 +55,11 @@ impl<D: Disk> Store<D> {
         // sooner.
         let is_early = uncompacted_bytes == 0
             || uncompacted_bytes >= EARLY_COMPACTION_BYTES
-            || !file_set.tombstones.is_empty();
+            || file_set.tombstones.iter().any(|tombstone| !tombstone.files.is_empty());
         let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
         let idle_ns = now_ns.saturating_sub(shard.written_at_ns.get());
         ShardSummary {
-            is_cold: idle_ns >= wait_ns && !shard.needs_snapshot(),
+            is_cold: idle_ns >= wait_ns && !shard.has_unsaved_writes(),
             is_overdue: idle_ns >= OVERDUE_NS,
             files_max: shard.merge_files_max.get(),
         }
@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn next_cold_time(&self, now_ns: u64) -> Option<u64> {
         let pinning_shard = self.shard_pinning_wal();
         let due = |shard: &Rc<Shard<D>>| {
-            if shard.needs_snapshot() {
+            if shard.has_unsaved_writes() {
                 // Further writes can trigger an early snapshot without waking the background task, so poll.
                 return Some(
                     self.snapshot_due(shard, pinning_shard).min(now_ns.saturating_add(EARLY_SNAPSHOT_NS)),
@@ -77,13 +77,17 @@ impl<D: Disk> Store<D> {
             }
             let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
-            times.into_iter().filter(|time| shard.needs_planning() && *time > now_ns).min()
+            let times = times.into_iter().filter(|time| shard.needs_planning() && *time > now_ns);
+            times.chain(self.unsaved_deletes_due(shard)).min()
         };
         self.0.background.work_list.filter_map(|shard| due(&shard)).into_iter().min()
     }
 
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.
     fn snapshot_due(&self, shard: &Shard<D>, pinning_shard: Option<ShardId>) -> u64 {
+        if let Some(due_ns) = self.unsaved_deletes_due(shard) {
+            return due_ns;
+        }
         let is_early = shard.charged_size.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
             || pinning_shard == Some(shard.id);
         let configured_ns = self.0.options.cache_cold_ns;

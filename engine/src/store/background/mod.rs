@@ -12,6 +12,7 @@ mod cold;
 mod cold_snapshot;
 mod space;
 pub(super) mod state;
+mod unsaved_deletes;
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -98,6 +99,9 @@ impl<D: Disk> Store<D> {
             return Ok(step);
         }
         inner.space.attempt.set(Some(Work::Snapshot));
+        if self.relog_unsaved_deletes().await? {
+            return Ok(Step::More);
+        }
         if let Some(shard) = self.shard_to_snapshot() {
             shard.seal_with_late_window(self.partly_applied_record());
             if !self.should_delay_snapshot(&shard) {
@@ -268,7 +272,7 @@ impl<D: Disk> Store<D> {
         for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
-        self.prune_tombstones(shard, &mut manifest);
+        self.prune_tombstones(shard, &mut manifest, true);
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         shard.preopen_files(&next, &file_set).await;
         self.discard_unlisted(shard, id, self.commit_manifest(shard, &next.manifest).await).await?;
@@ -375,7 +379,7 @@ impl<D: Disk> Store<D> {
                 files.insert(files.partition_point(|file| *file < id), id);
             }
         }
-        self.prune_tombstones(&shard, &mut manifest);
+        self.prune_tombstones(&shard, &mut manifest, false);
         self.discard_unlisted(&shard, id, self.replace_files(&shard, &file_set, manifest).await).await?;
         inner.space.record_success(work);
         self.count_compaction(level, meta, counts);
@@ -432,7 +436,8 @@ impl<D: Disk> Store<D> {
             let settled_version = self.settled_version(&shard, true);
             let Some(plan) = plan(&file_set.summaries(settled_version), summary) else {
                 let mut manifest = (*file_set.manifest).clone();
-                if self.prune_tombstones(&shard, &mut manifest) {
+                // The snapshot that saves the deletes also prunes.
+                if shard.unsaved_deletes().is_none() && self.prune_tombstones(&shard, &mut manifest, false) {
                     self.replace_files(&shard, &file_set, manifest).await?;
                     return Ok(true);
                 }

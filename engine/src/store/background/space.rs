@@ -140,7 +140,7 @@ impl<D: Disk> Store<D> {
         self.shrink_wal().await.map(|()| true)
     }
 
-    fn existing_shard(&self, id: ShardId) -> Option<Rc<Shard<D>>> {
+    pub(super) fn existing_shard(&self, id: ShardId) -> Option<Rc<Shard<D>>> {
         self.0.shards.borrow().get(&id).cloned()
     }
 

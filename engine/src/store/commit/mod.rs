@@ -275,11 +275,11 @@ impl<D: Disk> Store<D> {
                         continue;
                     }
                     let shard = inner.shards.borrow().get(&write.shard).cloned();
-                    is_shard_newly_dirty |= shard.is_none_or(|shard| !shard.needs_snapshot());
+                    is_shard_newly_dirty |= shard.is_none_or(|shard| !shard.has_unsaved_writes());
                     rows_rejected += self.apply_write(write, sequence).dropped;
                 }
             }
-            CommitOperation::Delete { shards, tombstone, .. } => {
+            CommitOperation::Delete { shards, body, tombstone } => {
                 for shard in shards {
                     if inner.dropped_shards.borrow().contains(&shard.shard) {
                         self.forget_in_wal(shard.shard);
@@ -287,10 +287,14 @@ impl<D: Disk> Store<D> {
                     }
                     let shard = self.shard(shard);
                     is_shard_newly_dirty |= !shard.needs_snapshot();
-                    shard.record_delete(wal_id, sequence, tombstone.predicate.before);
+                    let (version, now_ns) = (tombstone.predicate.before, inner.latest_time_ns.get());
+                    shard.record_delete((wal_id, sequence), version, &body, now_ns);
                     self.delete_from_cache(&shard, &tombstone).await;
                 }
                 self.record_schema_change();
+            }
+            CommitOperation::Relog { deletes } => {
+                deletes.into_iter().for_each(|(shard, _)| self.finish_relog(shard, sequence));
             }
         }
         if is_last {

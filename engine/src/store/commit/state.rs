@@ -62,8 +62,18 @@ pub(super) struct PendingCommit {
 }
 
 pub(in crate::store) enum CommitOperation {
-    Write { writes: Vec<ShardWrite> },
-    Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
+    Write {
+        writes: Vec<ShardWrite>,
+    },
+    Delete {
+        shards: Vec<ShardRef>,
+        body: Rc<[u8]>,
+        tombstone: Rc<Tombstone>,
+    },
+    /// Logs deletes again that have been applied, given as the bodies of their entries.
+    Relog {
+        deletes: Vec<(ShardRef, Vec<Rc<[u8]>>)>,
+    },
 }
 
 /// Returns the lowest version among writes and deletes.
@@ -71,6 +81,7 @@ pub(super) fn version_min<'a>(commits: impl Iterator<Item = &'a PendingCommit>) 
     let operation_version = |work: &CommitOperation| match work {
         CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
+        CommitOperation::Relog { .. } => None,
     };
     commits.filter_map(|pending| operation_version(&pending.work)).min()
 }
@@ -107,6 +118,15 @@ impl CommitOperation {
                 group: shard.group,
                 body,
             })),
+            Self::Relog { deletes } => {
+                for (ShardRef { shard, group }, bodies) in deletes {
+                    entries.extend(bodies.iter().map(|body| Entry::Delete {
+                        shard: *shard,
+                        group: *group,
+                        body,
+                    }));
+                }
+            }
         }
     }
 }

@@ -11,6 +11,8 @@
 pub(super) mod state;
 mod unapplied;
 
+use std::rc::Rc;
+
 use self::state::{OrphanWal, UnflushedEntries};
 use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
@@ -233,7 +235,7 @@ impl<D: Disk> Store<D> {
                 let predicate = predicate_from_bytes(&body)?;
                 let tombstone = Tombstone::new(predicate, Vec::new())?;
                 let shard = self.shard(shard);
-                shard.record_delete(wal_id, sequence, tombstone.predicate.before);
+                shard.record_delete((wal_id, sequence), tombstone.predicate.before, &Rc::from(&body[..]), 0);
                 self.delete_from_cache(&shard, &tombstone).await;
                 if !tombstone.predicate.span().is_some_and(|span| shard.has_settled(&span)) {
                     self.mask_files(&shard, &tombstone.predicate).await?;

@@ -1,0 +1,60 @@
+//! Tracks the deletes of a shard that has nothing else to snapshot (store/background/unsaved_deletes.rs).
+//!
+//! Invariant: a shard has [`UnsavedDeletes`] only while they are all of its WAL entries that a replay needs.
+//! A write or the start of a snapshot therefore discards them.
+
+use std::cell::Ref;
+use std::rc::Rc;
+
+use super::Shard;
+use crate::disk::Disk;
+use crate::model::Version;
+use crate::model::coverage::Span;
+
+/// Deletes with versions that may be durable only in the WAL.
+pub(crate) struct UnsavedDeletes {
+    /// When the first one was logged, or 0 if it was replayed.
+    pub since_ns: u64,
+    /// The bodies of their WAL entries, oldest first.
+    pub bodies: Vec<Rc<[u8]>>,
+}
+
+impl<D: Disk> Shard<D> {
+    /// Returns the unsaved deletes, if the shard needs a snapshot for no other reason.
+    pub(crate) fn unsaved_deletes(&self) -> Option<Ref<'_, UnsavedDeletes>> {
+        Ref::filter_map(self.unsaved_deletes.borrow(), Option::as_deref).ok()
+    }
+
+    /// Returns whether the shard needs a snapshot for more than its unsaved deletes.
+    pub(crate) fn has_unsaved_writes(&self) -> bool {
+        self.needs_snapshot() && self.unsaved_deletes().is_none()
+    }
+
+    /// Records that the delete in the WAL entry `body` has been applied. The hot generation also tracks its
+    /// version, because WAL replay can repeat the delete until that generation is snapshotted.
+    pub(crate) fn record_delete(
+        &self,
+        (wal_id, sequence): (u64, u64),
+        version: Option<Version>,
+        body: &Rc<[u8]>,
+        now_ns: u64,
+    ) {
+        if version.is_none() || self.replica().is_none() {
+            self.unsaved_deletes.take();
+        } else if !self.has_unsaved_writes() {
+            let first = || Box::new(UnsavedDeletes { since_ns: now_ns, bodies: Vec::new() });
+            self.unsaved_deletes.borrow_mut().get_or_insert_with(first).bodies.push(Rc::clone(body));
+        }
+        self.record_sequence(wal_id, sequence);
+        if let Some(version) = version.filter(|_| self.tracks_versions()) {
+            self.cache.borrow().hot.borrow_mut().expect_version(version);
+        }
+    }
+
+    /// Adds a delete to the coverage without writing the manifest. It must be in the WAL, and its tombstone
+    /// must be the only change that makes the manifest dirty.
+    pub(crate) fn cover_logged_delete(&self, span: Span) {
+        self.is_manifest_dirty.set(false);
+        self.update_replica(|replica| replica.add(span));
+    }
+}
