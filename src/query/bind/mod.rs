@@ -5,7 +5,6 @@
 //!   that decide what a name means there.
 //! - [`expr`] binds expressions and checks their [`types`]. [`comparisons`] finds those that can never match.
 //! - [`wildcards`] and [`join`] prepare the select list, and [`results`] binds HAVING and ORDER BY.
-//! - [`date_parts`] rejects the date parts that would divide the result of a counter function.
 //! - [`advice`] explains the mistakes that InfluxDB's clauses must accept.
 //!
 //! No later stage reads a schema to interpret a name. A column keeps its name only as the key for storage.
@@ -14,7 +13,6 @@ mod advice;
 pub(crate) mod catalog;
 mod comparisons;
 mod continuous;
-mod date_parts;
 mod expr;
 mod join;
 mod names;

@@ -17,7 +17,7 @@ use crate::compile::CompiledSelect;
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
-use crate::window::{MIN_TIME, Windows, time_range};
+use crate::window::{MIN_TIME, time_range};
 
 /// The approximate CPU cost of looking up one name in one source, in nanoseconds.
 const NAME_NS: u64 = 150;
@@ -91,8 +91,6 @@ pub(super) struct Exports {
     pub always_null: HashSet<usize>,
     /// Whether other data could add columns or tags.
     pub has_wildcard: bool,
-    /// The windows of the counter functions in the subquery or below it, and of the aggregates above those.
-    pub counter_windows: Vec<Windows>,
 }
 
 impl Source {
@@ -186,7 +184,7 @@ impl<'a> Scope<'a> {
             schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
         }
         let groups = || catalog.source.groups(&policy, time).into_iter().map(|it| (it.start, it.end - 1));
-        if select.zone.is_some() {
+        if select.zone.is_some() || select.is_combined || self.outer.is_some() {
             self.stored_range = groups().chain(self.stored_range).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
         }
         // InfluxDB consults its index only if the retention policy has a shard in the time range.

@@ -86,13 +86,10 @@ fn bind_level<'a>(
         if let Some(part) = select.date_parts.iter().find(|part| scope.is_grouped(part.name())) {
             bail!("grouping by a tag named {} is not supported with GROUP BY date_part()", part.name());
         }
-        let mut exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
-        if select.is_combined || scope.reads_subquery() {
-            exports.counter_windows = Box::pin(scope.check_parts(returned, having.as_ref())).await?;
-        }
         if scope.wants_advice() {
             Box::pin(scope.advise_on_clauses()).await;
         }
+        let exports = if outer.is_some() { scope.exports(&fields).await? } else { Exports::default() };
         // Hidden columns alone make no result.
         let sources = scope.sources.iter().zip(scope.conditions.drain(..)).filter(|_| !names.is_empty());
         let (limit, offset, slimit, soffset) =
@@ -196,7 +193,8 @@ impl Scope<'_> {
         }
         for part in &select.date_parts {
             names.push(part.name().to_owned());
-            self.fields.push(Typed::leaf(Node::DatePart(LocalPart(*part, String::new())), Type::Integer));
+            let part = LocalPart(*part, select.zone.map_or("UTC", |zone| zone.name()).to_owned());
+            self.fields.push(Typed::leaf(Node::DatePart(part), Type::Integer));
         }
         for var in fields.iter().flat_map(|field| top_bottom_refs(&field.expr)) {
             let bound = self.bind_expr(&Expr::VarRef(var.clone()), Position::new(Role::Selected)).await?;

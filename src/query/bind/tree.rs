@@ -41,7 +41,7 @@ pub(crate) struct BoundSelect {
     pub is_combined: bool,
     /// For a join, the name of every series.
     pub join_name: Option<Vec<u8>>,
-    /// With `tz()`, the inclusive bounds of the shard groups that the query itself reads, if there are any.
+    /// The inclusive bounds of the shard groups that the query itself reads. A plain query in UTC omits them.
     pub stored_range: Option<(i64, i64)>,
     pub now: i64,
     /// A type error in InfluxDB's clauses. As there, it counts only if this query's rows are read.

@@ -10,6 +10,7 @@ pub(crate) mod arrange;
 pub(crate) mod calls;
 pub(crate) mod combine;
 mod counters;
+pub(crate) mod date_parts;
 mod derived;
 pub(crate) mod eval;
 pub(crate) mod inputs;

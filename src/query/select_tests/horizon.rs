@@ -182,7 +182,7 @@ fn lookback_memory_does_not_grow_with_the_series() {
 }
 
 #[test]
-fn date_part_of_a_counter_result_needs_windows_within_one_value() {
+fn date_parts_must_not_divide_the_windows_around_a_counter() {
     let counter = |clauses: &str| format!("(SELECT increase(v) AS i FROM m {clauses})");
     let above = |calls: &str, clauses: &str| {
         format!("(SELECT {calls} AS i FROM {} {clauses})", counter("GROUP BY time(1h)"))
@@ -198,6 +198,14 @@ fn date_part_of_a_counter_result_needs_windows_within_one_value() {
         (counter("GROUP BY time(1h, 15m)"), hour, None),
         (counter("GROUP BY time(1d)"), hour, None),
         (counter("GROUP BY h"), hour, None),
+        (counter("GROUP BY time(2h)"), &format!("{HOUR} IN (2, 3)"), Some("24")),
+        (counter("GROUP BY time(2h)"), &format!("{HOUR} < 7"), None),
+        (
+            counter("GROUP BY time(30m)"),
+            &format!("{HOUR} * 60 + date_part('minute', time) >= 1410"),
+            Some("6"),
+        ),
+        (counter("GROUP BY time(1d)"), "date_part('epoch', time) % 86400 < 3600", None),
         (counter("GROUP BY time(12h)"), friday, Some("96")),
         (counter("GROUP BY time(1d, 12h)"), friday, None),
         (counter("GROUP BY time(1d) tz('Europe/Berlin')"), friday, None),
@@ -210,9 +218,12 @@ fn date_part_of_a_counter_result_needs_windows_within_one_value() {
         (above("sum(i)", ""), hour, None),
         (above("2 * i", ""), hour, Some("24")),
         (above("min(i)", ""), &format!("{HOUR} = 0"), Some("3")),
+        (above("min(i)", "HAVING count(i) > 0"), hour, None),
         (above("sum(i)", &format!("GROUP BY {HOUR}")), "hour = 1", Some("12")),
         (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1h))"), "x = 1", Some("12")),
         (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1d))"), "x = 1", None),
+        (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1d))"), "i > 0", Some("287")),
+        (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(6h))"), "x > 17", Some("72")),
     ] {
         check_division(
             &format!("sum(i) FROM {from} WHERE time >= 0 AND time < 3d AND {condition}"),
@@ -226,6 +237,19 @@ fn date_part_of_a_counter_result_needs_windows_within_one_value() {
     check_division(&format!("increase(v) {days} HAVING {hour}"), None);
     check_division(&format!("increase(v), {HOUR} AS x {days} HAVING x < 7"), None);
     check_division(&format!("CASE WHEN {hour} THEN increase(v) END {days}"), None);
+    let halves = days.replace("time(1d)", "time(12h)");
+    check_division(
+        &format!("increase(v) * CASE WHEN {HOUR} < 12 THEN 1 ELSE 2 END {halves}"),
+        Some("47 96 48 96"),
+    );
+    let last =
+        "increase(x) FROM (SELECT last(v) AS x FROM m GROUP BY time(1d)) WHERE time >= 0 AND time < 3d";
+    check_division(&format!("{last} AND {friday}"), Some("96"));
+    check_division(&format!("{last} AND {hour}"), None);
+    check_division(
+        &format!("sum(i) FROM {} WHERE {year} GROUP BY {HOUR}", counter("GROUP BY time(2h)")),
+        None,
+    );
     for (windows, expected) in [("1mo", Some("287")), ("3mo", Some("287")), ("2mo", None), ("3mo, 1mo", None)]
     {
         let from = counter(&format!("GROUP BY time({windows})"));

@@ -21,12 +21,12 @@ CONSTANT_PARTS = {
 
 def date_parts(query: Query, of_results: bool = False) -> list[str]:
     """Returns the date parts that divide no counter's result, in a query's input rows or in its own results."""
-    levels = query.levels if of_results else query.levels[1:]
     names = list(PARTS)
-    for level in levels:
-        if level.aggregated and any(inner.calls_any(COUNTERS) for inner in level.levels):
-            window = level.window.influxql if level.window and level.zone == query.zone else ""
-            names = [name for name in names if name in ["epoch", *CONSTANT_PARTS.get(window, [])]]
+    if any(level.calls_any(COUNTERS) for level in query.levels):
+        for level in query.levels if of_results else query.levels[1:]:
+            if level.aggregated:
+                window = level.window.influxql if level.window and level.zone == query.zone else ""
+                names = [name for name in names if name in CONSTANT_PARTS.get(window, [])]
     return names
 
 
@@ -35,6 +35,11 @@ def counter_functions(query: Query) -> list[str]:
     if query.parts or query.transformation or any("date_part" in term.influxql for term in query.where):
         return []
     if query.subquery and "date_part" in render(query.subquery):
+        return []
+    # A schedule or a column could divide the windows of this query or of a subquery.
+    if any("date_part" in column.influxql for column in query.columns.values()):
+        return []
+    if query.schedule and any(inner.aggregated for inner in query.levels[1:]):
         return []
     for inner in query.levels[1:]:
         if inner.calls:

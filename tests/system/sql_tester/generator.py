@@ -96,10 +96,10 @@ class Generator:
         return self.random.random() < probability
 
     def some_parts(self, query: Query, count: int = 1, of_results: bool = False) -> list[Expr]:
-        """Returns `count` date parts that the query accepts."""
+        """Returns `count` date parts, or none if the query accepts none."""
         names = date_parts(query, of_results)
         names += [name for name in names if name in ("hour", "dow")] * 3
-        return [date_part(self.random.choice(names), query.zone) for _ in range(count)]
+        return [date_part(self.random.choice(names), query.zone) for _ in range(count) if names]
 
     def query(self, target: str = "", outer: Query | None = None) -> Query:
         """Returns a random query. If it has an INTO clause, it writes to the measurement `target`."""
@@ -180,7 +180,7 @@ class Generator:
         fields = source_fields(query)
         operands = [*fields, *source_tags(query) * 2]
         parts = self.some_parts(query, 2)
-        if self.chance(0.06 if query.outer else 0.15):
+        if parts and self.chance(0.06 if query.outer else 0.15):
             query.schedule.append(self.expressions.condition(self.random.choice(parts), parts))
         for _ in range(self.random.choice([0] * (12 if query.outer or query.subquery else 4) + [1, 1, 2])):
             if query.join and self.chance(0.5):
@@ -188,7 +188,7 @@ class Generator:
                 term = self.expressions.comparison(qualify(self.random.choice(fields), name))
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             else:
-                others = parts if self.chance(0.2) else operands
+                others = parts if parts and self.chance(0.2) else operands
                 query.where.append(self.expressions.condition(self.random.choice(operands), others))
 
     def add_column(self, query: Query, column: Expr) -> None:
@@ -227,7 +227,7 @@ class Generator:
         fields, tags = source_fields(query), source_tags(query)
         for field in self.random.choices(fields, k=self.random.randint(1, 3)):
             self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
-        if self.chance(0.3):
+        if date_parts(query) and self.chance(0.3):
             self.add_column(query, self.some_parts(query)[0])
         start, end = query.bounds
         if start < data.LATE < end - 30 * DAY and not (query.subquery or query.outer) and self.chance(0.3):
@@ -264,7 +264,7 @@ class Generator:
         if not query.join and self.chance(0.15):
             if query.parts:
                 self.add_column(query, replace(date_part(query.parts[0], query.zone), sql="p0"))
-            elif query.time_range:
+            elif query.time_range and date_parts(query, of_results=True):
                 self.add_column(query, self.some_parts(query, of_results=True)[0])
         if self.chance(0.1 if query.outer or query.subquery else 0.25):
             operands = [replace(c, influxql=f'"{name}"') for name, c in query.columns.items()] + tags

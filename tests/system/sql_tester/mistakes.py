@@ -65,7 +65,7 @@ def returns_counter_result(query: Query) -> bool:
 def division_mistakes(query: Query) -> Iterator[Mistake]:
     """Yields conditions on date parts that change within a window. All windows are longer than an hour."""
     start, end = query.levels[-1].bounds
-    if end - start <= 2 * DAY:
+    if min(end, data.LATE) - max(start, data.EARLY) <= 2 * DAY:
         return
     if query.subquery and returns_counter_result(query.subquery):
         yield "WHERE", MORNING, DIVIDES
@@ -73,7 +73,7 @@ def division_mistakes(query: Query) -> Iterator[Mistake]:
         yield "HAVING", MORNING, DIVIDES
     for inner in query.levels[1:]:
         if inner.window and not 0 < inner.window.hours <= 24 and returns_counter_result(inner):
-            yield "WHERE", "date_part('dow', time) = 0", DIVIDES
+            yield "WHERE", "date_part('doy', time) % 2 = 0", DIVIDES
 
 
 def add_mistake(random: Random, query: Query) -> None:

@@ -1,0 +1,161 @@
+//! Keeps `date_part` from dividing windows, in queries with counter functions.
+//!
+//! An aggregate's row stands for a whole window, but has only the window's start as its time. A condition on
+//! that would give one tariff the consumption of the whole day. So whatever is computed from date parts alone
+//! must have one value in each window that a row has passed through, unless it is only a label.
+
+use tidemark_calendar::date_part::DatePart;
+use tidemark_engine::scan::filter::IntegerDivision::{self, Float, Integer};
+use tidemark_influxql::display::rfc3339;
+use tidemark_influxql::duration::{DAY, SECOND};
+
+use super::eval::ColumnExpr;
+use crate::bind::tree::{BoundSelect, Node, Typed};
+use crate::context::QueryContext;
+use crate::error::{Result, bail};
+use crate::functions::table::{Class, Function};
+use crate::window::{Windows, result_time};
+
+/// Every local hour begins at a multiple of this.
+const STEP_MAX: i64 = 900 * SECOND;
+/// The number of times for which an expression is evaluated at once.
+const BATCH_TIMES: usize = 512;
+
+struct Checker<'a> {
+    context: &'a QueryContext,
+    /// The inclusive time range in which there can be rows.
+    data: (i64, i64),
+}
+
+pub(crate) async fn check_date_parts(select: &BoundSelect, context: &QueryContext) -> Result<()> {
+    if has_counter(select) {
+        let (start, end) = stored_range(select).unwrap_or((select.now - 8 * DAY, select.now));
+        Box::pin(Checker { context, data: (start, end.max(select.now)) }.level(select)).await?;
+    }
+    Ok(())
+}
+
+fn has_counter(select: &BoundSelect) -> bool {
+    let mut selected = select.fields[..select.hidden.start].iter().flat_map(Typed::calls);
+    (select.is_combined && selected.any(|call| call.function().is_some_and(Function::is_counter)))
+        || select.subqueries().any(|(_, inner)| has_counter(inner))
+}
+
+fn stored_range(select: &BoundSelect) -> Option<(i64, i64)> {
+    let ranges = select.subqueries().filter_map(|(_, inner)| stored_range(inner));
+    ranges.chain(select.stored_range).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+}
+
+fn is_part(expr: &Typed) -> bool {
+    matches!(expr.node, Node::DatePart(_))
+}
+
+fn is_of_time(expr: &Typed) -> bool {
+    let reads_rows =
+        |it: &Typed| matches!(it.node, Node::Column(_) | Node::Output(_)) || it.function().is_some();
+    expr.contains(is_part) && !expr.contains(reads_rows)
+}
+
+impl Checker<'_> {
+    /// Returns the windows that a query's rows have passed through, and its columns.
+    async fn level(&self, select: &BoundSelect) -> Result<(Vec<Windows>, Vec<Typed>)> {
+        let (mut windows, mut inputs) = (Vec::new(), Vec::new());
+        for (at, inner) in select.subqueries() {
+            let (inner_windows, columns) = Box::pin(self.level(inner)).await?;
+            windows.extend(inner_windows);
+            inputs.push((at, columns));
+        }
+        // A column that holds a date part is checked where it is used.
+        let inline = |expr: &Typed, outputs: &[Typed]| {
+            let mut expr = expr.clone();
+            expr.replace(&mut |it| match &it.node {
+                Node::DatePart(part) if select.date_parts.contains(&part.0) => Some(Typed::float(0.0)),
+                Node::Output(at) => Some(&outputs[*at]).filter(|it| is_part(it)).cloned(),
+                Node::Column(column) => inputs
+                    .iter()
+                    .filter_map(|(at, columns)| columns.get(column.place_in(*at)?))
+                    .find(|it| is_part(it))
+                    .cloned(),
+                _ => None,
+            });
+            expr
+        };
+        let fields = Vec::from_iter(select.fields.iter().map(|it| inline(it, &[])));
+        let is_checked = has_counter(select);
+        let condition = inputs.first().and_then(|(at, _)| select.sources[*at].condition.as_ref());
+        let condition = condition.map(|it| inline(it, &[]));
+        let calls = Vec::from_iter(fields.iter().flat_map(Typed::calls));
+        if is_checked {
+            let groups = select.fields.iter().filter(|it| is_part(it) && !select.date_parts.is_empty());
+            self.require_constant(condition.iter().flat_map(|it| it.find(is_of_time)), Integer, &windows)
+                .await?;
+            self.require_constant(
+                calls.iter().flat_map(|it| it.find(is_of_time)).chain(groups),
+                Float,
+                &windows,
+            )
+            .await?;
+        }
+        // A sole selector without windows returns the time of its point.
+        let is_sole = calls.iter().all(|it| *it == calls[0])
+            && select.windows.interval.is_none()
+            && !select.is_combined;
+        let has_window_time = |it: Function| {
+            (it.has_one_row_per_window() || it == Function::Distinct)
+                && !(is_sole && it.class() == Class::Selector)
+        };
+        if calls.iter().any(|call| call.contains(|it| it.function().is_some_and(has_window_time))) {
+            windows.push(select.windows);
+        }
+        if is_checked {
+            let is_final = select.outer_ascending.is_none() && select.having.is_none();
+            let is_label = |it: &Typed| {
+                is_part(it)
+                    || (is_final && is_of_time(it) && !it.contains(|it| matches!(it.node, Node::Call(_))))
+            };
+            let having = select.having.as_ref().map(|it| inline(it, &fields));
+            let used = fields.iter().filter(|it| !is_label(it)).chain(&having);
+            let operands = used.flat_map(|it| it.find(|it| is_of_time(it) || it.function().is_some()));
+            self.require_constant(operands.filter(|it| it.function().is_none()), Float, &windows).await?;
+        }
+        Ok((windows, fields))
+    }
+
+    async fn require_constant(
+        &self,
+        exprs: impl Iterator<Item = &Typed>,
+        division: IntegerDivision,
+        all: &[Windows],
+    ) -> Result<()> {
+        for (expr, windows) in exprs.flat_map(|expr| all.iter().map(move |windows| (expr, windows))) {
+            let program = ColumnExpr::compile(expr, division, &mut |_| None)?;
+            let step = expr
+                .date_parts()
+                .filter(|it| *it != DatePart::Epoch)
+                .map(DatePart::resolution)
+                .fold(STEP_MAX, i64::min)
+                .max(SECOND);
+            let (start, end) = (windows.start.max(self.data.0), windows.end.min(self.data.1));
+            let mut slots =
+                (start.div_euclid(step)..=end.div_euclid(step)).map(|it| it.saturating_mul(step).max(start));
+            let mut times = vec![result_time(windows.start_of(start))];
+            while let Some(next) = slots.next() {
+                times = Vec::from_iter(
+                    [times[times.len() - 1], next].into_iter().chain(slots.by_ref().take(BATCH_TIMES)),
+                );
+                let values = program.evaluate(&times, &[]);
+                let mut changes =
+                    (1..times.len()).filter(|at| values.get(*at) != values.get(at - 1)).map(|at| times[at]);
+                if let Some(time) = changes.find(|time| windows.start_of(*time) != *time) {
+                    bail!(
+                        "date_part cannot divide the window that contains {} in a query with increase, rate or \
+                         time_weighted_mean; choose windows that start there, or apply it to the stored points",
+                        rfc3339(time)
+                    );
+                }
+                self.context.yield_if_due().await?;
+            }
+        }
+        Ok(())
+    }
+}
