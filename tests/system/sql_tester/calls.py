@@ -36,10 +36,9 @@ def counter_functions(query: Query) -> list[str]:
         return []
     if query.subquery and "date_part" in render(query.subquery):
         return []
-    # A schedule or a column could divide the windows of this query or of a subquery.
-    if any("date_part" in column.influxql for column in query.columns.values()):
-        return []
-    if query.schedule and any(inner.aggregated for inner in query.levels[1:]):
+    # Date parts that were chosen earlier could divide the windows of a subquery.
+    has_parts = query.schedule or any("date_part" in call.argument.influxql for call in query.calls)
+    if has_parts and any(inner.aggregated for inner in query.levels[1:]):
         return []
     for inner in query.levels[1:]:
         if inner.calls:
