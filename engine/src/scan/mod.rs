@@ -68,7 +68,7 @@ use tag_columns::TagColumns;
 use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 
 pub use partial::merge_partials;
-pub use projection::OutputRows;
+pub use projection::{OutputRows, convert_numbers};
 pub use schema_query::query_schema;
 
 /// Approximate setup cost in nanoseconds per column or aggregate function. A request can have thousands of

@@ -365,7 +365,12 @@ pub(crate) fn convert_column(column: Column, as_type: FieldType, cast: bool) -> 
     if column.field_type() == as_type {
         return Some(column);
     }
-    let data = match (&column.data, as_type) {
+    Some(Column { data: convert_numbers(&column.data, as_type, cast)?, present: column.present })
+}
+
+/// Converts numbers to another numeric type, by the rules of `convert_column`.
+pub fn convert_numbers(data: &ColumnData, as_type: FieldType, cast: bool) -> Option<ColumnData> {
+    Some(match (data, as_type) {
         (ColumnData::Integer(values), FieldType::Float) => {
             ColumnData::Float(values.iter().map(|value| *value as f64).collect())
         }
@@ -385,8 +390,7 @@ pub(crate) fn convert_column(column: Column, as_type: FieldType, cast: bool) -> 
             ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
         }
         _ => return None,
-    };
-    Some(Column { data, present: column.present })
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType};
+use tidemark_engine::model::Column;
+use tidemark_engine::scan::convert_numbers;
 use tidemark_engine::scan::request::ScanGroup;
 
 use super::pushed::MergedPartials;
@@ -62,26 +63,8 @@ pub(super) fn cast(column: &Column, kind: Type) -> Column {
     if column.field_type() == target {
         return column.clone();
     }
-    let data = match (&column.data, target) {
-        (ColumnData::Integer(values), FieldType::Float) => {
-            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
-        }
-        (ColumnData::Unsigned(values), FieldType::Float) => {
-            ColumnData::Float(values.iter().map(|value| *value as f64).collect())
-        }
-        (ColumnData::Float(values), FieldType::Integer) => {
-            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
-        }
-        (ColumnData::Unsigned(values), FieldType::Integer) => {
-            ColumnData::Integer(values.iter().map(|value| *value as i64).collect())
-        }
-        (ColumnData::Float(values), FieldType::Unsigned) => {
-            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
-        }
-        (ColumnData::Integer(values), FieldType::Unsigned) => {
-            ColumnData::Unsigned(values.iter().map(|value| *value as u64).collect())
-        }
-        _ => return rows::absent(Some(target), column.len()),
-    };
-    Column { data, present: column.present.clone() }
+    match convert_numbers(&column.data, target, true) {
+        Some(data) => Column { data, present: column.present.clone() },
+        None => Column::absent(target, column.len()),
+    }
 }
