@@ -263,14 +263,16 @@ async fn measurements_where(
 ) -> Result<BTreeSet<Vec<u8>>> {
     let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
     let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
+    let (all, unfiltered) = (MeasurementFilter::all(), Condition::default());
     let mut values: TagValues = BTreeMap::new();
     let mut names = BTreeSet::new();
     for policy in policies {
-        names.extend(schema::measurements(source, policy, &MeasurementFilter::all(), context).await?);
+        names.extend(schema::measurements(source, policy, &all, context).await?);
         if tags.is_empty() {
             continue;
         }
-        for (measurement, tag, value) in schema::tag_values(source, policy, tags.clone(), context).await? {
+        let stored = schema::tag_values(source, policy, &all, &tags, &unfiltered, 0, context).await?;
+        for (measurement, tag, value) in stored {
             values.entry(tag).or_default().entry(measurement).or_default().push(value);
             context.yield_budget.consume(ROW_NS).await;
         }

@@ -107,9 +107,7 @@ impl MeasurementFilter {
             exact.dedup();
             return Ok(Some(exact));
         }
-        let mut names = all_measurements(source, policy, context).await?;
-        names.retain(|name| self.contains(name));
-        Ok(Some(names))
+        measurements(source, policy, self, context).await.map(Some)
     }
 }
 
@@ -131,7 +129,9 @@ impl Condition {
         Ok(condition)
     }
 
-    fn split(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
+    /// Splits a WHERE clause without validating it. That of a delete may name fields, which the caller
+    /// rejects later with a clearer error.
+    pub fn split(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
         let (expr, bounds) = condition::split(condition, TimeContext { now: context.now, zone: None })?;
         let time = (bounds.min.is_some() || bounds.max.is_some()).then(|| {
             let all = TimeRange::ALL;
@@ -141,12 +141,6 @@ impl Condition {
             )
         });
         Ok(Self { expr, time })
-    }
-
-    /// Splits the WHERE clause of a delete without validating it. The clause may name fields, which the
-    /// caller rejects later with a clearer error.
-    pub fn for_delete(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
-        Self::split(condition, context)
     }
 
     pub fn time(&self) -> TimeRange {
@@ -177,27 +171,19 @@ fn unexpected_reply<T>() -> Result<T> {
     Err(QueryError::statement("BUG: schema reply does not match the query kind"))
 }
 
-async fn all_measurements(
-    source: &impl DataSource,
-    policy: &PolicyName,
-    context: &ShowContext<'_>,
-) -> Result<Vec<Vec<u8>>> {
-    match query_schema(source, policy, context, None, TimeRange::ALL, None, SchemaQueryKind::Measurements, 0)
-        .await?
-    {
-        None => Ok(Vec::new()),
-        Some(SchemaQueryReply::Measurements(names)) => Ok(names),
-        Some(_) => unexpected_reply(),
-    }
-}
-
 pub async fn measurements(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
     context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    let mut measurements = all_measurements(source, policy, context).await?;
+    let kind = SchemaQueryKind::Measurements;
+    let mut measurements =
+        match query_schema(source, policy, context, None, TimeRange::ALL, None, kind, 0).await? {
+            None => Vec::new(),
+            Some(SchemaQueryReply::Measurements(all)) => all,
+            Some(_) => return unexpected_reply(),
+        };
     measurements.retain(|name| names.contains(name));
     Ok(measurements)
 }
@@ -285,7 +271,7 @@ pub(crate) async fn series(
 
 /// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, the
 /// result may omit all but the first `count_max` values of each measurement.
-pub(crate) async fn tag_values_where(
+pub(crate) async fn tag_values(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
@@ -306,17 +292,6 @@ pub(crate) async fn tag_values_where(
         }
     }
     Ok(concat(values))
-}
-
-/// Returns (measurement, tag key, value) for all series.
-pub(crate) async fn tag_values(
-    source: &impl DataSource,
-    policy: &PolicyName,
-    keys: Vec<Vec<u8>>,
-    context: &ShowContext<'_>,
-) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    tag_values_where(source, policy, &MeasurementFilter::all(), &keys, &Condition::default(), 0, context)
-        .await
 }
 
 /// Returns the cost of scanning the whole retention policy. Each series is counted once per shard.

@@ -82,7 +82,7 @@ pub async fn tag_values(
             continue;
         }
         let matching_values =
-            schema::tag_values_where(source, &policy, &names, &keys, &condition, count_max, context).await?;
+            schema::tag_values(source, &policy, &names, &keys, &condition, count_max, context).await?;
         for (measurement, key, value) in matching_values {
             if value_condition.as_ref().is_none_or(|expr| value_matches(expr, &patterns, &value)) {
                 values.entry(measurement).or_default().insert((key, value));

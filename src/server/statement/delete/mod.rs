@@ -98,7 +98,7 @@ async fn delete_matching(
     data_source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
-    let condition = Condition::for_delete(condition, request);
+    let condition = Condition::split(condition, request);
     let (mut names, mut pattern) = names_and_pattern(sources)?;
     let reads_schema = pattern.is_some() || condition.as_ref().is_ok_and(|it| it.expr.is_some());
     // The names must mean what they did when the statement was authorized, so this precedes the wait.
