@@ -3,6 +3,7 @@
 use tidemark_engine::model::TagFilter;
 use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, Regex};
 
+use super::compile::walk::references;
 use super::error::{QueryError, Result, bail};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
@@ -118,12 +119,7 @@ pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
 
 /// Returns the sorted, distinct names that a condition refers to.
 pub fn names(condition: &Expr) -> Vec<&str> {
-    let mut names = Vec::new();
-    condition.walk(&mut |expr| {
-        if let Expr::VarRef(var) = expr {
-            names.push(var.name.as_str());
-        }
-    });
+    let mut names = Vec::from_iter(references(condition).into_iter().map(|var| var.name.as_str()));
     names.sort_unstable();
     names.dedup();
     names

@@ -14,7 +14,7 @@ use crate::error::{QueryError, Result, bail};
 use crate::source::merge_schema::merge_schema_replies;
 use crate::source::resolve_policy;
 use crate::source::{DataSource, PolicyName};
-use crate::tag_filter::{self, tag_filter};
+use crate::tag_filter::tag_filter;
 
 /// The measurements that a FROM clause selects.
 #[derive(Debug, Default)]
@@ -215,12 +215,10 @@ async fn series_filters(
     let Some(expr) = &condition.expr else {
         return Ok(vec![(None, names.resolve(source, policy, context).await?)]);
     };
-    let compared = tag_filter::names(expr);
     let mut groups: Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)> = Vec::new();
     for schema in schema(source, policy, names, TimeRange::ALL, context).await? {
         let is_field = |name: &str| {
-            compared.contains(&name)
-                && schema.fields.iter().any(|(field, _)| field == name.as_bytes())
+            schema.fields.iter().any(|(field, _)| field == name.as_bytes())
                 && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
         };
         let filter = Some(tag_filter(expr, &is_field)?);
