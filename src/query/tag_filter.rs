@@ -3,7 +3,7 @@
 use tidemark_engine::model::TagFilter;
 use tidemark_influxql::ast::{Binary, BinaryOp, DataType, Expr, Regex};
 
-use super::compile::walk::references;
+use super::compile::walk::{find_map, references};
 use super::error::{QueryError, Result, bail};
 
 /// Converts a condition to a tag filter. `is_field` identifies field names.
@@ -86,13 +86,7 @@ pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
 }
 
 fn reject_calls(expr: &Expr) -> Result<()> {
-    let mut call = None;
-    expr.walk(&mut |expr| {
-        if let Expr::Call(inner_call) = expr {
-            call.get_or_insert(inner_call);
-        }
-    });
-    match call {
+    match find_map(expr, |it| if let Expr::Call(call) = it { Some(call) } else { None }) {
         Some(call) => Err(QueryError::statement(format!("invalid function call in condition: {call}"))),
         None => Ok(()),
     }
@@ -101,17 +95,10 @@ fn reject_calls(expr: &Expr) -> Result<()> {
 /// Rejects comparisons between two tags or fields, such as `host = region`. For some statements InfluxDB
 /// compares the two values, which a tag filter cannot express.
 pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
-    let mut comparison = None;
-    condition.walk(&mut |expr| {
-        if let Expr::Binary(binary) = expr
-            && [&binary.left, &binary.right]
-                .iter()
-                .all(|side| matches!(side.unparenthesized(), Expr::VarRef(_)))
-        {
-            comparison.get_or_insert(expr);
-        }
-    });
-    match comparison {
+    let is_name = |side: &Expr| matches!(side.unparenthesized(), Expr::VarRef(_));
+    let compares_names =
+        |it: &&Expr| matches!(it, Expr::Binary(it) if is_name(&it.left) && is_name(&it.right));
+    match find_map(condition, |it| Some(it).filter(compares_names)) {
         Some(expr) => Err(QueryError::statement(format!("tags cannot be compared with each other: {expr}"))),
         None => Ok(()),
     }

@@ -9,7 +9,7 @@ use super::scope::{Scope, Source};
 use super::tree::Typed;
 use super::types::Type;
 use crate::compile::condition::has_alternative_times;
-use crate::compile::walk::{as_name, calls_any};
+use crate::compile::walk::{as_name, calls_any, find_map};
 use crate::error::Result;
 use crate::functions::table::Function;
 use crate::window::time_range;
@@ -133,16 +133,7 @@ impl Scope<'_> {
         if select.start >= select.now && select.columns().any(|column| calls_any(column, is_held)) {
             self.advise("time_weighted_mean() ends at now(); use mean() or integral() for the future".into());
         }
-        let mut quoted = None;
-        select.statement.condition.iter().for_each(|condition| {
-            condition.walk(&mut |expr| {
-                if let Expr::Binary(it) = expr
-                    && let (Expr::String(text), None) = (&it.left, as_name(&it.right))
-                {
-                    quoted.get_or_insert(text);
-                }
-            })
-        });
+        let quoted = select.statement.condition.as_deref().and_then(|it| find_map(it, quoted_operand));
         if let Some(name) = quoted.filter(|name| !self.types(name, None).is_empty()) {
             self.advise(format!("'{name}' in WHERE is a string; a name needs double quotes or none"));
         }
@@ -195,4 +186,10 @@ impl Scope<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the string on the left of an operator, unless there is a name on the right.
+fn quoted_operand(expr: &Expr) -> Option<&String> {
+    let Expr::Binary(binary) = expr else { return None };
+    if let (Expr::String(text), None) = (&binary.left, as_name(&binary.right)) { Some(text) } else { None }
 }

@@ -28,6 +28,13 @@ pub(crate) fn outermost_calls(expr: &Expr) -> impl Iterator<Item = &Expr> {
     result_operands(expr).into_iter().filter(is_call)
 }
 
+/// Returns the first result of `select` for the nodes of `expr`, in pre-order.
+pub(crate) fn find_map<'a, T>(expr: &'a Expr, select: impl Fn(&'a Expr) -> Option<T>) -> Option<T> {
+    let mut found = None;
+    expr.walk(&mut |expr| found = found.take().or_else(|| select(expr)));
+    found
+}
+
 pub(crate) fn references(expr: &Expr) -> Vec<&VarRef> {
     let mut found = Vec::new();
     expr.walk(&mut |expr| found.extend(as_name(expr)));
