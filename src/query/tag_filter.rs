@@ -49,19 +49,22 @@ fn comparison(binary: &Binary, is_field: &dyn Fn(&str) -> bool) -> Result<TagFil
     }
     let name = var.name.as_bytes().to_vec();
     Ok(match value {
-        Expr::String(value) if negated => TagFilter::NotEqual { name, value: value.as_bytes().to_vec() },
-        Expr::String(value) => TagFilter::Equal { name, value: value.as_bytes().to_vec() },
+        Expr::String(value) => value_filter(value.as_str(), name, negated),
         Expr::Regex(regex) => regex_filter(regex, name, negated),
         // InfluxDB's index does not compare the values. `a = b` selects the series that have both tags, and
         // `a != b` those that have only the first.
         Expr::VarRef(other) if !is_field(&other.name) => {
-            let has = |name| TagFilter::NotEqual { name, value: Vec::new() };
-            let is_missing = |name| TagFilter::Equal { name, value: Vec::new() };
             let other = other.name.as_bytes().to_vec();
-            TagFilter::And(vec![has(name), if negated { is_missing(other) } else { has(other) }])
+            TagFilter::And(vec![value_filter("", name, true), value_filter("", other, !negated)])
         }
         _ => TagFilter::Constant(true),
     })
+}
+
+/// Returns a filter for series whose tag equals `value`, or differs from it if `negated` is set.
+pub(crate) fn value_filter(value: impl Into<Vec<u8>>, name: Vec<u8>, negated: bool) -> TagFilter {
+    let value = value.into();
+    if negated { TagFilter::NotEqual { name, value } } else { TagFilter::Equal { name, value } }
 }
 
 /// Returns a filter for series whose tag matches `regex`, or does not match it if `negated` is set.
@@ -73,11 +76,8 @@ pub fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFilter {
             true => TagFilter::NotMatches { name, pattern },
         };
     };
-    let literal_filter = |text: String| match (name.clone(), text.into_bytes()) {
-        (name, value) if negated => TagFilter::NotEqual { name, value },
-        (name, value) => TagFilter::Equal { name, value },
-    };
-    let mut parts: Vec<TagFilter> = literals.into_iter().map(literal_filter).collect();
+    let mut parts =
+        Vec::from_iter(literals.into_iter().map(|text| value_filter(text, name.clone(), negated)));
     match parts.len() {
         1 => parts.remove(0),
         _ if negated => TagFilter::And(parts),

@@ -8,9 +8,9 @@ use super::tree::{LocalPart, Node, Typed};
 use crate::compile::constants::scan_op;
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
-use crate::tag_filter::regex_filter;
+use crate::tag_filter::{regex_filter, value_filter};
 
-fn binary(op: ScanOp, left: ScanExpr, right: ScanExpr) -> ScanExpr {
+pub(crate) fn binary(op: ScanOp, left: ScanExpr, right: ScanExpr) -> ScanExpr {
     ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) }
 }
 
@@ -107,12 +107,8 @@ fn tag_filter(condition: &Typed, source: usize) -> Option<TagFilter> {
             let (tag, value) = if left.as_column().is_some() { (left, right) } else { (right, left) };
             let ScanExpr::Tag(name) = stored(tag, source)? else { return None };
             Some(match (op, &value.node) {
-                (BinaryOp::Equal, Node::String(value)) => {
-                    TagFilter::Equal { name, value: value.clone().into() }
-                }
-                (BinaryOp::NotEqual, Node::String(value)) => {
-                    TagFilter::NotEqual { name, value: value.clone().into() }
-                }
+                (BinaryOp::Equal, Node::String(value)) => value_filter(value.as_str(), name, false),
+                (BinaryOp::NotEqual, Node::String(value)) => value_filter(value.as_str(), name, true),
                 (BinaryOp::Matches, Node::Regex(regex)) => regex_filter(regex, name, false),
                 (BinaryOp::NotMatches, Node::Regex(regex)) => regex_filter(regex, name, true),
                 _ => return None,

@@ -22,6 +22,7 @@ use tidemark_engine::scan::request::{BinaryOp, Expr as ScanExpr, PartialKind, Sc
 
 use super::series_limit::series_keys;
 use super::tie_order::{TIED_SERIES_MAX, TieOrder};
+use crate::bind::scan_filter::binary;
 use crate::bind::types::Type;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
@@ -100,13 +101,11 @@ impl ReadMode {
         }
         if !plan.aux.is_empty() {
             // `field = field` is true exactly when the field is present.
-            let field = || Box::new(ScanExpr::Field(name.clone()));
-            let is_present = ScanExpr::Binary { op: BinaryOp::Equal, left: field(), right: field() };
+            let field = || ScanExpr::Field(name.clone());
+            let is_present = binary(BinaryOp::Equal, field(), field());
             narrowed.rows = Some(match narrowed.rows.take() {
                 None => is_present,
-                Some(rows) => {
-                    ScanExpr::Binary { op: BinaryOp::And, left: Box::new(rows), right: Box::new(is_present) }
-                }
+                Some(rows) => binary(BinaryOp::And, rows, is_present),
             });
         }
         Some(Cow::Owned(narrowed))
