@@ -10,10 +10,11 @@ use super::walk::top_bottom_refs;
 /// Returns a field's column name: its alias, function name or variable name, or the names in its expression
 /// joined by `_`.
 pub(crate) fn field_name(field: &Field) -> String {
-    match &field.alias {
-        Some(alias) if !alias.is_empty() => alias.clone(),
-        _ => expr_name(&field.expr),
-    }
+    alias(field).cloned().unwrap_or_else(|| expr_name(&field.expr))
+}
+
+fn alias(field: &Field) -> Option<&String> {
+    field.alias.as_ref().filter(|alias| !alias.is_empty())
 }
 
 fn expr_name(expr: &Expr) -> String {
@@ -59,19 +60,10 @@ pub(crate) fn with_ranked_tags(mut fields: Cow<'_, [Field]>) -> Cow<'_, [Field]>
 /// Returns the column names for `fields`. Aliases are never changed. Other names that are already taken get
 /// the suffixes `_1`, `_2` and so on.
 pub(crate) fn column_names(fields: &[Field]) -> Vec<String> {
-    let mut used: HashMap<String, u64> = HashMap::new();
-    for field in fields {
-        if let Some(alias) = &field.alias
-            && !alias.is_empty()
-        {
-            used.insert(alias.clone(), 1);
-        }
-    }
+    let mut used: HashMap<String, u64> = fields.iter().filter_map(alias).map(|it| (it.clone(), 1)).collect();
     let mut names = Vec::with_capacity(fields.len());
     for field in fields {
-        if let Some(alias) = &field.alias
-            && !alias.is_empty()
-        {
+        if let Some(alias) = alias(field) {
             names.push(alias.clone());
             continue;
         }
