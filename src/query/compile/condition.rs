@@ -19,11 +19,7 @@ pub struct Bounds {
 
 impl Bounds {
     fn intersect(self, other: Self) -> Self {
-        let combine = |a: Option<i64>, b: Option<i64>, pick: fn(i64, i64) -> i64| match (a, b) {
-            (Some(a), Some(b)) => Some(pick(a, b)),
-            (a, b) => a.or(b),
-        };
-        Self { min: combine(self.min, other.min, i64::max), max: combine(self.max, other.max, i64::min) }
+        Self { min: self.min.max(other.min), max: self.max.into_iter().chain(other.max).min() }
     }
 }
 
@@ -57,14 +53,9 @@ fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Exp
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
             let (left, left_bounds) = split_expr(&binary.left, time_context)?;
             let (right, right_bounds) = split_expr(&binary.right, time_context)?;
-            let time = left_bounds.intersect(right_bounds);
-            Ok((
-                match (left, right) {
-                    (Some(left), Some(right)) => Some(Expr::binary(binary.op, left, right)),
-                    (left, right) => left.or(right),
-                },
-                time,
-            ))
+            let both =
+                left.into_iter().chain(right).reduce(|left, right| Expr::binary(binary.op, left, right));
+            Ok((both, left_bounds.intersect(right_bounds)))
         }
         Expr::Binary(binary) => {
             if matches!(&binary.left, Expr::VarRef(var) if var.is_time()) {

@@ -47,15 +47,8 @@ pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> 
         Expr::Binary(binary) => {
             let left = fold_constants(&binary.left, time_context)?;
             let right = fold_constants(&binary.right, time_context)?;
-            match fold_binary(
-                binary.op,
-                &left,
-                &right,
-                time_context.and_then(|time_context| time_context.zone),
-            )? {
-                Some(folded) => folded,
-                None => binary.with_operands(left, right),
-            }
+            let zone = time_context.and_then(|time_context| time_context.zone);
+            fold_binary(binary.op, &left, &right, zone)?.unwrap_or_else(|| binary.with_operands(left, right))
         }
         other => other.clone(),
     })

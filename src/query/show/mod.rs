@@ -297,16 +297,10 @@ fn matching_measurements(
         other => bail!("invalid condition expression: {other}"),
     };
     let negated = match binary.op {
-        BinaryOp::And => {
+        BinaryOp::And | BinaryOp::Or => {
             let right = matching_measurements(&binary.right, names, values)?;
-            return Ok(matching_measurements(&binary.left, names, values)?
-                .intersection(&right)
-                .cloned()
-                .collect());
-        }
-        BinaryOp::Or => {
-            let right = matching_measurements(&binary.right, names, values)?;
-            return Ok(matching_measurements(&binary.left, names, values)?.union(&right).cloned().collect());
+            let left = matching_measurements(&binary.left, names, values)?;
+            return Ok(if binary.op == BinaryOp::And { &left & &right } else { &left | &right });
         }
         BinaryOp::Equal | BinaryOp::Matches => false,
         BinaryOp::NotEqual | BinaryOp::NotMatches => true,

@@ -147,10 +147,7 @@ pub(super) async fn keys_matching(
     let matches = match key_match {
         TagKeyMatch::Equal(key) => return Ok(vec![key.as_bytes().to_vec()]),
         TagKeyMatch::In(keys) => {
-            let mut keys: Vec<&String> = keys.iter().collect();
-            keys.sort_unstable();
-            keys.dedup();
-            return Ok(keys.into_iter().map(|key| key.as_bytes().to_vec()).collect());
+            return Ok(BTreeSet::from_iter(keys).into_iter().map(|key| key.as_bytes().to_vec()).collect());
         }
         _ => key_matcher(key_match)?,
     };
@@ -165,10 +162,9 @@ fn extract_terms(expr: &Expr, on_value: bool) -> Option<Expr> {
     match expr {
         Expr::Paren(inner) => extract_terms(inner, on_value).map(|inner| Expr::Paren(Box::new(inner))),
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
-            match (extract_terms(&binary.left, on_value), extract_terms(&binary.right, on_value)) {
-                (Some(left), Some(right)) => Some(Expr::binary(binary.op, left, right)),
-                (left, right) => left.or(right),
-            }
+            let (left, right) =
+                (extract_terms(&binary.left, on_value), extract_terms(&binary.right, on_value));
+            left.into_iter().chain(right).reduce(|left, right| Expr::binary(binary.op, left, right))
         }
         Expr::Binary(binary) => {
             let is_value = |side: &Expr| matches!(side, Expr::VarRef(var) if var.name == "value");
