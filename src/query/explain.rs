@@ -2,7 +2,8 @@
 //! its cost without running it.
 
 use tidemark_engine::scan::request::{ScanCost, SchemaQueryKind, SchemaQueryReply};
-use tidemark_influxql::ast::{ExplainKind, ExplainStatement, Expr, SelectStatement, Source, VarRef};
+use tidemark_influxql::ast::{ExplainKind, ExplainStatement, Expr, SelectStatement, VarRef};
+use tidemark_influxql::duration::format_duration_go;
 
 use super::compile::walk::outermost_calls;
 use super::error::Result;
@@ -41,9 +42,9 @@ pub async fn explain<D: DataSource>(
                 vec![
                     ".".to_string(),
                     "└── select".to_string(),
-                    format!("    ├── execution_time: {}", duration(finished_ns - planned_ns)),
-                    format!("    ├── planning_time: {}", duration(planned_ns - started_ns)),
-                    format!("    ├── total_time: {}", duration(finished_ns - started_ns)),
+                    format!("    ├── execution_time: {}", format_duration_go(finished_ns - planned_ns)),
+                    format!("    ├── planning_time: {}", format_duration_go(planned_ns - started_ns)),
+                    format!("    ├── total_time: {}", format_duration_go(finished_ns - started_ns)),
                     format!("    ├── pushed_down: {}", plan.is_pushed_down()),
                     format!("    ├── shards: {}", cost.shards),
                     format!("    ├── series: {}", cost.series),
@@ -72,18 +73,13 @@ async fn run<D: DataSource>(source: &D, plan: &Plan, context: &StatementContext)
     Ok((rows, batches))
 }
 
-fn duration(nanoseconds: i64) -> String {
-    tidemark_influxql::duration::format_duration_go(nanoseconds)
-}
-
 /// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
 fn plan_lines(select: &SelectStatement, plan: &Plan, cost: &ScanCost) -> Vec<String> {
     if let Some(source) = plan.subqueries().last().filter(|_| !plan.is_select()) {
         return plan_lines(select, source, cost);
     }
     if let [PlannedSource::Subquery(subquery), ..] = plan.sources.as_slice()
-        && let Some(Source::Subquery(inner)) =
-            select.sources.iter().find(|source| matches!(source, Source::Subquery(_)))
+        && let Some(inner) = select.subqueries().next()
     {
         return plan_lines(inner, &subquery.plan, cost);
     }
@@ -143,7 +139,7 @@ fn estimate_lines(cost: &ScanCost) -> Vec<String> {
         format!("blocks: {}", cost.blocks),
         format!("block_bytes: {}", cost.block_bytes),
         format!("cached_values: {}", cost.cached_values),
-        format!("expected_time: {}", duration(i64::try_from(nanoseconds).unwrap_or(i64::MAX))),
+        format!("expected_time: {}", format_duration_go(i64::try_from(nanoseconds).unwrap_or(i64::MAX))),
     ]
 }
 

@@ -3,7 +3,7 @@
 use tidemark_calendar::months::MonthWindows;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{TimeRange, Window};
-use tidemark_influxql::duration::{DAY, MONTH_MAX};
+use tidemark_influxql::duration::{DAY, MONTH_MAX, SECOND};
 
 /// The earliest and latest timestamps of a query, both inclusive.
 pub const MIN_TIME: i64 = i64::MIN + 2;
@@ -135,7 +135,7 @@ impl Windows {
     /// Returns the time zone's offset from UTC at `time`, in nanoseconds.
     #[inline]
     pub(crate) fn zone_offset(&self, time: i64) -> i64 {
-        self.zone.map_or(0, |zone| zone_offset(zone, time))
+        self.zone.map_or(0, |zone| zone.offset_at(time.div_euclid(SECOND)) * SECOND)
     }
 
     /// Advances `start` to the next window in the query's direction, adjusting for time zone transitions.
@@ -232,13 +232,6 @@ pub(crate) fn gcd(a: i64, b: i64) -> i64 {
         0 => a,
         rest => gcd(rest, a),
     }
-}
-
-/// Returns the zone's offset from UTC at `time`. Both are in nanoseconds.
-#[inline]
-fn zone_offset(zone: Zone, time: i64) -> i64 {
-    const SECOND: i64 = 1_000_000_000;
-    zone.offset_at(time.div_euclid(SECOND)) * SECOND
 }
 
 /// Converts inclusive bounds to a half-open range.

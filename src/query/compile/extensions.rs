@@ -108,7 +108,7 @@ impl Compiler {
             }
             _ => {}
         }
-        for call in self.calls.iter().filter(|_| self.has_calendar_windows()) {
+        for call in self.calls.iter().filter(|_| self.interval.is_some_and(|it| it.is_calendar())) {
             match (Function::named(&call.name), call.args.len()) {
                 (Some(Function::Derivative | Function::NonNegativeDerivative), 1) => {
                     bail!("{}() needs a unit with calendar windows, such as 1d", call.name)
@@ -120,10 +120,6 @@ impl Compiler {
             }
         }
         Ok(())
-    }
-
-    pub(super) fn has_calendar_windows(&self) -> bool {
-        self.interval.is_some_and(|interval| interval.is_calendar())
     }
 
     /// Appends a column for each date part in GROUP BY, unless INTO writes the parts as tags.

@@ -106,16 +106,12 @@ pub async fn tag_values(
     Ok(())
 }
 
-fn named_policy(source: &Source) -> Option<&str> {
-    match source {
-        Source::Measurement(measurement) => measurement.retention_policy.as_deref(),
-        Source::Subquery(_) => None,
-    }
-}
-
 /// Returns the measurements to read in `policy`, or `None` if every source names another policy.
 fn sources_in(sources: &[Source], policy: &PolicyName) -> Result<Option<MeasurementFilter>> {
-    let applies = |source: &&Source| named_policy(source).is_none_or(|name| name == policy.retention_policy);
+    let applies = |source: &&Source| match source {
+        Source::Measurement(it) => it.retention_policy.iter().all(|name| *name == policy.retention_policy),
+        Source::Subquery(_) => true,
+    };
     let selected: Vec<Source> = sources.iter().filter(applies).cloned().collect();
     (sources.is_empty() || !selected.is_empty()).then(|| MeasurementFilter::new(&selected)).transpose()
 }
