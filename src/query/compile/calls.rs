@@ -73,15 +73,13 @@ impl Compiler {
         let last = &args[args.len() - 1];
         match last {
             Expr::Integer(limit) if *limit <= 0 => {
-                return fail(format!("limit ({limit}) in {name} function must be at least 1"));
+                bail!("limit ({limit}) in {name} function must be at least 1")
             }
-            Expr::Integer(limit) if self.limit > 0 && *limit as u64 > self.limit => {
-                return fail(format!(
-                    "limit ({limit}) in {name} function can not be larger than the LIMIT ({}) \
-                     in the select statement",
-                    self.limit
-                ));
-            }
+            Expr::Integer(limit) if self.limit > 0 && *limit as u64 > self.limit => bail!(
+                "limit ({limit}) in {name} function can not be larger than the LIMIT ({}) \
+                 in the select statement",
+                self.limit
+            ),
             Expr::Integer(_) => {}
             other => {
                 return fail(format!("expected integer as last argument in {name}(), found {other}"));
@@ -139,19 +137,17 @@ fn check_technical_args(function: Function, args: &[Expr]) -> Result<()> {
     let (name, hold_min) = (function.name(), i64::from(function == Function::Trix));
     let warmups = &["none", "exponential", "simple"][usize::from(function != Function::Momentum)..];
     match args[1] {
-        Expr::Integer(period) if period < 1 => {
-            return fail(format!("{name} period must be greater than or equal to 1"));
-        }
+        Expr::Integer(period) if period < 1 => bail!("{name} period must be greater than or equal to 1"),
         Expr::Integer(_) => {}
-        _ => return fail(format!("{name} period must be an integer")),
+        _ => bail!("{name} period must be an integer"),
     }
     match args.get(2) {
         None => {}
         Some(Expr::Integer(hold)) if *hold < hold_min && *hold != -1 => {
-            return fail(format!("{name} hold period must be greater than or equal to {hold_min}"));
+            bail!("{name} hold period must be greater than or equal to {hold_min}")
         }
         Some(Expr::Integer(_)) => {}
-        Some(_) => return fail(format!("{name} hold period must be an integer")),
+        Some(_) => bail!("{name} hold period must be an integer"),
     }
     match args.get(3) {
         None => Ok(()),
@@ -160,6 +156,6 @@ fn check_technical_args(function: Function, args: &[Expr]) -> Result<()> {
             let quoted_names: Vec<String> = warmups.iter().map(|warmup| format!("'{warmup}'")).collect();
             fail(format!("{name} warmup type must be one of: {}", quoted_names.join(" ")))
         }
-        Some(_) => fail(format!("{name} warmup type must be a string")),
+        Some(_) => bail!("{name} warmup type must be a string"),
     }
 }

@@ -5,7 +5,7 @@
 use tidemark_calendar::date_part::DatePart;
 use tidemark_influxql::ast::Expr;
 
-use crate::error::{QueryError, Result};
+use crate::error::{QueryError, Result, bail};
 use crate::functions::table::Function;
 
 /// Returns the part that the arguments of a call name.
@@ -21,10 +21,7 @@ pub(crate) fn parse_arguments(args: &[Expr]) -> Result<DatePart> {
         [Expr::String(_), Expr::VarRef(_)] => Err(error("second argument must be time VarRef")),
         [Expr::String(_), _] => Err(error("second argument must be a variable reference")),
         [_, _] => Err(error("first argument must be a string")),
-        _ => Err(QueryError::statement(format!(
-            "invalid number of arguments for date_part, expected 2, got {}",
-            args.len()
-        ))),
+        _ => bail!("invalid number of arguments for date_part, expected 2, got {}", args.len()),
     }
 }
 
