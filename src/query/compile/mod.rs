@@ -407,15 +407,13 @@ impl Compiler {
             }
             Expr::Binary(binary) => {
                 *wildcard_allowed = false;
-                match (is_literal(&binary.left), is_literal(&binary.right)) {
-                    (true, true) => fail("cannot perform a binary expression on two literals"),
-                    (true, false) => self.check_expr(&binary.right, wildcard_allowed),
-                    (false, true) => self.check_expr(&binary.left, wildcard_allowed),
-                    (false, false) => {
-                        self.check_expr(&binary.left, wildcard_allowed)?;
-                        self.check_expr(&binary.right, wildcard_allowed)
-                    }
+                if is_literal(&binary.left) && is_literal(&binary.right) {
+                    return fail("cannot perform a binary expression on two literals");
                 }
+                for operand in [&binary.left, &binary.right].into_iter().filter(|it| !is_literal(it)) {
+                    self.check_expr(operand, wildcard_allowed)?;
+                }
+                Ok(())
             }
             Expr::Paren(inner) => self.check_expr(inner, wildcard_allowed),
             _ => fail("field must contain at least one variable"),
