@@ -6,7 +6,7 @@ use tidemark_influxql::duration::DAY;
 
 use super::select::bind;
 use crate::compile::compile;
-use crate::compile::walk::statement_calls_any;
+use crate::compile::walk::{find_map, statement_calls_any};
 use crate::context::{Limits, QueryContext};
 use crate::error::{Result, bail};
 use crate::functions::table::Function;
@@ -58,11 +58,9 @@ pub async fn check_stored_types(
 }
 
 fn has_list(statement: &SelectStatement) -> bool {
-    let mut found = false;
-    if let Some(condition) = &statement.condition {
-        condition.walk(&mut |expr| found |= matches!(expr, Expr::Binary(it) if it.is_list_item()));
-    }
-    found || statement.subqueries().any(has_list)
+    let is_item = |expr: &Expr| matches!(expr, Expr::Binary(it) if it.is_list_item()).then_some(());
+    statement.condition.iter().any(|it| find_map(it, is_item).is_some())
+        || statement.subqueries().any(has_list)
 }
 
 fn has_new_syntax(statement: &SelectStatement) -> bool {
