@@ -14,10 +14,8 @@ pub async fn merge_schema_replies(
     let mut merged = replies.next()?;
     for reply in replies {
         match (&mut merged, reply) {
-            (SchemaQueryReply::Measurements(into), SchemaQueryReply::Measurements(from)) => {
-                *into = union(std::mem::take(into), from, yield_budget).await;
-            }
-            (SchemaQueryReply::Series(into), SchemaQueryReply::Series(from)) => {
+            (SchemaQueryReply::Measurements(into), SchemaQueryReply::Measurements(from))
+            | (SchemaQueryReply::Series(into), SchemaQueryReply::Series(from)) => {
                 *into = union(std::mem::take(into), from, yield_budget).await;
             }
             (SchemaQueryReply::TagValues(into), SchemaQueryReply::TagValues(from)) => {
