@@ -62,7 +62,7 @@ pub async fn tag_values(
     // `value` refers to the result column, not to a tag.
     let value_condition = condition.expr.as_ref().and_then(|expr| extract_terms(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| extract_terms(expr, false));
-    let patterns = compile_patterns(value_condition.as_ref())?;
+    let patterns = value_condition.as_ref().map(compile_patterns).transpose()?.unwrap_or_default();
     // As in InfluxDB 1.8, an unknown policy is ignored. Dashboards rely on that by naming "default".
     let mut sources = statement.sources.clone();
     for listed in &mut sources {
@@ -171,16 +171,10 @@ fn extract_terms(expr: &Expr, on_value: bool) -> Option<Expr> {
 }
 
 /// Compiles the regexes in a condition.
-fn compile_patterns(expr: Option<&Expr>) -> Result<HashMap<Regex, Pattern>> {
+fn compile_patterns(expr: &Expr) -> Result<HashMap<Regex, Pattern>> {
     let mut regexes = Vec::new();
-    if let Some(expr) = expr {
-        expr.walk(&mut |expr| {
-            if let Expr::Regex(regex) = expr {
-                regexes.push(regex.clone());
-            }
-        });
-    }
-    let compile = |regex: Regex| Ok((regex.clone(), regex.compile().map_err(QueryError::statement)?));
+    expr.walk(&mut |expr| regexes.extend(if let Expr::Regex(regex) = expr { Some(regex) } else { None }));
+    let compile = |regex: &Regex| Ok((regex.clone(), regex.compile().map_err(QueryError::statement)?));
     regexes.into_iter().map(compile).collect()
 }
 
