@@ -15,7 +15,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 impl<D: Disk> Driver<D> {
     pub(super) fn needs_ticks(&self) -> bool {
         let is_recovering = self.shared.recovery.get().is_some();
-        !self.has_failed() && (!self.is_single_node() || is_recovering)
+        self.resignation.is_some() || (!self.has_failed() && (!self.is_single_node() || is_recovering))
     }
 
     /// Returns how many ticks the driver may sleep through before a heartbeat is due (leader) or overdue
