@@ -20,7 +20,7 @@ use super::process::recent_logs::RecentWarnings;
 use super::registry::ServiceRegistry;
 use super::rpc_dispatch::{MetaRpcChannel, RpcDispatcher};
 use super::services::{Services, attach_to_cluster};
-use super::shutdown::{self, RESIGN_TIMEOUT};
+use super::shutdown::{self, LATE_RANGES_TIMEOUT, RESIGN_TIMEOUT};
 use super::sockets::Sockets;
 use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{accept, inputs, rpc_listener, waiting};
@@ -178,9 +178,9 @@ impl CoreMain {
         // A write on any core may need Raft to create a shard group, so this waits until all have drained.
         let _ = self.commands.recv_async().await;
         if let Some(meta) = &meta
-            && runtime.timeout(RESIGN_TIMEOUT, resign(&registry, meta)).await.is_none()
+            && runtime.timeout(RESIGN_TIMEOUT, resign(&runtime, &registry, meta)).await.is_none()
         {
-            tracing::warn!("timed out resigning as leader; continuous queries may miss the last late points");
+            tracing::warn!("timed out transferring the leadership; the other nodes will elect a leader");
         }
         let _ = self.events.send(Event::Resigned);
 
@@ -226,11 +226,16 @@ fn start_node_tasks(
 
 /// Persists the time ranges of this node's late points, so that their windows are recomputed after a restart,
 /// and transfers the leadership. Does nothing except on the leader.
-async fn resign(registry: &ServiceRegistry, meta: &MetaStore) {
+async fn resign(runtime: &Runtime, registry: &ServiceRegistry, meta: &MetaStore) {
     if let Some(service) = registry.continuous_queries.get() {
         let (sender, done) = flume::bounded(1);
-        let _ = service.send_async(continuous_query::Request::PersistLateRanges(sender)).await;
-        let _ = done.recv_async().await;
+        let persist = async {
+            let _ = service.send_async(continuous_query::Request::PersistLateRanges(sender)).await;
+            let _ = done.recv_async().await;
+        };
+        if runtime.timeout(LATE_RANGES_TIMEOUT, persist).await.is_none() {
+            tracing::warn!("timed out saving late ranges; continuous queries may miss the last late points");
+        }
     }
     meta.resign().await;
 }

@@ -31,6 +31,9 @@ const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(1);
 /// the other nodes have already stopped.
 pub(super) const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The part of [`RESIGN_TIMEOUT`] for the late ranges, which queue behind a running continuous query.
+pub(super) const LATE_RANGES_TIMEOUT: Duration = Duration::from_secs(RESIGN_TIMEOUT.as_secs() - 1);
+
 /// How long a store may spend flushing its caches, and the time that it must leave for closing the journals.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_RESERVE: Duration = Duration::from_secs(3);
