@@ -171,6 +171,28 @@ fn writes_of_a_cut_off_node_are_reported_only_if_its_clock_was_wrong() {
 }
 
 #[test]
+fn lead_does_not_grow_if_every_boot_starts_with_a_fast_clock() {
+    const FAST_MS: i64 = 7_200_000;
+    simulate_cluster(async |world| {
+        let set_clocks = |ahead_ms| (0..NODES).for_each(|index| world.set_clock(index, ahead_ms));
+        start_written_cluster(&world).await;
+        // The servers also restart within a boot, when the clocks are right.
+        for (boot_id, clock_ms) in [(1, FAST_MS), (2, FAST_MS), (2, 0), (3, FAST_MS)] {
+            (0..NODES).for_each(|index| world.kill(index, false));
+            world.simulation.set_boot_id(boot_id);
+            set_clocks(clock_ms);
+            let first_two = futures_lite::future::zip(start(&world, 0), start(&world, 1));
+            futures_lite::future::zip(first_two, start(&world, 2)).await;
+            set_clocks(0);
+            sleep(&world, 20).await;
+            let timestamp = node(&world, 0).cores().next_version().0 as i64;
+            let lead_ms = (timestamp - world.simulation.runtime().wall_ns()) / 1_000_000;
+            assert!(lead_ms.abs_diff(FAST_MS) < 1_000, "boot {boot_id}: the lead is {lead_ms} ms");
+        }
+    });
+}
+
+#[test]
 fn first_write_at_quorum_after_a_partition_wins_despite_a_slow_clock() {
     // The partition ends at different points between two status polls.
     for delay_ms in [0, 250, 500, 750] {

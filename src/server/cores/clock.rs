@@ -43,11 +43,14 @@ pub(super) struct Clock {
     shared: SharedClock,
     core: usize,
     node: u64,
+    /// The wall clock minus monotonic time when this handle was created.
+    wall_origin_ns: i64,
 }
 
 impl Clock {
     pub(crate) fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
-        let clock = Self { shared, core, node };
+        let clock =
+            Self { shared, core, node, wall_origin_ns: wall_ns.saturating_sub_unsigned(monotonic_ns) };
         clock.observe(wall_ns.max(0) as u64, monotonic_ns);
         clock
     }
@@ -69,6 +72,10 @@ impl Clock {
     /// Returns whether `timestamp` is further ahead than a right clock could be.
     pub(crate) fn is_far_behind(&self, timestamp: u64, monotonic_ns: u64) -> bool {
         timestamp.saturating_sub(self.now(monotonic_ns)) > CLOCK_ERROR_MAX_NS
+    }
+
+    pub(crate) fn wall_set_back_ns(&self, wall_ns: i64, monotonic_ns: u64) -> u64 {
+        self.wall_origin_ns.saturating_add_unsigned(monotonic_ns).saturating_sub(wall_ns).max(0) as u64
     }
 
     pub(crate) fn last_mismatch(&self) -> u64 {

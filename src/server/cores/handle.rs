@@ -226,6 +226,12 @@ impl Cores {
         self.0.clock.observe(timestamp, monotonic_ns);
     }
 
+    /// Returns how far the system clock has been set back since the HLC started from it.
+    pub(crate) fn wall_set_back_ns(&self) -> u64 {
+        let monotonic_ns = self.0.runtime.monotonic_ns();
+        self.0.clock.wall_set_back_ns(self.0.runtime.wall_ns(), monotonic_ns)
+    }
+
     /// Returns the latest timestamp at which the HLCs of any two running nodes are known to have differed by
     /// more than [`CLOCK_ERROR_MAX_NS`](super::CLOCK_ERROR_MAX_NS), or 0.
     pub(crate) fn last_clock_mismatch(&self) -> u64 {

@@ -30,8 +30,7 @@ const MARGIN_NS: u64 = 2_000_000_000;
 /// The lead of release b23b4cde, which does not record it.
 const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
 
-/// A smaller change of [`Boot::timestamp`] or [`Header::offset_ns`] is not saved. Writes that are closer than
-/// this have no guaranteed order.
+/// A smaller change of a [`Header`] is not saved. Writes that are closer than this have no guaranteed order.
 const DRIFT_MAX_NS: u64 = 10_000_000;
 
 /// Covers a clock that was set to any time zone. A greater offset more likely comes from clocks that were
@@ -50,6 +49,9 @@ struct Header {
     /// How far the HLC was ahead of both this node's system clock and the median one of a majority. Either
     /// alone would make the node run ahead: after its slow clock is corrected, or while its fast one is not.
     offset_ns: u64,
+    /// How far the system clock has been set back during this boot. The next boot may start as fast as this
+    /// one, so adding this part of the offset would increase the HLC's lead with every reboot.
+    set_back_ns: u64,
 }
 
 /// A boot of the machine.
@@ -60,7 +62,7 @@ struct Boot {
     timestamp: u64,
 }
 
-binary_struct!(Header { lead_ns, boot, offset_ns });
+binary_struct!(Header { lead_ns, boot, offset_ns, set_back_ns });
 binary_struct!(Boot { id, timestamp });
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -80,19 +82,26 @@ impl Ceiling {
         self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
     }
 
+    /// Returns the header as it applies to the machine's current boot.
+    fn current_header(self, runtime: &Runtime) -> Header {
+        let header = self.header.unwrap_or_default();
+        match header.boot.zip(runtime.uptime()) {
+            Some((boot, uptime)) if boot.id == uptime.boot_id => header,
+            _ => {
+                Header { offset_ns: header.offset_ns.saturating_sub(header.set_back_ns), ..Header::default() }
+            }
+        }
+    }
+
     /// Returns what the HLC would read now if the node had kept running. After a reboot, this relies on the
     /// system clock.
     pub(super) fn extrapolate(self, runtime: &Runtime) -> u64 {
-        let Header { boot, offset_ns, .. } = self.header.unwrap_or_default();
+        let Header { boot, offset_ns, .. } = self.current_header(runtime);
         let by_system_clock = (runtime.wall_ns().max(0) as u64).saturating_add(offset_ns);
-        match boot.zip(runtime.uptime()).filter(|(boot, uptime)| boot.id == uptime.boot_id) {
-            Some((boot, uptime)) => {
-                // A container's time namespace can shift the uptime by any amount.
-                let limit = by_system_clock.saturating_add(CLOCK_SKEW_MAX_NS);
-                boot.timestamp.saturating_add(uptime.ns).min(limit)
-            }
-            None => by_system_clock,
-        }
+        // A container's time namespace can shift the uptime by any amount.
+        let limit = by_system_clock.saturating_add(CLOCK_SKEW_MAX_NS);
+        let by_uptime = boot.zip(runtime.uptime()).map(|(boot, up)| boot.timestamp.saturating_add(up.ns));
+        by_uptime.map_or(by_system_clock, |timestamp| timestamp.min(limit))
     }
 }
 
@@ -140,7 +149,12 @@ pub(crate) fn start<D: Disk>(cores: &Cores, disk: D, loaded: Ceiling) -> LocalFu
 
 async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &flume::Receiver<()>) {
     let (mut journal, mut has_failed, mut saved_boot) = (None, false, None);
-    let mut saved_offset_ns = loaded.header.unwrap_or_default().offset_ns;
+    let inherited = loaded.current_header(cores.runtime());
+    let (mut saved_offset_ns, mut saved_set_back_ns) = (inherited.offset_ns, inherited.set_back_ns);
+    let measure_set_back = |saved_ns: u64| {
+        let set_back_ns = inherited.set_back_ns.saturating_add(cores.wall_set_back_ns());
+        if set_back_ns.abs_diff(saved_ns) > DRIFT_MAX_NS { set_back_ns } else { saved_ns }
+    };
     loop {
         let meta = cores.view().current();
         let (has_peers, next_index) = (meta.nodes.len() > 1, meta.index + 1);
@@ -150,14 +164,17 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &f
         let has_drifted = timestamp(boot).saturating_sub(timestamp(saved_boot)) > DRIFT_MAX_NS;
         let is_due = cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(MARGIN_NS);
         let offset_ns = measure_offset(cores, saved_offset_ns);
-        if has_peers && (is_due || has_drifted || offset_ns != saved_offset_ns) {
+        let set_back_ns = measure_set_back(saved_set_back_ns);
+        let has_changed = has_drifted || (offset_ns, set_back_ns) != (saved_offset_ns, saved_set_back_ns);
+        if has_peers && (is_due || has_changed) {
             let boot = if has_drifted { boot } else { saved_boot };
             let ceiling = now.saturating_add(LEAD_NS);
-            let saved = save(disk, &mut journal, ceiling, Header { lead_ns: LEAD_NS, boot, offset_ns }).await;
+            let header = Header { lead_ns: LEAD_NS, boot, offset_ns, set_back_ns };
+            let saved = save(disk, &mut journal, ceiling, header).await;
             match &saved {
                 Ok(()) => {
                     cores.set_hlc_upper_bound(ceiling);
-                    (saved_boot, saved_offset_ns) = (boot, offset_ns);
+                    (saved_boot, saved_offset_ns, saved_set_back_ns) = (boot, offset_ns, set_back_ns);
                 }
                 Err(_) if has_failed => {}
                 Err(error) => {
@@ -185,7 +202,8 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &f
         // This comes first, so that every promise precedes the reading of the clock.
         cores.set_hlc_upper_bound(0);
         let (now, boot) = read_clock(cores);
-        let header = Header { lead_ns: 0, boot, offset_ns: measure_offset(cores, saved_offset_ns) };
+        let offset_ns = measure_offset(cores, saved_offset_ns);
+        let header = Header { lead_ns: 0, boot, offset_ns, set_back_ns: measure_set_back(saved_set_back_ns) };
         // If this fails, the previous ceiling remains valid.
         let _ = save(disk, &mut journal, now, header).await;
     }
@@ -252,7 +270,8 @@ mod tests {
     fn saving_ceiling_takes_one_write_and_bounded_space() {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
-            let header = Header { lead_ns: LEAD_NS, boot: Some(Boot { id: 4, timestamp: 5 }), offset_ns: 6 };
+            let boot = Some(Boot { id: 4, timestamp: 5 });
+            let header = Header { lead_ns: LEAD_NS, boot, offset_ns: 6, set_back_ns: 7 };
             for ceiling in 1..=600 {
                 save(&disk, &mut journal, ceiling, header).await.expect("failed to save the ceiling");
                 assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);
