@@ -193,6 +193,25 @@ fn lead_does_not_grow_if_every_boot_starts_with_a_fast_clock() {
 }
 
 #[test]
+fn start_of_a_peer_after_a_step_of_all_clocks_is_no_loss() {
+    for next_boot_id in [1, 2] {
+        simulate_cluster(async move |world| {
+            world.simulation.set_boot_id(1);
+            start_written_cluster(&world).await;
+            (0..NODES).for_each(|index| world.set_clock(index, 3_000));
+            sleep(&world, 3).await;
+            (0..2).for_each(|index| world.kill(index, false));
+            sleep(&world, 15).await;
+            node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+            world.simulation.set_boot_id(next_boot_id);
+            futures_lite::future::zip(start(&world, 0), start(&world, 1)).await;
+            sleep(&world, 20).await;
+            assert_eq!(cells(&node(&world, 0), "SHOW LOSS").await, "", "boot {next_boot_id}");
+        });
+    }
+}
+
+#[test]
 fn first_write_at_quorum_after_a_partition_wins_despite_a_slow_clock() {
     // The partition ends at different points between two status polls.
     for delay_ms in [0, 250, 500, 750] {

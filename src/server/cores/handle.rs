@@ -226,6 +226,11 @@ impl Cores {
         self.0.clock.observe(timestamp, monotonic_ns);
     }
 
+    /// Advances the HLC to a timestamp of a clock that has versioned nothing yet, so a jump is no mismatch.
+    pub(crate) fn observe_unused_timestamp(&self, timestamp: u64) {
+        self.0.clock.observe(timestamp, self.0.runtime.monotonic_ns());
+    }
+
     /// Returns how far the system clock has been set back since the HLC started from it.
     pub(crate) fn wall_set_back_ns(&self) -> u64 {
         let monotonic_ns = self.0.runtime.monotonic_ns();

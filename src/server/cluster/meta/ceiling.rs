@@ -93,6 +93,11 @@ impl Ceiling {
         }
     }
 
+    /// Returns a timestamp that the previous process's HLC would have reached, even with a wrong clock now.
+    pub(super) fn reached(self, runtime: &Runtime) -> u64 {
+        self.current_header(runtime).boot.map_or(self.saved_at(), |_| self.extrapolate(runtime))
+    }
+
     /// Returns what the HLC would read now if the node had kept running. After a reboot, this relies on the
     /// system clock.
     pub(super) fn extrapolate(self, runtime: &Runtime) -> u64 {

@@ -8,7 +8,11 @@
 //! deletes on other nodes, and its deletes would remove their later writes. Nor may it fall behind the peers'
 //! clocks, so a node that reaches none of them [extrapolates](Ceiling::extrapolate) its saved clock.
 //!
-//! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
+//! Only clocks that may have versioned writes are compared. A new process starts at system time, which can be
+//! ahead of all running HLCs without any fault, because they ignore steps of the system clock.
+//!
+//! [`RpcMethod::SyncClock`]: the request is the caller's timestamp and the one that its previous process has
+//! [reached](Ceiling::reached), as varints. Release b23b4cde omits the second. The response is the peer's
 //! timestamp from before the request, or `None` if its clock is not initialized yet.
 
 use std::cell::RefCell;
@@ -44,7 +48,7 @@ pub(crate) async fn initialize(
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
     let before = ceiling.extrapolate(cores.runtime());
-    let peer_clock = exchange(cores, nodes, &addresses).await;
+    let peer_clock = exchange(cores, nodes, &addresses, ceiling).await;
     let (has_peer, after) = (peer_clock.is_some(), ceiling.extrapolate(cores.runtime()));
     if !has_peer {
         cores.observe_timestamp(after);
@@ -57,7 +61,7 @@ pub(crate) async fn initialize(
     waiting_for.take();
     meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
-    exchange(cores, nodes, &addresses).await;
+    exchange(cores, nodes, &addresses, ceiling).await;
     let expected = before.saturating_sub(CLOCK_ERROR_MAX_NS)..=after.saturating_add(CLOCK_ERROR_MAX_NS);
     peer_clock.is_some_and(|timestamp| !expected.contains(&timestamp))
 }
@@ -74,12 +78,12 @@ async fn wait_until(cores: &Cores, ceiling: u64) {
 }
 
 /// Sends this node's timestamp to the peers and observes theirs. Returns the greatest, if any peer has one.
-async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> Option<u64> {
+async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String], ceiling: Ceiling) -> Option<u64> {
     let exchange_with = async |address: &String| {
         let request = nodes.call_at(
             address.clone(),
             RpcMethod::SyncClock,
-            encode(&cores.next_version().0),
+            encode(&(cores.next_version().0, ceiling.reached(cores.runtime()))),
             RPC_TIMEOUT,
         );
         let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
@@ -92,9 +96,11 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> Opt
 /// request cannot be decoded.
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let timestamp = decode_prefix(body).ok()?;
+    let previous = decode_prefix::<(u64, u64)>(body).map_or(0, |(_, previous)| previous);
     Some(encode(&cores.map(|cores| {
         let own = cores.next_version().0;
-        cores.observe_timestamp(timestamp);
+        cores.observe_timestamp(previous);
+        cores.observe_unused_timestamp(timestamp);
         own
     })))
 }
