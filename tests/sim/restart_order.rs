@@ -212,6 +212,41 @@ fn start_of_a_peer_after_a_step_of_all_clocks_is_no_loss() {
 }
 
 #[test]
+fn wrong_clock_is_reported_if_the_partition_ends_during_a_restart() {
+    // The partition ends during the first exchange, the wait for the ceiling, or later.
+    let delays = |clock_ms| [100, 450, 700, 1_500, 3_000].map(|delay_ms| (clock_ms, delay_ms));
+    for (clock_ms, delay_ms) in [-20_000, 0, 20_000].into_iter().flat_map(delays) {
+        simulate_cluster(async move |world| {
+            let runtime = world.simulation.runtime();
+            world.simulation.set_boot_id(1);
+            start_written_cluster(&world).await;
+            world.kill(2, true);
+            world.simulation.set_boot_id(2);
+            world.set_clock(2, clock_ms);
+            let (request_restart, restart_requested) = flume::bounded(1);
+            let while_cut_off = async {
+                sleep(&world, 30).await;
+                start(&world, 2).await;
+                node(&world, 2).write_with_consistency(One, 0, "n v=1i 1").await.expect("write failed");
+                sleep(&world, 2).await;
+                world.kill(2, false);
+                request_restart.send(()).expect("the channel is closed");
+                runtime.sleep(Duration::from_millis(delay_ms)).await;
+            };
+            let restart = async {
+                restart_requested.recv_async().await.expect("the channel is closed");
+                start(&world, 2).await;
+            };
+            futures_lite::future::zip(world.partition(&world.links_of(2), while_cut_off), restart).await;
+            sleep(&world, 20).await;
+            let listed = cells(&node(&world, 0), "SHOW LOSS").await;
+            let is_expected = if clock_ms == 0 { listed.is_empty() } else { listed.contains("wrong clock") };
+            assert!(is_expected, "{clock_ms} ms, healed after {delay_ms} ms: {listed}");
+        });
+    }
+}
+
+#[test]
 fn first_write_at_quorum_after_a_partition_wins_despite_a_slow_clock() {
     // The partition ends at different points between two status polls.
     for delay_ms in [0, 250, 500, 750] {

@@ -43,15 +43,20 @@ pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Opt
 }
 
 /// Starts the task that records and checks destinations, including those of earlier processes, to which
-/// `was_clock_wrong` refers. The clock must be initialized.
-pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D, was_clock_wrong: bool) -> Result<()> {
+/// `was_clock_wrong` refers. So does any clock mismatch after `last_saved`, their last saved timestamp.
+pub(crate) async fn start<D: Disk>(
+    cores: &Cores,
+    disk: &D,
+    last_saved: u64,
+    was_clock_wrong: bool,
+) -> Result<()> {
     let entries = disk.list(DIR).await?;
     let mut checker = Checker {
         cores: cores.clone(),
         disk: disk.clone(),
         pending: entries.iter().filter_map(|entry| Destination::parse(&entry.name)).collect(),
         checked: BTreeSet::new(),
-        pending_since: cores.next_version().0,
+        pending_since: last_saved,
         is_clock_wrong: entries.iter().any(|entry| entry.name == WRONG_CLOCK),
         unconfirmed_ns: cores.runtime().monotonic_ns(),
         logged: Vec::new(),

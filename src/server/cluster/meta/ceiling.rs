@@ -78,7 +78,7 @@ impl Ceiling {
     }
 
     /// Returns what the HLC read when this ceiling was saved.
-    pub(super) fn saved_at(self) -> u64 {
+    pub(crate) fn saved_at(self) -> u64 {
         self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
     }
 

@@ -54,6 +54,8 @@ pub(crate) async fn initialize(
         cores.observe_timestamp(after);
         waiting_for.replace(Some(NO_PEER.to_owned()));
     }
+    let origin = || cores.next_version().0.saturating_sub(cores.runtime().monotonic_ns());
+    let resumed = origin();
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
         wait_until(cores, ceiling.timestamp).await;
@@ -63,7 +65,12 @@ pub(crate) async fn initialize(
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
     exchange(cores, nodes, &addresses, ceiling).await;
     let expected = before.saturating_sub(CLOCK_ERROR_MAX_NS)..=after.saturating_add(CLOCK_ERROR_MAX_NS);
-    peer_clock.is_some_and(|timestamp| !expected.contains(&timestamp))
+    match peer_clock {
+        Some(timestamp) => !expected.contains(&timestamp),
+        // Whichever message made the first contact since, the node that was behind has jumped. If that was
+        // the peer, its status reports the mismatch.
+        None => origin().saturating_sub(resumed) > CLOCK_ERROR_MAX_NS,
+    }
 }
 
 /// Waits until the clock has passed the ceiling. That takes at most its lead, even if the wall clock was set
