@@ -10,7 +10,7 @@
 //! - Once the node is ready and part of a majority, the check ends. Later failures are problems of the
 //!   cluster, and must not take this node out of a load balancer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ const BUSY_MAX_NS: u64 = 30_000_000_000;
 /// Runs on core 0 until the node is ready.
 pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
     let (runtime, local) = (cores.runtime(), NodeId(cores.node()));
-    let (mut callers, mut reached_ns) = (BTreeSet::new(), None);
+    // When each peer last called.
+    let (mut callers, mut reached_ns) = (BTreeMap::new(), None);
     // When each peer was last seen to be unable to reach this process.
     let mut awaited = BTreeMap::new();
     for round in 0.. {
@@ -51,19 +52,21 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
             peers.iter().filter(|it| !reports.contains_key(it) && responds(&cores, &*nodes, **it)),
         );
         reports.retain(|_, report| !report.is_fenced);
-        callers.extend(cores.readiness().take_callers());
         let (absent, now_ns) = (peers.len() - reports.len(), runtime.monotonic_ns());
+        callers.extend(cores.readiness().take_callers().into_iter().map(|peer| (peer, now_ns)));
         for (peer, report) in &reports {
-            if callers.contains(peer) && report.link_error(local).is_none() {
+            if callers.contains_key(peer) && report.link_error(local).is_none() {
                 awaited.remove(peer);
             } else if !is_at_fault(report, &reports, local, meta.index) {
                 awaited.insert(*peer, now_ns);
             }
         }
-        awaited.extend(busy.into_iter().filter(|peer| !callers.contains(peer)).map(|peer| (*peer, now_ns)));
+        awaited
+            .extend(busy.into_iter().filter(|peer| !callers.contains_key(peer)).map(|peer| (*peer, now_ns)));
         let is_cut_off = majority::is_cut_off(&meta, cores.has_lease(), absent);
-        // A firewall also refuses connections.
-        let has_stopped = |peer: &NodeId| nodes.has_stopped(*peer) && !callers.contains(peer);
+        // A firewall also refuses connections, but a running peer calls at least every two seconds.
+        let is_calling = |peer: &NodeId| callers.get(peer).is_some_and(|ns| now_ns < ns + OUTAGE_MIN_NS);
+        let has_stopped = |peer: &NodeId| nodes.has_stopped(*peer) && !is_calling(peer);
         let may_be_running = |peer: &NodeId| !reports.contains_key(peer) && !has_stopped(peer);
         let may_be_at_fault = (is_cut_off && peers.iter().any(may_be_running))
             || (reports.is_empty() && !cores.has_lease() && is_rejected(&cores).await);
