@@ -362,20 +362,18 @@ impl ClusterMeta {
         report.cause == LossCause::DroppedHints && self.node(report.node).is_none()
     }
 
-    /// Returns the rows that `SHOW LOSS` has for a report, each as its first shard, its `shard` column and its
-    /// time range. Unknown hints have one row for each unbroken time range of a retention policy.
-    pub fn loss_rows<'a>(
-        &'a self,
-        report: &'a LossReport,
-    ) -> Vec<(&'a LostShard, Option<ShardId>, TimeRange)> {
+    /// Returns the rows that `SHOW LOSS` has for a report, each as its first shard, its time range and its
+    /// impact. Unknown hints have one row for each unbroken time range of a retention policy.
+    pub fn loss_rows<'a>(&'a self, report: &'a LossReport) -> Vec<(&'a LostShard, TimeRange, &'static str)> {
         let shards = self.losses.visible_shards(report);
         if !self.is_of_unknown_hints(report) {
-            return shards.map(|shard| (shard, Some(shard.id), shard.time)).collect();
+            return shards.map(|shard| (shard, shard.time, report.cause.impact())).collect();
         }
+        let impact = "only writes at any, if the removed node held some, to all shards of this time range";
         let policy = |shard: &'a LostShard| (&shard.database, &shard.retention_policy);
-        let mut rows = Vec::from_iter(shards.map(|shard| (shard, None, shard.time)));
-        rows.sort_by_key(|&(shard, _, time)| (policy(shard), time.start));
-        rows.dedup_by(|(next, _, next_time), (first, _, time)| {
+        let mut rows = Vec::from_iter(shards.map(|shard| (shard, shard.time, impact)));
+        rows.sort_by_key(|&(shard, time, _)| (policy(shard), time.start));
+        rows.dedup_by(|(next, next_time, _), (first, time, _)| {
             let is_adjacent = policy(next) == policy(first) && next_time.start <= time.end;
             if is_adjacent {
                 time.end = time.end.max(next_time.end);

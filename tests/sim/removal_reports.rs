@@ -26,7 +26,8 @@ fn removal_lists_the_nodes_own_shards_and_one_row_for_its_hints() {
         assert!(own > 0 && all > own + 1);
         assert_eq!(listed.matches("all points are lost").count(), own, "{listed}");
         assert_eq!(listed.matches("only writes at any").count(), 1, "{listed}");
-        let both_weeks = "Null 1969-12-29T00:00:00Z 1970-01-12T00:00:00Z 3i dropped hints";
-        assert!(listed.contains(both_weeks), "{listed}");
+        let both_weeks = "i 1969-12-29T00:00:00Z 1970-01-12T00:00:00Z 3i dropped hints";
+        assert!(listed.contains(both_weeks) && !listed.contains("Null"), "{listed}");
+        assert!(listed.contains("all shards of this time range"), "{listed}");
     });
 }

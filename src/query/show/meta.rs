@@ -221,18 +221,18 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut dyn ResultSink) -> Result<()> {
         sink.message("warning", &warning).await?;
     }
     let rows = meta.losses.reports.iter().flat_map(|report| {
-        meta.loss_rows(report).into_iter().map(move |(shard, id, time)| {
+        meta.loss_rows(report).into_iter().map(move |(shard, time, impact)| {
             vec![
                 integer(report.id),
                 Cell::text(shard.database.as_str()),
                 Cell::text(shard.retention_policy.as_str()),
-                id.map_or(Cell::Null, |id| integer(id.0)),
+                integer(shard.id.0),
                 Cell::text(format_time(time.start)),
                 Cell::text(format_time(time.end)),
                 integer(report.node.0),
                 Cell::text(report.cause.name()),
                 Cell::text(format_time(report.detected_at)),
-                Cell::text(report.cause.impact()),
+                Cell::text(impact),
             ]
         })
     });
