@@ -356,10 +356,15 @@ impl ClusterMeta {
         }
     }
 
-    /// Returns whether `report` is about the hints of a removed node. No other node knows which shards they
-    /// were for, or whether there were any, so the report lists all candidates and is evidence about none.
+    /// Returns whether `report` is the one that a removal adds for the node's hints. No other node knows
+    /// whether there were any, so it lists all candidates and is evidence about none. Only the removal's other
+    /// reports tell it from a known loss, for which it passes once they are acknowledged.
     pub fn is_of_unknown_hints(&self, report: &LossReport) -> bool {
-        report.cause == LossCause::DroppedHints && self.node(report.node).is_none()
+        let is_of_same_removal = |other: &LossReport| {
+            matches!(other.cause, LossCause::RemovedNode | LossCause::LostShard)
+                && (other.node, other.detected_at) == (report.node, report.detected_at)
+        };
+        report.cause == LossCause::DroppedHints && self.losses.reports.iter().any(is_of_same_removal)
     }
 
     /// Returns the rows that `SHOW LOSS` has for a report, each as its first shard, its time range and its

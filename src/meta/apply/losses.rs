@@ -167,6 +167,20 @@ mod tests {
     }
 
     #[test]
+    fn hints_dropped_before_a_removal_remain_a_known_loss() {
+        let (mut meta, id) = (cluster(3), NodeId(3));
+        let shards = Vec::from_iter(meta.shards_on(id).map(|(_, shard, _)| shard.id));
+        report(&mut meta, id, LossCause::DroppedHints, &shards, 4);
+        apply(&mut meta, &Command::RemoveUnreachableNode { id, now: 5 }).expect("failed to remove");
+        let reports = &meta.losses.reports;
+        assert_eq!(
+            Vec::from_iter(reports.iter().map(|it| meta.is_of_unknown_hints(it))),
+            [false, false, true]
+        );
+        assert_eq!(meta.loss_rows(&reports[0]).len(), shards.len());
+    }
+
+    #[test]
     fn shards_beyond_the_limit_are_counted() {
         let mut meta = cluster(3);
         let shards: Vec<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
