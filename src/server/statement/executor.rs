@@ -44,8 +44,7 @@ use crate::write::{WriteBackend, Writer};
 const STATEMENT_BYTES: u64 = 24 << 10;
 
 /// The warning for a query that read a stale replica. Clients match this text and the next.
-pub(crate) const MISSING_ROWS_WARNING: &str =
-    "recently written rows may be missing: no replica has caught up yet";
+const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// The warning for a read on a node that does not hold the metadata lease.
 const NO_LEASE_WARNING: &str =

@@ -134,6 +134,30 @@ fn remote_read_fails_if_samples_may_be_missing() {
 }
 
 #[test]
+fn remote_read_without_the_lease_fails_unless_it_may_be_partial() {
+    let mut voter = Node::start_member("");
+    let second = Node::start_member(&voter.bind_address);
+    let client = second.client();
+    client.query("", "CREATE DATABASE prom WITH REPLICATION 2");
+    wait_until("both replicas have the sample", || {
+        client.write("db=prom&consistency=all", "up value=1 1").status == 204
+    });
+    let request = ReadRequest { queries: vec![Query { start_ms: 0, end_ms: 1, matchers: Vec::new() }] };
+    let send = |parameters: &str| {
+        let path = format!("/api/v1/prom/read?db=prom{parameters}");
+        client.request_bytes("POST", &path, &HEADERS, &compressed(&request)).0
+    };
+    wait_until("the read succeeds", || send("").status == 200);
+
+    voter.kill();
+    wait_until("the read fails with the warning", || {
+        let reply = send("");
+        reply.status == 503 && reply.body.contains("(all time)")
+    });
+    wait_until("the partial read succeeds", || send("&partial=true").status == 200);
+}
+
+#[test]
 fn remote_read_returns_written_samples_by_matcher() {
     let node = Node::start("");
     let client = node.client();

@@ -90,8 +90,8 @@ impl Http {
         written
     }
 
-    /// Handles a remote read with a single query. The protocol has no warnings, so the read fails if rows may
-    /// be missing. An expired lease alone does not fail it, or a dead only voter would stop all reads.
+    /// Handles a remote read with a single query. The protocol has no warnings, so a warning fails the read,
+    /// unless the URL has `partial=true`.
     pub(crate) async fn prometheus_read(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         counters::add(&self.cores.counters().prometheus_reads, 1);
         let user = self.authenticate(head).await?;
@@ -134,7 +134,7 @@ impl Http {
             QueryError::Overloaded => ApiError::overload(error.to_string()),
             _ => ApiError::bad_request(error.to_string()),
         })?;
-        if let Some(warning) = sink.missing_rows.take() {
+        if let Some(warning) = sink.warning.take().filter(|_| !head.parameters.is_true("partial")) {
             return Err(ApiError::overload(warning));
         }
         let body = sink.into_body().map_err(|error| ApiError::internal(error.to_string()))?;

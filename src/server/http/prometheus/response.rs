@@ -9,7 +9,6 @@ use tidemark_query::result::{Cell, ResultSink, Sending, Series};
 
 use super::message::{Label, Sample};
 use super::{NameMatcher, labels};
-use crate::statement::executor::MISSING_ROWS_WARNING;
 
 /// Snappy compresses blocks of this size independently, so they can be concatenated.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -71,8 +70,8 @@ pub(super) struct ResponseSink {
     /// The series that may get more samples.
     current: Blocks,
     current_labels: Vec<Label>,
-    /// The query's warning that rows may be missing.
-    pub missing_rows: Option<String>,
+    /// The warning that `/query` would return.
+    pub warning: Option<String>,
 }
 
 impl ResponseSink {
@@ -133,9 +132,9 @@ impl ResultSink for ResponseSink {
         Box::pin(async move { self.add(&chunk) })
     }
 
-    fn message<'a>(&'a mut self, _: &'a str, text: &'a str) -> Sending<'a> {
-        if text.starts_with(MISSING_ROWS_WARNING) {
-            self.missing_rows = Some(text.to_owned());
+    fn message<'a>(&'a mut self, level: &'a str, text: &'a str) -> Sending<'a> {
+        if level == "warning" {
+            self.warning = Some(text.to_owned());
         }
         Box::pin(async move { Ok(()) })
     }
