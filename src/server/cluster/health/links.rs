@@ -34,9 +34,16 @@ pub(super) fn problem(overview: &Overview, target: NodeId) -> Option<Problem> {
         }
         None if overview.is_running(target) => {
             let mut nodes = node_names(meta, links.iter().map(|(from, _)| *from));
-            let cause = format!("node {name} is running, but {} cannot reach it{reason}", nodes.join(", "));
+            let has_responded = overview.reports.contains_key(&target);
+            // A peer's last contact does not show that the node is still running.
+            let state = if has_responded { "is running" } else { "was running seconds ago" };
+            let cause = format!("node {name} {state}, but {} cannot reach it{reason}", nodes.join(", "));
             nodes.insert(0, name);
-            Kind::BrokenLink.problem(nodes, cause)
+            let mut problem = Kind::BrokenLink.problem(nodes, cause);
+            if !has_responded {
+                problem.next_step.insert_str(0, "unless it has just stopped, ");
+            }
+            problem
         }
         None => {
             let cause = format!("node {name} is unreachable{reason}");

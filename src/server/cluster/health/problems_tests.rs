@@ -91,6 +91,15 @@ fn link_errors_are_classified() {
 }
 
 #[test]
+fn only_a_node_that_responds_is_said_to_be_running() {
+    let responds = &problems(&with_link_error(cluster("uuu", 3), 2, 3, "timed out"), "")[0];
+    assert!(responds.cause.starts_with("node db3 is running"), "{responds:?}");
+    let silent = &problems(&with_report(cluster("uud", 3), 2, |it| it.unreachable.clear()), "")[0];
+    assert!(silent.cause.starts_with("node db3 was running seconds ago"), "{silent:?}");
+    assert!(silent.next_step.starts_with("unless it has just stopped"), "{silent:?}");
+}
+
+#[test]
 fn wiped_node_is_recognized_by_its_successor() {
     let mut overview = cluster("udu", 3);
     Arc::make_mut(&mut overview.meta).nodes[2].tcp_address = "db2:8088".to_owned();
