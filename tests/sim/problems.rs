@@ -157,6 +157,15 @@ fn corruption_outlasts_the_acknowledgment_of_its_loss() {
         );
         first.query(0, "DROP LOSS ALL").await.expect("DROP LOSS failed");
         expect(&world, &[0], &["corruption n1"]).await;
+
+        let runtime = world.simulation.runtime();
+        runtime.sleep(Duration::from_secs(3)).await;
+        world.kill(0, false);
+        world.start(0, 1).await.expect("failed to start the node");
+        let first = node(&world, 0);
+        assert!(first.query(0, "SELECT v FROM m").await.is_err());
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert_eq!(show(&world, 0).await, ["corruption n1"], "the loss was reported again");
         first.query(0, "DROP DATABASE db").await.expect("DROP DATABASE failed");
         expect(&world, &[0], &[]).await;
     });

@@ -241,24 +241,30 @@ impl Cores {
         drop(self.start_loss_report(node, cause, shards));
     }
 
-    /// Like [`report_loss`](Self::report_loss), and returns a future that waits for the commit.
+    /// Like [`report_loss`](Self::report_loss), and returns a future that yields whether it has committed.
     pub(crate) fn start_loss_report(
         &self,
         node: NodeId,
         cause: LossCause,
         shards: Vec<ShardId>,
-    ) -> LocalFuture<()> {
-        let (pending, finished) = flume::bounded::<()>(0);
+    ) -> LocalFuture<bool> {
+        let (commit, committed) = flume::bounded(1);
         let (cores, command) =
             (self.clone(), Command::ReportLoss { node, cause, shards, now: self.runtime().wall_ns() });
         let request = self.in_flight().begin_request();
         self.runtime().spawn(Priority::Control, async move {
-            let _guards = (request, pending);
-            while matches!(cores.propose(command.clone()).await, Err(MetaError::Unavailable(_))) {
-                cores.runtime().sleep(LOSS_RETRY_DELAY).await;
+            let _request = request;
+            loop {
+                match cores.propose(command.clone()).await {
+                    Err(MetaError::Unavailable(_)) => cores.runtime().sleep(LOSS_RETRY_DELAY).await,
+                    outcome => {
+                        let _ = commit.send(outcome.is_ok());
+                        return;
+                    }
+                }
             }
         });
-        Box::pin(async move { _ = finished.recv_async().await })
+        Box::pin(async move { committed.recv_async().await.unwrap_or(false) })
     }
 
     /// Waits until no node can answer without a warning from metadata that is older than this node's.

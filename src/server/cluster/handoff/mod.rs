@@ -157,7 +157,8 @@ impl HintContext {
                 Rc::new(move |node| _ = cores.lagging().record_unhinted(node, cores.next_version().0))
             },
             report_loss: Rc::new(move |node, shards| {
-                loss_cores.start_loss_report(node, LossCause::DroppedHints, shards)
+                let report = loss_cores.start_loss_report(node, LossCause::DroppedHints, shards);
+                Box::pin(async move { _ = report.await })
             }),
             // Versions lag behind the time of day if the nodes started with slow clocks.
             expiry_time: {
