@@ -28,6 +28,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, Schema
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_influxql::display::rfc3339;
+use tidemark_meta::admin::without_name;
 use tidemark_net::rpc::client::RESPONSE_WINDOW_BYTES;
 use tidemark_runtime::LocalFuture;
 
@@ -563,6 +564,7 @@ impl PeerScan {
             };
             self.shared.failed_nodes.insert(self.node);
             let node = self.shared.peers.name(self.node);
+            let reason = without_name(&node, &reason);
             return Err(unavailable_error(self.time, &format!("node {node}: {reason}")));
         }
     }

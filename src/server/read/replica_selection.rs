@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
+use tidemark_meta::admin::without_name;
 
 use super::failover::FailedNodes;
 use super::messages::{NOT_SERVING, ShardStaleness};
@@ -200,7 +201,10 @@ impl ReplicaSelector {
         let owners = shards.iter().flat_map(|remote| &remote.owners);
         let reason = |node: NodeId| failed.get(&node).map_or("replica is not serving reads", String::as_str);
         let nodes: BTreeSet<NodeId> = owners.map(|(node, _)| *node).collect();
-        let describe = |node| format!("node {}: {}", name(node), reason(node));
+        let describe = |node| {
+            let name = name(node);
+            format!("node {name}: {}", without_name(&name, reason(node)))
+        };
         Vec::from_iter(nodes.into_iter().map(describe)).join("; ")
     }
 }

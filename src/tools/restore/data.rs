@@ -14,7 +14,8 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{Column, FieldType, NodeId, Rows, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_meta::{ShardGroupInfo, ShardInfo};
+use tidemark_meta::admin::node_name;
+use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::field_types::conflict_error;
 use super::tasks::Task;
@@ -34,8 +35,8 @@ const REPAIR_WAIT_SECONDS: [u64; 6] = [1, 2, 4, 8, 15, 30];
 pub(super) struct GroupRestore<'a> {
     pub selected: &'a Selected,
     pub target: &'a AdminClient,
-    /// The ID of the target's cluster.
-    pub cluster_id: u64,
+    /// The target's metadata when the restore began, for its cluster ID and the names of its nodes.
+    pub meta: ClusterMeta,
     pub replace: bool,
     pub temp_parent: &'a Path,
 }
@@ -168,7 +169,7 @@ impl GroupRestore<'_> {
                     converted.shards[position].paths.push(path);
                     converted.shards[position].may_be_outdated |= !read.is_exact;
                 }
-                let is_same_shard = self.selected.cluster_id() == self.cluster_id
+                let is_same_shard = self.selected.cluster_id() == self.meta.cluster_id
                     && group.shards.get(position).is_some_and(|it| it.id == source.shard);
                 if is_same_shard && is_same_layout && parts.len() == 1 {
                     converted.shards[position].backed_up =
@@ -246,6 +247,7 @@ impl GroupRestore<'_> {
         request: &RestoreRequest,
     ) -> Result<Installed> {
         let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
+        let owner = node_name(&self.meta, owner);
         loop {
             // Random IDs keep concurrent restores apart.
             let uploads: Vec<u64> = files.iter().map(|path| RandomState::new().hash_one(path)).collect();
@@ -254,7 +256,7 @@ impl GroupRestore<'_> {
             let error = match self.target.restore(replica, &request) {
                 Ok(outcome) => {
                     if outcome.is_repaired {
-                        print_repair(shard, owner);
+                        print_repair(shard, &owner);
                     }
                     return Ok(outcome.position);
                 }
@@ -279,7 +281,7 @@ impl GroupRestore<'_> {
     }
 }
 
-fn print_repair(shard: &ShardInfo, owner: NodeId) {
+fn print_repair(shard: &ShardInfo, owner: &str) {
     outln!(
         "note: shard {} had corrupt files and is readable again. Points that were only in their unreadable \
          parts are lost, and the values that those points overwrote can reappear unless -replace is given; \

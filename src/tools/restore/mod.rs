@@ -177,7 +177,7 @@ impl<'a> Restore<'a> {
         ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
         let (mut meta, mut point) = wait_for_replicas(target)?;
         let (selected, replace) = (self.selected, self.replace);
-        let restore = GroupRestore { selected, target, cluster_id: meta.cluster_id, replace, temp_parent };
+        let restore = GroupRestore { selected, target, meta: meta.clone(), replace, temp_parent };
         let (mut written, mut missing, mut values) = (Vec::new(), Vec::new(), 0);
         for (at, task) in tasks.iter().enumerate() {
             pinned.check(&meta)?;

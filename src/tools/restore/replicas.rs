@@ -39,6 +39,7 @@ fn wait_for_nodes(target: &AdminClient) -> Result<BackupPoint> {
     if target.connection.node_count() > 1
         && let Some(node) = point.unreachable.first()
     {
+        let node = node_name(&target.metadata()?, *node);
         errln!("note: node {node} is unreachable; waiting up to {} s", UNREACHABLE_TIMEOUT.as_secs());
         while !point.unreachable.is_empty() && started.elapsed() < UNREACHABLE_TIMEOUT {
             std::thread::sleep(UNREACHABLE_POLL_INTERVAL);

@@ -64,7 +64,7 @@ pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> 
             "{error}; node {} may or may not have been removed, so check `tidemarkd cluster status`",
             overview.name(node)
         )),
-        error => conflict(error.to_string()),
+        error => conflict(error.with_node_name(&overview.meta)),
     };
     cores.propose(command).await.map_err(explain)?;
     cores.wait_for_leases(overview.meta.nodes.iter().map(|node| node.id).collect()).await.map_err(explain)

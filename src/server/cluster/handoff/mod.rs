@@ -226,7 +226,8 @@ impl<D: Disk> HintQueues<D> {
         queues.0.context.runtime.spawn(Priority::Background, async move {
             for (node, number) in existing {
                 if let Err(error) = recovering.queue(node, number).await {
-                    tracing::error!(%node, number, %error, "failed to recover a hint queue");
+                    let name = recovering.name(node);
+                    tracing::error!(node = name, number, %error, "failed to recover a hint queue");
                     drop(recovering.report_unreadable_hints(node));
                 }
                 recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
@@ -286,6 +287,10 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
+    fn name(&self, node: NodeId) -> String {
+        self.0.context.nodes.name(node)
+    }
+
     /// Drops a queue's oldest segment, and reports the shards for which it may have had the only copy.
     async fn drop_oldest_segment(&self, queue: &Queue<D>, reason: &str) -> Result<()> {
         let _guard = self.0.drop_lock.lock().await;
@@ -313,7 +318,7 @@ impl<D: Disk> HintQueues<D> {
             drop((self.0.context.report_loss)(queue.node, unstored));
         }
         (self.0.context.record_dropped)(queue.node);
-        queue.drop_oldest(first, reason).await
+        queue.drop_oldest(first, &self.name(queue.node), reason).await
     }
 
     pub(crate) async fn close(&self) -> Result<()> {

@@ -309,8 +309,8 @@ impl<D: Disk> Queue<D> {
             .map(|oldest| (oldest.first, oldest.writes.newest(), oldest.writes.shards.clone())))
     }
 
-    /// Drops the oldest segment if it still starts at sequence number `first`.
-    pub(crate) async fn drop_oldest(&self, first: u64, reason: &str) -> Result<()> {
+    /// Drops the oldest segment if it still starts at sequence number `first`. `node` is the target's name.
+    pub(crate) async fn drop_oldest(&self, first: u64, node: &str, reason: &str) -> Result<()> {
         let dropped = {
             let mut segments = self.segments.borrow_mut();
             let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
@@ -321,14 +321,14 @@ impl<D: Disk> Queue<D> {
         add(&self.counts.dropped, dropped);
         if self.is_oversized() {
             tracing::error!(
-                node = %self.node,
+                node,
                 writes = dropped,
                 reason = reason,
                 "data loss: dropped hints that were too large for the node and confirmed by no replica"
             );
         } else {
             tracing::warn!(
-                node = %self.node,
+                node,
                 writes = dropped,
                 reason = reason,
                 "dropped hints; the node will fetch these writes from other replicas"

@@ -107,7 +107,11 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             if std::mem::replace(&mut checked_index, meta.index) != meta.index
                 && let Err(error) = queue.discard_dropped(&meta).await
             {
-                tracing::warn!(node = %queue.node, %error, "failed to remove the hints of dropped shards");
+                tracing::warn!(
+                    node = queues.name(queue.node),
+                    %error,
+                    "failed to remove the hints of dropped shards"
+                );
             }
             runtime.sleep(POLL_INTERVAL).await;
             continue;
@@ -155,7 +159,11 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             Err(_) if queue.counts.dropped.get() > dropped => {}
             Err(error) => {
                 if !queue.is_closed() {
-                    tracing::warn!(node = %queue.node, %error, "failed to replay hints; will retry");
+                    tracing::warn!(
+                        node = queues.name(queue.node),
+                        %error,
+                        "failed to replay hints; will retry"
+                    );
                 }
                 runtime.sleep(limits.retry_interval_max).await;
             }
@@ -329,7 +337,7 @@ impl<D: Disk> HintQueues<D> {
         }
         if refused > 0 {
             tracing::warn!(
-                node = %queue.node,
+                node = self.name(queue.node),
                 writes = refused,
                 "dropped hints that are older than the node accepts"
             );
@@ -401,8 +409,8 @@ impl<D: Disk> HintQueues<D> {
             if results.is_ok_and(|results| results == [ReplicaWriteResult::Stored]) {
                 add(&queue.counts.dropped, 1);
                 tracing::warn!(
-                    node = %queue.node,
-                    source = %node,
+                    node = self.name(queue.node),
+                    source = self.name(node),
                     "a hint is too large for the node's memory; it will fetch the write from another replica"
                 );
                 return true;
@@ -450,7 +458,7 @@ impl<D: Disk> HintQueues<D> {
         }
         if too_large > 0 {
             tracing::error!(
-                node = %queue.node,
+                node = self.name(queue.node),
                 writes = too_large,
                 "hints have a point too large for the node's memory, and no other replica has confirmed it; \
                  raise [engine] memory or [data] cache-max-memory-size on that node and restart it, or the \

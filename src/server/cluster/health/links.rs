@@ -1,7 +1,7 @@
 //! Explains why nodes cannot reach each other.
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::admin::Problem;
+use tidemark_meta::admin::{Problem, without_name};
 use tidemark_net::mux::handshake::HandshakeError;
 
 use super::kind::Kind;
@@ -26,7 +26,7 @@ pub(super) fn problem(overview: &Overview, target: NodeId) -> Option<Problem> {
     };
     let (witness, error) = *links.iter().max_by_key(rank)?;
     let (meta, name) = (&overview.meta, node_name(&overview.meta, target));
-    let reason = if error.is_empty() { String::new() } else { format!(" ({error})") };
+    let reason = if error.is_empty() { String::new() } else { format!(" ({})", without_name(&name, error)) };
     Some(match rejection(error) {
         Some(kind) => {
             let cause = format!("node {} cannot connect to node {name}{reason}", node_name(meta, witness));

@@ -100,6 +100,18 @@ fn only_a_node_that_responds_is_said_to_be_running() {
 }
 
 #[test]
+fn error_has_the_address_unless_that_is_the_name() {
+    for (address, expected) in [
+        ("db3:8088", "node db3 is unreachable (db3:8088: refused)"),
+        ("db1:9088", "node db1:9088 is unreachable (refused)"),
+    ] {
+        let mut overview = with_link_error(cluster("uud", 3), 1, 3, format!("{address}: refused"));
+        Arc::make_mut(&mut overview.meta).nodes[2].tcp_address = address.to_owned();
+        assert_eq!(problems(&overview, "")[0].cause, expected);
+    }
+}
+
+#[test]
 fn wiped_node_is_recognized_by_its_successor() {
     let mut overview = cluster("udu", 3);
     Arc::make_mut(&mut overview.meta).nodes[2].tcp_address = "db2:8088".to_owned();

@@ -64,6 +64,7 @@ impl SurplusCheck {
             }
         }
         if let Some((shard, error)) = failure {
+            let error = error.message(&cores);
             tracing::warn!(shard, %error, "failed to verify a replica; keeping the surplus one for now");
             cores.runtime().sleep(RETRY_DELAY).await;
         }

@@ -22,6 +22,7 @@ use tidemark_engine::binary_enum;
 use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_meta::admin::{node_name, without_name};
 
 use super::confirmation;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
@@ -70,11 +71,14 @@ pub(crate) enum ReplicaError {
     Rejected(NodeId, tidemark_engine::Error),
 }
 
-impl std::fmt::Display for ReplicaError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl ReplicaError {
+    /// Returns the message, which names the node.
+    pub(crate) fn message(&self, cores: &Cores) -> String {
         match self {
-            Self::Unavailable(reason) => f.write_str(reason),
-            Self::Rejected(node, error) => write!(f, "node {node}: {error}"),
+            Self::Unavailable(reason) => reason.clone(),
+            Self::Rejected(node, error) => {
+                format!("node {}: {error}", node_name(&cores.view().current(), *node))
+            }
         }
     }
 }
@@ -111,8 +115,10 @@ pub(crate) fn decode_response(
     node: NodeId,
     response: Result<Vec<u8>, RpcError>,
 ) -> Result<Vec<u8>, ReplicaError> {
-    let unavailable =
-        |reason: String| ReplicaError::Unavailable(format!("node {}: {reason}", nodes.name(node)));
+    let unavailable = |reason: String| {
+        let name = nodes.name(node);
+        ReplicaError::Unavailable(format!("node {name}: {}", without_name(&name, &reason)))
+    };
     let response = response.map_err(|error| unavailable(error.to_string()))?;
     match response.split_first() {
         Some((0, bytes)) => Ok(bytes.to_vec()),

@@ -217,7 +217,7 @@ impl<'a> SourceReplica<'a> {
 
     async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
         let response = call_owner(self.nodes, self.node, self.shard, op).await;
-        response.map_err(|failure| failure.to_string())
+        response.map_err(|failure| failure.message(self.cores))
     }
 
     async fn run_locally(&self, request: FileRequest) -> Result<Vec<u8>, String> {
@@ -303,9 +303,10 @@ impl<'a> SourceReplica<'a> {
             }
             chunk => chunk,
         };
-        let mut bytes = chunk.map_err(|failure| failure.to_string())?;
+        let mut bytes = chunk.map_err(|failure| failure.message(self.cores))?;
         if bytes.len() as u64 != length {
-            return Err(format!("node {} returned {} bytes instead of {length}", self.node, bytes.len()));
+            let node = self.nodes.name(self.node);
+            return Err(format!("node {node} returned {} bytes instead of {length}", bytes.len()));
         }
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         Ok(bytes)

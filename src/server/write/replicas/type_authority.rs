@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_lite::future::or;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_meta::admin::without_name;
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::replication::field_types::has_missed_type_reset;
@@ -158,6 +159,7 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         }
         let remote_error = |reason: String| {
             let authority = peers.nodes.name(authority);
+            let reason = without_name(&authority, &reason);
             WriteError::Busy(format!("failed to register new field types on node {authority}: {reason}"))
         };
         if peers.nodes.state(authority) == NodeState::Unreachable {

@@ -223,9 +223,9 @@ impl<'a> Verification<'a> {
                 self.record_corruption(info, *node)
             }
             ReplicaError::Unavailable(_) | ReplicaError::Rejected(_, Error::Closed | Error::Full { .. }) => {
-                Setback::Unavailable(error.to_string())
+                Setback::Unavailable(error.message(self.replicas.cores))
             }
-            ReplicaError::Rejected(..) => Setback::Permanent(error.to_string()),
+            ReplicaError::Rejected(..) => Setback::Permanent(error.message(self.replicas.cores)),
         }
     }
 
