@@ -357,8 +357,8 @@ impl ClusterMeta {
     }
 
     /// Returns whether `report` is the one that a removal adds for the node's hints. No other node knows
-    /// whether there were any, so it lists all candidates and is evidence about none. Only the removal's other
-    /// reports tell it from a known loss, for which it passes once they are acknowledged.
+    /// whether there were any, so it lists all candidates and is evidence about none. Once the removal's
+    /// other reports are acknowledged, it looks like a known loss.
     pub fn is_of_unknown_hints(&self, report: &LossReport) -> bool {
         let is_of_same_removal = |other: &LossReport| {
             matches!(other.cause, LossCause::RemovedNode | LossCause::LostShard)

@@ -4,7 +4,7 @@
 //! replaced while the server is down, so a marker is no reason to repair. The next process verifies the
 //! shard, and lists it as corrupt until it has the result.
 //!
-//! A node without peers reports the loss, and adds a subdirectory to the marker once the report has committed.
+//! A node without peers reports the loss, and adds a subdirectory to the marker once the report commits.
 //! No later process repeats that report, which may have been acknowledged.
 
 use std::cell::RefCell;
