@@ -102,10 +102,10 @@ impl Signal {
 /// An async mutex for the tasks of one core. They get it in the order in which they asked, so that busy tasks
 /// cannot starve one of lower priority.
 #[derive(Debug, Clone, Default)]
-pub struct LocalMutex(Rc<MutexState>);
+pub struct LocalMutex(Rc<LockState>);
 
 #[derive(Debug, Default)]
-struct MutexState {
+struct LockState {
     /// The ticket of the holder, followed by those of the waiters, in ascending order.
     tickets: RefCell<VecDeque<u64>>,
     next_ticket: Cell<u64>,
@@ -115,7 +115,7 @@ struct MutexState {
 /// Unlocks a [`LocalMutex`] on drop, or gives up the place in its queue.
 #[derive(Debug)]
 pub struct LocalMutexGuard {
-    state: Rc<MutexState>,
+    state: Rc<LockState>,
     ticket: u64,
 }
 
