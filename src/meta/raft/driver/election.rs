@@ -51,9 +51,7 @@ impl<D: Disk> Driver<D> {
         }
         self.proposals.expire(now_ns);
         let elapsed_ticks = self.take_ticks();
-        let is_held = (self.shared.is_starting.get() || self.shared.awaits_peer.get())
-            && is_only_voter(&self.members, self.shared.member.get());
-        if elapsed_ticks == 0 || self.has_failed() || self.is_abstaining() || is_held {
+        if elapsed_ticks == 0 || self.has_failed() || self.is_abstaining() || self.is_held() {
             return;
         }
         // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
@@ -78,6 +76,12 @@ impl<D: Disk> Driver<D> {
         }
     }
 
+    /// Returns whether this is an only voter that must first learn from a peer whether it was rolled back.
+    fn is_held(&self) -> bool {
+        (self.shared.is_starting.get() || self.shared.awaits_peer.get())
+            && is_only_voter(&self.members, self.shared.member.get())
+    }
+
     /// Picks the election timeout with the runtime's random source, because the library's own is not
     /// reproducible.
     pub(super) fn randomize_election_timeout(&mut self) {
@@ -97,7 +101,7 @@ impl<D: Disk> Driver<D> {
     /// Starts an election if this node is the only voter and is not the leader yet.
     pub(super) fn campaign_if_only_voter(&mut self) {
         let is_sole_voter = is_only_voter(&self.members, self.shared.member.get()) && !self.is_abstaining();
-        let may_campaign = !self.has_failed() && !self.shared.awaits_peer.get() && self.is_log_persisted();
+        let may_campaign = !self.has_failed() && !self.is_held() && self.is_log_persisted();
         if is_sole_voter && may_campaign && !self.is_leader() {
             let _ = self.raw_node.campaign();
             self.randomize_election_timeout();

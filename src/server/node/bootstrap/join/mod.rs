@@ -203,7 +203,6 @@ impl<D: Disk> Startup<'_, D> {
                 peers.nodes.update_membership(self.found.identity.node, &meta.current());
             }
             if is_member {
-                // This must precede the meta service, because a forwarded proposal starts an election.
                 if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
                     // Unless the data directory is known to be newer, it was restored too.
                     if !self.found.is_meta_outdated {

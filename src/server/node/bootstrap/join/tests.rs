@@ -397,14 +397,16 @@ fn cluster_recovers_from_copies_that_were_taken_in_turn() {
 
 #[test]
 fn rolled_back_only_voter_catches_up_from_its_learner() {
-    with_cluster(8, |cluster| async move {
-        let dirs = [10, 20].map(Dirs::new);
-        let (first, _) = cluster.start("a", &[], &dirs[0]).await.unwrap();
-        let (second, _) = cluster.start("b", &["a"], &dirs[1]).await.unwrap();
-        cluster.runtime.sleep(Duration::from_secs(5)).await;
-        let nodes = cluster.restore_rolling_copies(vec![first, second], &dirs).await;
-        cluster.assert_recovers(&nodes, &["a", "b"]).await;
-    });
+    for seed in 0..20 {
+        with_cluster(seed, |cluster| async move {
+            let dirs = [10, 20].map(Dirs::new);
+            let (first, _) = cluster.start("a", &[], &dirs[0]).await.unwrap();
+            let (second, _) = cluster.start("b", &["a"], &dirs[1]).await.unwrap();
+            cluster.runtime.sleep(Duration::from_secs(5)).await;
+            let nodes = cluster.restore_rolling_copies(vec![first, second], &dirs).await;
+            cluster.assert_recovers(&nodes, &["a", "b"]).await;
+        });
+    }
 }
 
 #[test]
