@@ -87,6 +87,10 @@ impl Ceiling {
         let header = self.header.unwrap_or_default();
         match header.boot.zip(runtime.uptime()) {
             Some((boot, uptime)) if boot.id == uptime.boot_id => header,
+            // A clock that is still behind the saved HLC has not started fast again.
+            _ if (runtime.wall_ns().max(0) as u64) < self.saved_at() => {
+                Header { offset_ns: header.offset_ns, ..Header::default() }
+            }
             _ => {
                 Header { offset_ns: header.offset_ns.saturating_sub(header.set_back_ns), ..Header::default() }
             }
