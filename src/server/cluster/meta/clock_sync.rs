@@ -106,7 +106,8 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let previous = decode_prefix::<(u64, u64)>(body).map_or(0, |(_, previous)| previous);
     Some(encode(&cores.map(|cores| {
         let own = cores.next_version().0;
-        cores.observe_timestamp(previous);
+        // The caller may have extrapolated from a shifted uptime, so its estimate alone moves no clock.
+        cores.observe_timestamp(previous.min(timestamp));
         cores.observe_unused_timestamp(timestamp);
         own
     })))
