@@ -1,5 +1,7 @@
 //! Tests how an outer query groups and filters the rows of a subquery.
 
+use tidemark_engine::model::TimeRange;
+
 use super::limits::values_within_a_mebibyte;
 use super::*;
 
@@ -120,6 +122,18 @@ fn transformation_starts_from_the_last_row_before_the_range() {
         let query =
             format!("SELECT {call} FROM {from} WHERE time >= 10s AND time < 30s GROUP BY time(5s) {end}");
         assert_eq!(values(&source, &query), expected, "{query}");
+    }
+}
+
+#[test]
+fn transformation_over_date_part_groups_reads_the_previous_shard_group() {
+    let mut source = source("m v=1 0\nm v=1 86400\nm v=1 90000", "");
+    let day = 86_400 * SECOND;
+    source.shard_groups = vec![TimeRange::new(0, day), TimeRange::new(day, 2 * day)];
+    let inner = "SELECT count(v) AS c FROM m GROUP BY time(1d), date_part('hour', time)";
+    for zone in ["", "tz('UTC')"] {
+        let rest = format!("WHERE time >= 1d AND time < 2d GROUP BY time(1d) {zone}");
+        assert_eq!(values(&source, &format!("SELECT difference(sum(c)) FROM ({inner}) {rest}")), "[[86400,1");
     }
 }
 
