@@ -23,14 +23,14 @@ const BATCH_TIMES: usize = 512;
 
 struct Checker<'a> {
     context: &'a QueryContext,
-    /// The inclusive time range in which there can be rows.
-    data: (i64, i64),
+    /// The inclusive bounds of the shard groups. Without any, the check is a quick one of the last days.
+    stored: Option<(i64, i64)>,
+    now: i64,
 }
 
 pub(crate) async fn check_date_parts(select: &BoundSelect, context: &QueryContext) -> Result<()> {
     if has_counter(select) {
-        let (start, end) = stored_range(select).unwrap_or((select.now - 8 * DAY, select.now));
-        Box::pin(Checker { context, data: (start, end.max(select.now)) }.level(select)).await?;
+        Box::pin(Checker { context, stored: stored_range(select), now: select.now }.level(select)).await?;
     }
     Ok(())
 }
@@ -69,7 +69,6 @@ impl Checker<'_> {
         let inline = |expr: &Typed, outputs: &[Typed]| {
             let mut expr = expr.clone();
             expr.replace(&mut |it| match &it.node {
-                Node::DatePart(part) if select.date_parts.contains(&part.0) => Some(Typed::float(0.0)),
                 Node::Output(at) => Some(&outputs[*at]).filter(|it| is_part(it)).cloned(),
                 Node::Column(column) => inputs
                     .iter()
@@ -80,21 +79,22 @@ impl Checker<'_> {
             });
             expr
         };
-        let fields = Vec::from_iter(select.fields.iter().map(|it| inline(it, &[])));
-        let is_checked = has_counter(select);
-        let condition = inputs.first().and_then(|(at, _)| select.sources[*at].condition.as_ref());
-        let condition = condition.map(|it| inline(it, &[]));
-        let calls = Vec::from_iter(fields.iter().flat_map(Typed::calls));
+        let (mut fields, mut settled) =
+            (Vec::from_iter(select.fields.iter().map(|it| inline(it, &[]))), Vec::new());
+        // The parts of groups and of selected points are those of input rows, so outer windows do not matter.
+        let is_grouped = |expr: &Typed| expr.date_parts().all(|part| select.date_parts.contains(&part));
+        for (field, written) in fields.iter_mut().zip(&select.fields).filter(|it| is_part(it.0)) {
+            if is_grouped(field) || !(select.is_raw || is_part(written)) {
+                settled.push(std::mem::replace(field, Typed::float(0.0)));
+            }
+        }
+        let (is_checked, calls) = (has_counter(select), Vec::from_iter(fields.iter().flat_map(Typed::calls)));
         if is_checked {
-            let groups = select.fields.iter().filter(|it| is_part(it) && !select.date_parts.is_empty());
-            self.require_constant(condition.iter().flat_map(|it| it.find(is_of_time)), Integer, &windows)
+            let condition = inputs.first().and_then(|(at, _)| select.sources[*at].condition.as_ref());
+            let condition = condition.map(|it| inline(it, &[]));
+            self.check(condition.iter().flat_map(|it| it.find(is_of_time)), Integer, &windows).await?;
+            self.check(calls.iter().flat_map(|it| it.find(is_of_time)).chain(&settled), Float, &windows)
                 .await?;
-            self.require_constant(
-                calls.iter().flat_map(|it| it.find(is_of_time)).chain(groups),
-                Float,
-                &windows,
-            )
-            .await?;
         }
         // A sole selector without windows returns the time of its point.
         let is_sole = calls.iter().all(|it| *it == calls[0])
@@ -108,34 +108,40 @@ impl Checker<'_> {
             windows.push(select.windows);
         }
         if is_checked {
-            let is_final = select.outer_ascending.is_none() && select.having.is_none();
+            let has_call = |it: &Typed| it.contains(|it| matches!(it.node, Node::Call(_)));
             let is_label = |it: &Typed| {
-                is_part(it)
-                    || (is_final && is_of_time(it) && !it.contains(|it| matches!(it.node, Node::Call(_))))
+                is_part(it) || (select.outer_ascending.is_none() && is_of_time(it) && !has_call(it))
             };
             let having = select.having.as_ref().map(|it| inline(it, &fields));
-            let used = fields.iter().filter(|it| !is_label(it)).chain(&having);
+            let tested = having.iter().flat_map(Typed::outputs).map(|at| &fields[at]);
+            let used = fields.iter().filter(|it| !is_label(it)).chain(tested).chain(&having);
             let operands = used.flat_map(|it| it.find(|it| is_of_time(it) || it.function().is_some()));
-            self.require_constant(operands.filter(|it| it.function().is_none()), Float, &windows).await?;
+            self.check(operands.filter(|it| it.function().is_none() && !is_grouped(it)), Float, &windows)
+                .await?;
         }
         Ok((windows, fields))
     }
 
-    async fn require_constant(
+    /// Fails if any of `exprs` changes within any of the windows.
+    async fn check(
         &self,
         exprs: impl Iterator<Item = &Typed>,
         division: IntegerDivision,
         all: &[Windows],
     ) -> Result<()> {
         for (expr, windows) in exprs.flat_map(|expr| all.iter().map(move |windows| (expr, windows))) {
+            let step = expr.date_parts().map(DatePart::resolution).fold(STEP_MAX, i64::min);
+            if windows.interval.is_some_and(|it| step % it.every == 0 && it.offset % it.every == 0) {
+                continue;
+            } else if step < SECOND {
+                bail!("date_part cannot divide windows by parts shorter than a second");
+            }
+            let (first, last, step) = match self.stored {
+                Some((first, last)) => (first, last.max(self.now), step),
+                None => (self.now - 8 * DAY, self.now, STEP_MAX),
+            };
+            let (start, end) = (windows.start.max(first), windows.end.min(last));
             let program = ColumnExpr::compile(expr, division, &mut |_| None)?;
-            let step = expr
-                .date_parts()
-                .filter(|it| *it != DatePart::Epoch)
-                .map(DatePart::resolution)
-                .fold(STEP_MAX, i64::min)
-                .max(SECOND);
-            let (start, end) = (windows.start.max(self.data.0), windows.end.min(self.data.1));
             let mut slots =
                 (start.div_euclid(step)..=end.div_euclid(step)).map(|it| it.saturating_mul(step).max(start));
             let mut times = vec![result_time(windows.start_of(start))];

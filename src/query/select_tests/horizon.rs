@@ -187,6 +187,7 @@ fn date_parts_must_not_divide_the_windows_around_a_counter() {
     let above = |calls: &str, clauses: &str| {
         format!("(SELECT {calls} AS i FROM {} {clauses})", counter("GROUP BY time(1h)"))
     };
+    let labeled = format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1h))");
     let (hour, friday) = (&format!("{HOUR} = 1"), "date_part('dow', time) = 5");
     let (week, january) = ("date_part('week', time) = 1", "date_part('month', time) = 1");
     for (from, condition, expected) in [
@@ -216,11 +217,15 @@ fn date_parts_must_not_divide_the_windows_around_a_counter() {
         (above("sum(i)", "GROUP BY time(1d)"), hour, None),
         (above("difference(max(i))", "GROUP BY time(1d)"), hour, None),
         (above("sum(i)", ""), hour, None),
+        (counter("GROUP BY time(1d)"), &format!("{friday} AND {hour} GROUP BY date_part('dow', time)"), None),
+        (counter("GROUP BY time(15m)"), "date_part('epoch', time) % 3600 < 600", None),
+        (counter("GROUP BY time(1s)"), "date_part('millisecond', time) < 500", None),
+        (format!("(SELECT max(i) AS i, x FROM {labeled} GROUP BY time(1d))"), "x < 24", Some("12")),
         (above("2 * i", ""), hour, Some("24")),
         (above("min(i)", ""), &format!("{HOUR} = 0"), Some("3")),
         (above("min(i)", "HAVING count(i) > 0"), hour, None),
         (above("sum(i)", &format!("GROUP BY {HOUR}")), "hour = 1", Some("12")),
-        (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1h))"), "x = 1", Some("12")),
+        (labeled.clone(), "x = 1", Some("12")),
         (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1d))"), "x = 1", None),
         (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(1d))"), "i > 0", Some("287")),
         (format!("(SELECT increase(v) AS i, {HOUR} AS x FROM m GROUP BY time(6h))"), "x > 17", Some("72")),
@@ -233,6 +238,8 @@ fn date_parts_must_not_divide_the_windows_around_a_counter() {
     let (days, year) =
         ("FROM m WHERE time >= 0 AND time < 2d GROUP BY time(1d)", "time >= 0 AND time < 365d");
     check_division(&format!("increase(v), {HOUR} {days}"), Some("95,0 96,0"));
+    check_division(&format!("increase(v) AS i, 2 * {HOUR} {days} HAVING i > 95"), Some("96,0"));
+    check_division(&format!("increase(v), 2 * {HOUR} AS x {days} HAVING x < 7"), None);
     check_division(&format!("increase(v) {days} HAVING {friday}"), Some("96"));
     check_division(&format!("increase(v) {days} HAVING {hour}"), None);
     check_division(&format!("increase(v), {HOUR} AS x {days} HAVING x < 7"), None);
