@@ -250,6 +250,53 @@ fn delete_that_is_too_large_for_the_wal_is_saved_in_the_manifests() {
 }
 
 #[test]
+fn unsaved_deletes_hold_at_most_half_of_the_block_cache() {
+    // Two deletes of 100 values fit, and none of 400.
+    for values in [100, 400] {
+        let (disk, mut options) = (SimDisk::new(1), replica_options());
+        options.pools.block_cache_bytes = 256 << 10;
+        let replica = Replica { store: block_on(open(&disk, options)).expect("open failed"), disk };
+        replica.deliver(1, &delete_event(2));
+        assert!(manifests(&replica.disk).iter().all(Option::is_none));
+        let equal = |nth| TagFilter::Equal { name: b"t".to_vec(), value: format!("x{nth}").into_bytes() };
+        for event in (1..=12).map(|nth| 2 * nth) {
+            let series = Some(TagFilter::Or((0..values).map(equal).collect()));
+            let request = DeleteRequest { series, version: Some(version(event)), ..delete_series(2) };
+            run(&replica.store, replica.store.delete(request, NOW)).expect("delete failed");
+            pass(&replica, event + 2);
+            replica.compact(5);
+            let large = (replica.store.stats().tombstones_now as usize).saturating_sub(shards().len());
+            assert!(large * 2 * values * size_of::<TagFilter>() <= 128 << 10, "{large} of {values} values");
+        }
+    }
+}
+
+#[test]
+fn unsaved_deletes_fill_at_most_one_wal_segment() {
+    let disk = SimDisk::new(1);
+    let options = StoreOptions { wal_segment_bytes: 32 << 10, ..replica_options() };
+    let store = block_on(open(&disk, options)).expect("open failed");
+    // Each delete takes 12 KB in the four shards.
+    for (event, saved) in [(1, 0), (2, 0), (3, 1)] {
+        let series = Some(TagFilter::Equal { name: b"t".to_vec(), value: vec![b'x'; 3_000] });
+        let request = DeleteRequest { series, version: Some(version(event)), ..delete_series(2) };
+        run(&store, store.delete(request, NOW)).expect("delete failed");
+        assert_eq!(manifests(&disk).iter().flatten().count(), saved);
+    }
+}
+
+#[test]
+fn replayed_deletes_are_saved_at_once() {
+    let mut replica = Replica::new(1);
+    replica.deliver(2, &delete_event(2));
+    replica.compact(0);
+    assert!(manifests(&replica.disk).iter().all(Option::is_none));
+    replica.crash();
+    replica.compact(0);
+    assert!(manifests(&replica.disk).iter().all(Option::is_some));
+}
+
+#[test]
 fn delete_on_a_full_disk_is_saved_in_the_manifests() {
     let mut replica = replica_with_file();
     replica.deliver(2, &delete_event(2));

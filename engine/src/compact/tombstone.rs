@@ -204,9 +204,13 @@ impl Tombstone {
 
     /// Returns the memory usage, including the manifest's copy and a share of the matcher.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let filter = self.predicate.series.as_ref().map_or(0, |filter| {
-            2 * filter_bytes(filter, 0) + filter_bytes(filter, REGEX_BYTES) / Rc::strong_count(&self.matcher)
-        });
+        let matcher = self.predicate.series.as_ref().map_or(0, |filter| filter_bytes(filter, REGEX_BYTES));
+        self.unshared_bytes() + matcher / Rc::strong_count(&self.matcher)
+    }
+
+    /// Returns the memory that each further shard needs for this tombstone.
+    pub(crate) fn unshared_bytes(&self) -> usize {
+        let filter = self.predicate.series.as_ref().map_or(0, |filter| 2 * filter_bytes(filter, 0));
         let name = self.escaped_measurement.as_ref().map_or(0, Vec::len);
         2 * (size_of::<Self>() + size_of_val(self.files.as_slice())) + 3 * name + filter
     }

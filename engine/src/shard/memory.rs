@@ -22,6 +22,8 @@ const SPAN_COPIES: usize = 4;
 
 pub(super) struct ShardMemory {
     _resident: MemoryCharge,
+    /// The part of the charge that is for tombstones.
+    pub tombstone_bytes: usize,
     cache: Rc<BlockCache>,
 }
 
@@ -33,7 +35,7 @@ impl ShardMemory {
         });
         let tombstones: usize = tombstones.iter().map(|tombstone| tombstone.memory_bytes()).sum();
         let bytes = SHARD_BYTES_MAX + FILE_BYTES_MAX * manifest.files.len() + replica + tombstones;
-        Self { _resident: cache.charge_resident(bytes), cache: cache.clone() }
+        Self { _resident: cache.charge_resident(bytes), tombstone_bytes: tombstones, cache: cache.clone() }
     }
 
     /// Keeps a generation that the shard no longer needs charged until its last reader is done.

@@ -10,16 +10,29 @@ use super::Shard;
 use crate::disk::Disk;
 use crate::model::Version;
 use crate::model::coverage::Span;
+use crate::wal::ENTRY_HEADER_BYTES;
 
 /// Deletes with versions that may be durable only in the WAL.
 pub(crate) struct UnsavedDeletes {
-    /// When the first one was logged, or 0 if it was replayed.
-    pub since_ns: u64,
+    /// When the first one was logged, or `None` if it was replayed.
+    pub since_ns: Option<u64>,
     /// The bodies of their WAL entries, oldest first.
     pub bodies: Vec<Rc<[u8]>>,
 }
 
+impl UnsavedDeletes {
+    /// Returns the size of their WAL entries.
+    pub(crate) fn wal_bytes(&self) -> usize {
+        self.bodies.iter().map(|body| ENTRY_HEADER_BYTES + body.len()).sum()
+    }
+}
+
 impl<D: Disk> Shard<D> {
+    /// Returns the memory usage of the shard's tombstones.
+    pub(crate) fn tombstone_bytes(&self) -> usize {
+        self.files.borrow().as_ref().map_or(0, |files| files.memory.tombstone_bytes)
+    }
+
     /// Returns the unsaved deletes, if the shard needs a snapshot for no other reason.
     pub(crate) fn unsaved_deletes(&self) -> Option<Ref<'_, UnsavedDeletes>> {
         Ref::filter_map(self.unsaved_deletes.borrow(), Option::as_deref).ok()
@@ -37,12 +50,12 @@ impl<D: Disk> Shard<D> {
         (wal_id, sequence): (u64, u64),
         version: Option<Version>,
         body: &Rc<[u8]>,
-        now_ns: u64,
+        logged_at_ns: Option<u64>,
     ) {
         if version.is_none() || self.replica().is_none() {
             self.unsaved_deletes.take();
         } else if !self.has_unsaved_writes() {
-            let first = || Box::new(UnsavedDeletes { since_ns: now_ns, bodies: Vec::new() });
+            let first = || Box::new(UnsavedDeletes { since_ns: logged_at_ns, bodies: Vec::new() });
             self.unsaved_deletes.borrow_mut().get_or_insert_with(first).bodies.push(Rc::clone(body));
         }
         self.record_sequence(wal_id, sequence);

@@ -116,7 +116,7 @@ impl<D: Disk> Store<D> {
         }
         let span = predicate.span().filter(|_| self.has_peers());
         let may_stay_unsaved =
-            span.is_some() && self.make_room_for_unsaved_delete(&shards, body.len()).await?;
+            span.is_some() && self.make_room_for_unsaved_delete(&shards, &tombstone, body.len()).await?;
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let lookups =

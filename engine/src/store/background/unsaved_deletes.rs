@@ -5,15 +5,22 @@
 //! shard's next snapshot moves it to the manifest. A shard that has only such *unsaved deletes* takes that
 //! snapshot once it has about [`DELETES_PER_SAVE`] of them, or after [`DELAY_MAX_NS`].
 //!
-//! Until then they must not keep the WAL from releasing the segments that other shards fill, so they are
+//! A core's unsaved deletes must fit in half of its block cache and in one WAL segment. Their memory is that
+//! of all tombstones in their shards, because those are not pruned before the snapshot. A new delete saves
+//! earlier ones until it fits, and otherwise writes its manifests at once.
+//!
+//! Unsaved deletes must not keep the WAL from releasing the segments that other shards fill, so they are
 //! appended again. That changes their order relative to writes, which is safe because they have versions, and
 //! because no file drops the version of a newer row while they are unsaved (`store/versions.rs`).
 
 use std::rc::Rc;
 
+use hashbrown::HashSet;
+
+use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::ShardRef;
+use crate::model::{ShardId, ShardRef};
 use crate::shard::Shard;
 use crate::store::Store;
 use crate::store::commit::state::CommitOperation;
@@ -22,6 +29,9 @@ use crate::wal::ENTRY_HEADER_BYTES;
 /// Divides the manifests that frequent deletes write. Each unsaved delete takes about 600 bytes of memory per
 /// shard, a span in the shard's status, and an index lookup after a crash.
 const DELETES_PER_SAVE: u64 = 32;
+/// Tombstones are charged to the block cache, and unsaved deletes may take 1/N of it. That is a sixteenth of
+/// the store's memory: with 96 MiB, about ten small deletes in each of 900 shards.
+const BLOCK_CACHE_DIVISOR: u64 = 2;
 /// Bounds how long a rare delete holds those, and keeps an idle WAL from freeing its space.
 const DELAY_MAX_NS: u64 = 3600 * 1_000_000_000;
 /// Deletes are appended again once this many segments follow theirs. With fewer, a new copy could be due as
@@ -33,41 +43,80 @@ const OVERHEAD_DIVISOR: u64 = 16;
 const SHARD_COST_NS: u64 = 500;
 
 impl<D: Disk> Store<D> {
-    /// Returns whether `shards` may leave another delete unsaved, whose WAL entries have `body_bytes` each.
-    /// First snapshots those that have too many, so that deletes cannot outrun the background task.
+    /// Returns whether `shards` may leave `delete` unsaved, whose WAL entries have `body_bytes` each. First
+    /// snapshots shards as the limits require, so that deletes cannot outrun the background task.
     ///
     /// The caller must hold `shard_files_lock`.
     pub(in crate::store) async fn make_room_for_unsaved_delete(
         &self,
         shards: &[Rc<Shard<D>>],
+        delete: &Tombstone,
         body_bytes: usize,
     ) -> Result<bool> {
-        let bytes = shards.len() * (ENTRY_HEADER_BYTES + body_bytes);
         // On a full disk, each WAL record would take more of the reserve, even one that fails.
-        let is_full = self.0.space.is_full.get() || self.check_disk_space().await.is_err();
-        if is_full || bytes as u64 > self.0.options.wal_segment_bytes {
+        if self.0.space.is_full.get() || self.check_disk_space().await.is_err() {
             return Ok(false);
         }
+        match self.save_deletes_over_limits(shards, delete, body_bytes).await {
+            Err(Error::DiskFull { .. }) => Ok(false),
+            fits => fits,
+        }
+    }
+
+    /// Returns whether `delete` fits. If it does not, all unsaved deletes have been saved, so none keeps its
+    /// tombstone from being pruned.
+    async fn save_deletes_over_limits(
+        &self,
+        shards: &[Rc<Shard<D>>],
+        delete: &Tombstone,
+        body_bytes: usize,
+    ) -> Result<bool> {
+        let (inner, options) = (&*self.0, &self.0.options);
         for shard in shards {
             // The limits differ, so that no single delete has to save every shard.
             let count_max = DELETES_PER_SAVE / 2 + shard.id.0 % DELETES_PER_SAVE;
             if shard.unsaved_deletes().is_some_and(|deletes| deletes.bodies.len() as u64 >= count_max) {
-                match self.snapshot(shard).await {
-                    Err(Error::DiskFull { .. }) => return Ok(false),
-                    saved => saved?,
-                }
+                self.snapshot(shard).await?;
+            }
+        }
+        let targets: HashSet<ShardId> = shards.iter().map(|shard| shard.id).collect();
+        let mut unsaved = inner.background.work_list.filter_map(|shard| {
+            let wal_bytes = shard.unsaved_deletes()?.wal_bytes();
+            Some((shard.tombstone_bytes(), wal_bytes, shard))
+        });
+        let mut memory_bytes = shards.len() * delete.unshared_bytes();
+        let mut wal_bytes = shards.len() * (ENTRY_HEADER_BYTES + body_bytes);
+        for shard in shards.iter().filter(|shard| shard.unsaved_deletes().is_none()) {
+            memory_bytes += shard.tombstone_bytes();
+        }
+        for (memory, wal, _) in &unsaved {
+            memory_bytes += memory;
+            wal_bytes += wal;
+        }
+        // The largest go first, because they free the most for one manifest.
+        unsaved.sort_unstable_by_key(|(memory, _, shard)| (*memory, shard.id));
+        while memory_bytes as u64 > options.pools.block_cache_bytes / BLOCK_CACHE_DIVISOR
+            || wal_bytes as u64 > options.wal_segment_bytes
+        {
+            let Some((memory, wal, shard)) = unsaved.pop() else { return Ok(false) };
+            self.snapshot(&shard).await?;
+            memory_bytes -= memory;
+            wal_bytes -= wal;
+            if targets.contains(&shard.id) {
+                memory_bytes += shard.tombstone_bytes();
             }
         }
         Ok(true)
     }
 
-    /// Returns when a shard that has only unsaved deletes is due for a snapshot.
+    /// Returns when a shard that has only unsaved deletes is due for a snapshot. Replayed deletes are due at
+    /// once, because their age is unknown.
     pub(super) fn unsaved_deletes_due(&self, shard: &Shard<D>) -> Option<u64> {
-        Some(shard.unsaved_deletes()?.since_ns.saturating_add(self.0.options.full_cold_ns.min(DELAY_MAX_NS)))
+        let delay_ns = self.0.options.full_cold_ns.min(DELAY_MAX_NS);
+        Some(shard.unsaved_deletes()?.since_ns.map_or(0, |since_ns| since_ns.saturating_add(delay_ns)))
     }
 
-    /// Appends all unsaved deletes to the WAL again, if some pin an old segment. Returns whether it did. If
-    /// they are too large for that, their shards are snapshotted when the WAL fills up, like any others.
+    /// Appends all unsaved deletes to the WAL again, if some pin an old segment. Returns whether it did.
     ///
     /// The caller must hold `shard_files_lock`.
     pub(super) async fn relog_unsaved_deletes(&self) -> Result<bool> {
@@ -79,12 +128,10 @@ impl<D: Disk> Store<D> {
         if self.existing_shard(oldest).is_none_or(|shard| shard.unsaved_deletes().is_none()) {
             return Ok(false);
         }
-        let sizes = inner.background.work_list.filter_map(|shard| {
-            let deletes = shard.unsaved_deletes()?;
-            Some(deletes.bodies.iter().map(|body| ENTRY_HEADER_BYTES + body.len()).sum::<usize>())
-        });
+        let sizes = inner.background.work_list.filter_map(|shard| Some(shard.unsaved_deletes()?.wal_bytes()));
         let bytes = sizes.into_iter().sum::<usize>() as u64;
         let segments_min = SEGMENTS_BEHIND_MIN + OVERHEAD_DIVISOR * bytes / segment_bytes;
+        // Only replayed deletes can exceed a segment, and those are about to be saved.
         if bytes > segment_bytes || wal.segments_after(sequence) < segments_min {
             return Ok(false);
         }

@@ -288,7 +288,7 @@ impl<D: Disk> Store<D> {
                     let shard = self.shard(shard);
                     is_shard_newly_dirty |= !shard.needs_snapshot();
                     let (version, now_ns) = (tombstone.predicate.before, inner.latest_time_ns.get());
-                    shard.record_delete((wal_id, sequence), version, &body, now_ns);
+                    shard.record_delete((wal_id, sequence), version, &body, Some(now_ns));
                     self.delete_from_cache(&shard, &tombstone).await;
                 }
                 self.record_schema_change();

@@ -235,7 +235,12 @@ impl<D: Disk> Store<D> {
                 let predicate = predicate_from_bytes(&body)?;
                 let tombstone = Tombstone::new(predicate, Vec::new())?;
                 let shard = self.shard(shard);
-                shard.record_delete((wal_id, sequence), tombstone.predicate.before, &Rc::from(&body[..]), 0);
+                shard.record_delete(
+                    (wal_id, sequence),
+                    tombstone.predicate.before,
+                    &Rc::from(&body[..]),
+                    None,
+                );
                 self.delete_from_cache(&shard, &tombstone).await;
                 if !tombstone.predicate.span().is_some_and(|span| shard.has_settled(&span)) {
                     self.mask_files(&shard, &tombstone.predicate).await?;
