@@ -154,8 +154,9 @@ impl Checker<'_> {
                     (1..times.len()).filter(|at| values.get(*at) != values.get(at - 1)).map(|at| times[at]);
                 if let Some(time) = changes.find(|time| windows.start_of(*time) != *time) {
                     bail!(
-                        "date_part cannot divide the window that contains {} in a query with increase, rate or \
-                         time_weighted_mean; choose windows that start there, or apply it to the stored points",
+                        "date_part cannot divide the window that contains {} in a query with increase, rate \
+                         or time_weighted_mean; choose windows that start there, or apply it to the stored \
+                         points",
                         rfc3339(time)
                     );
                 }

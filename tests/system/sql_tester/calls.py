@@ -20,7 +20,7 @@ CONSTANT_PARTS = {
 
 
 def date_parts(query: Query, of_results: bool = False) -> list[str]:
-    """Returns the date parts that divide no counter's result, in a query's input rows or in its own results."""
+    """Returns the date parts that divide no window around a counter, in a query's input or its results."""
     names = list(PARTS)
     if any(level.calls_any(COUNTERS) for level in query.levels):
         for level in query.levels if of_results else query.levels[1:]:
