@@ -1,5 +1,6 @@
 //! Each fault appears in the list of problems, and the list is empty again after its end.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark::write::Consistency::{One, Quorum};
@@ -102,6 +103,26 @@ fn disk_faults_fail_only_their_own_node() {
         node(&world, 0).write_with_consistency(Quorum, 0, "m v=2i 2").await.expect("write failed");
         expect(&world, &[0, 1, 2], &["disk_failed n3", "shards_under_replicated n3"]).await;
         assert_eq!([is_ready(&world, 0).await, is_ready(&world, 2).await], [true, false]);
+    });
+}
+
+#[test]
+fn hung_disk_is_listed_until_it_responds() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        node(&world, 0).write_with_consistency(Quorum, 0, "m v=0i 0").await.expect("write failed");
+        let (release, released) = flume::bounded::<()>(0);
+        world.disk(2).set_write_delay(Some(Rc::new(move || {
+            let released = released.clone();
+            Box::pin(async move { _ = released.recv_async().await })
+        })));
+        node(&world, 0).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
+        for index in 0..NODES {
+            wait_until(&world, index, |found| found.iter().any(|it| it == "disk_stalled n3")).await;
+        }
+        assert_eq!([is_ready(&world, 0).await, is_ready(&world, 2).await], [true, false]);
+        drop(release);
+        expect_none(&world).await;
     });
 }
 

@@ -165,6 +165,11 @@ impl<D: Disk> Store<D> {
         result.unwrap_or(Err(Error::Closed))
     }
 
+    /// Returns a number that identifies the group commit that is waiting for the disk, if one is.
+    pub fn pending_commit(&self) -> Option<u64> {
+        self.0.commit.is_appending.get().then(|| self.0.commit.committed.count())
+    }
+
     /// Runs group commit and WAL maintenance, and finishes the WAL replay. Spawn this as its own task. It
     /// returns after [`Store::close`].
     pub async fn commit_loop(&self) {
@@ -230,7 +235,10 @@ impl<D: Disk> Store<D> {
             _ if has_space.is_err() => has_space.map(|()| 0),
             Some(wal) => {
                 wal.expect_append(group.iter().map(|it| it.bytes as u64).sum(), inner.latest_time_ns.get());
-                self.stop_on_write_error(wal.append(&entries).await)
+                inner.commit.is_appending.set(true);
+                let appended = wal.append(&entries).await;
+                inner.commit.is_appending.set(false);
+                self.stop_on_write_error(appended)
             }
             None => Err(Error::Closed),
         };

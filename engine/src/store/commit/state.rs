@@ -20,6 +20,8 @@ pub(in crate::store) struct CommitState {
     pub queued: Signal,
     /// True while the commit loop holds requests that it has not completed.
     pub(super) is_committing: Cell<bool>,
+    /// True while it waits for the WAL.
+    pub(super) is_appending: Cell<bool>,
     /// The lowest version among the operations that the commit loop holds.
     pub(super) committing: Cell<Option<Version>>,
     /// Raised after each group commit, whether or not it succeeded.

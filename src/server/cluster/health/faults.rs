@@ -102,6 +102,9 @@ async fn of_writing(cores: &Cores) -> Vec<Fault> {
             Error::DiskFull { .. } => Kind::DiskFull,
             Error::Full { .. } => Kind::Overloaded,
             Error::Closed => Kind::Stopping,
+            Error::Cancelled => {
+                return Some(Fault::new(Kind::DiskStalled, format!("core {core}: a write to the WAL hangs")));
+            }
             _ => Kind::DiskFailed,
         };
         Some(Fault::new(kind, format!("core {core}: {error}")))

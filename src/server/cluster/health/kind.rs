@@ -44,6 +44,8 @@ kinds! {
         "free some space or enlarge the disk; writes then resume by themselves";
     DiskFailed = "disk_failed", Critical, "a node cannot write to its disk",
         "check the disk, and then restart the node";
+    DiskStalled = "disk_stalled", Critical, "a node's disk does not complete a write",
+        "check the disk and the kernel's log; writes resume once the disk responds";
     Overloaded = "overloaded", Critical, "a node is overloaded",
         "reduce the load, or give the node more of the exhausted resource";
     Starting = "starting", Warning, "a node is not ready yet",

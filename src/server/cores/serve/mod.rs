@@ -20,6 +20,7 @@ mod replication;
 mod schema_leases;
 mod server;
 mod services;
+mod stall;
 
 use std::rc::Rc;
 

@@ -26,6 +26,7 @@ use super::replica_check::CheckState;
 use super::replication::ReportState;
 use super::schema_leases::SchemaLeases;
 use super::services::NodeServices;
+use super::stall::StallWatch;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
 use crate::cores::scans::{next_batch, send_batch};
@@ -66,6 +67,7 @@ pub(crate) struct Server<D: Disk> {
     pub(super) reports: ReportState,
     pub(super) moved: MovedShards,
     schema_leases: SchemaLeases,
+    stall: StallWatch,
 }
 
 impl<D: Disk> RequestHandler for Rc<Server<D>> {
@@ -107,7 +109,7 @@ impl<D: Disk> Server<D> {
         services: Rc<dyn NodeServices>,
         corruption: Rc<CorruptionWatch<D>>,
     ) -> Self {
-        let (digest_throttle, checks, verifying, reports, moved) = Default::default();
+        let (digest_throttle, checks, verifying, reports, moved, stall) = Default::default();
         let schema_leases = SchemaLeases::new(cores.clone());
         Self {
             store,
@@ -122,6 +124,7 @@ impl<D: Disk> Server<D> {
             reports,
             moved,
             schema_leases,
+            stall,
         }
     }
 
@@ -215,7 +218,13 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::AdoptWalEntries(entries) => CoreReply::Done(self.store.adopt(entries).await),
             CoreRequest::Stats => CoreReply::Stats(Box::new(self.stats())),
-            CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
+            CoreRequest::CheckWritable => {
+                let now_ns = self.cores.runtime().monotonic_ns();
+                CoreReply::Done(match self.stall.is_stalled(self.store.pending_commit(), now_ns) {
+                    true => Err(Error::Cancelled),
+                    false => self.store.check_writable().await,
+                })
+            }
             CoreRequest::CoreHealth => CoreReply::CoreHealth(CoreHealth {
                 broken_links: self.services.broken_links(),
                 corrupt_shards: self.corruption.shards().into_iter().collect(),
