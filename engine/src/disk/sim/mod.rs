@@ -173,6 +173,7 @@ impl SimDisk {
     pub fn resume(&self) {
         let mut state = self.state.borrow_mut();
         state.is_paused = false;
+        state.stuck_files.clear();
         state.wake();
     }
 
@@ -213,6 +214,12 @@ impl SimDisk {
             next.pending_dir_changes = state.pending_dir_changes.clone();
         }
         next
+    }
+
+    /// Returns whether the disk is full, or a write to a file under `dir` has failed or hangs.
+    pub fn refuses_writes(&self, dir: &str) -> bool {
+        let state = self.state.borrow();
+        state.free_bytes(false) == 0 || state.stuck_files.iter().any(|path| path.starts_with(dir))
     }
 
     /// Returns whether a read, write or sync has returned an injected EIO.
@@ -381,6 +388,7 @@ impl SimDisk {
         match outcome {
             Outcome::Fails => {
                 self.state.borrow_mut().has_failed = true;
+                self.state.borrow_mut().stuck_files.extend((operation != "read").then(|| path.to_owned()));
                 Err(io_error(operation, path, libc::EIO))
             }
             _ => Ok(()),
@@ -572,6 +580,9 @@ impl DiskFile for SimFile {
         let delay = self.disk.state.borrow().write_delay.clone();
         if let Some(delay) = delay {
             delay().await;
+        }
+        if self.disk.state.borrow().is_paused {
+            self.disk.state.borrow_mut().stuck_files.insert(self.path.to_string());
         }
         self.disk.check_running("write", &self.path).await?;
         let offset = offset as usize;

@@ -70,6 +70,8 @@ pub(super) struct State {
     /// Whether an operation has returned an injected EIO.
     pub(super) has_failed: bool,
     pub(super) is_paused: bool,
+    /// The files with a write that has failed with EIO, or is waiting for the disk to resume.
+    pub(super) stuck_files: BTreeSet<String>,
     pub(super) write_delay: Option<super::Delay>,
     /// Tasks that are waiting for the disk to resume or stop.
     pub(super) wakers: Vec<Waker>,

@@ -30,7 +30,8 @@ pub fn check(run: &Run, response: &Response) -> Verdict {
         }
     }
     query.check_too_few_owners()?;
-    let may_lack_database = response.error.is_some() && run.may_lack_database.get();
+    let may_lack_database =
+        response.error.as_ref().is_some_and(|it| it.contains("not found")) && run.may_lack_database.get();
     if !response.is_clean() && !may_lack_database && !query.is_explained(run) {
         return Err(format!("no fault explains {response}"));
     }

@@ -1,13 +1,14 @@
 //! Health: after a grace period, `SHOW PROBLEMS` is empty exactly when nothing is wrong.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use tidemark_meta::admin::node_name;
 use tidemark_query::result::Cell;
 
 use super::Verdict;
 use crate::cluster::faults::Fault;
 use crate::cluster::run::Run;
-use crate::cluster::timeline::Window;
 use crate::cluster::workload::Client;
 use crate::oracle::Random;
 
@@ -17,49 +18,96 @@ const DETECTION_NS: u64 = 13_000_000_000;
 const RECOVERY_SECONDS: u32 = 30;
 const POLL_MS: u64 = 2_000;
 
-/// The faults that are always a problem. A disk is one only while something is written to it.
-const EVIDENT: [Fault; 5] = [Fault::Kill, Fault::LinkDown, Fault::Isolate, Fault::Unreachable, Fault::Freeze];
+/// A hung write counts after 10 s, and a node checks for one every 5 s.
+const DISK_DETECTION_NS: u64 = 18_000_000_000;
 
-/// Returns the kinds of the problems that a node lists.
-async fn list(run: &Run, client: &Client) -> Result<Vec<String>, String> {
+/// Returns the kind and the nodes of each problem that a node lists.
+async fn list(run: &Run, client: &Client) -> Result<Vec<(String, String)>, String> {
     let request = client.running.node.query(client.core, "SHOW PROBLEMS");
-    let mut kinds = Vec::new();
+    let mut problems = Vec::new();
     for series in run.world.send_request(&client.running, request).await?.series {
-        let column = series.columns.iter().position(|name| name == b"kind").expect("no column `kind`");
-        kinds.extend((0..series.rows()).map(|row| match series.values[column].get(row) {
-            Cell::String(kind) => String::from_utf8_lossy(&kind).into_owned(),
-            other => panic!("the kind of a problem is {other:?}"),
-        }));
+        let text = |name: &[u8], row| {
+            let column = series.columns.iter().position(|it| it == name).expect("a column is missing");
+            match series.values[column].get(row) {
+                Cell::String(text) => String::from_utf8_lossy(&text).into_owned(),
+                other => panic!("a problem has the cell {other:?}"),
+            }
+        };
+        problems.extend((0..series.rows()).map(|row| (text(b"kind", row), text(b"nodes", row))));
     }
-    run.trace(|| format!("node {} lists the problems {kinds:?}", client.node + 1));
-    Ok(kinds)
+    run.trace(|| format!("node {} lists the problems {problems:?}", client.node + 1));
+    Ok(problems)
 }
 
-/// Returns a fault that has affected members throughout `window`.
-fn lasting_fault(run: &Run, window: &Window) -> Option<(Fault, Vec<usize>)> {
+/// Returns the faults that have affected members for long enough at `asked_ns`, and still do. `refusing_since`
+/// has the time since which each disk has been refusing writes to the WAL.
+fn lasting_faults(
+    run: &Run,
+    asked_ns: u64,
+    refusing_since: &BTreeMap<usize, u64>,
+) -> Vec<(Fault, Vec<usize>)> {
     let (audit, timeline) = (run.audit.borrow(), run.timeline.borrow());
-    let lasting = timeline.throughout(window).find(|episode| {
-        EVIDENT.contains(&episode.fault)
-            && (episode.fault != Fault::Kill || timeline.down_since(episode.nodes[0], window).is_some())
+    let window = asked_ns.saturating_sub(DETECTION_NS)..=run.now_ns();
+    let lasting = timeline.throughout(&window).filter(|episode| {
+        let node = episode.nodes[0];
+        let refused_ns =
+            refusing_since.get(&node).map_or(0, |since_ns| asked_ns - episode.start_ns.max(*since_ns));
+        let is_evident = match episode.fault {
+            Fault::Kill => timeline.down_since(node, &window).is_some(),
+            Fault::LinkDown | Fault::Isolate | Fault::Unreachable | Fault::Freeze => true,
+            Fault::DiskFull | Fault::DiskFails => refused_ns >= DETECTION_NS && refuses_writes(run, node),
+            Fault::DiskStalls => refused_ns >= DISK_DETECTION_NS && refuses_writes(run, node),
+            _ => false,
+        };
+        is_evident
             && episode.nodes.iter().all(|node| audit.id_of(*node).is_some())
             && audit.meta.nodes.len() > 1
     });
-    lasting.map(|episode| (episode.fault, episode.nodes.clone()))
+    lasting.map(|episode| (episode.fault, episode.nodes.clone())).collect()
+}
+
+fn refuses_writes(run: &Run, node: usize) -> bool {
+    run.world.disk(node).refuses_writes("wal/")
+}
+
+/// Returns whether a list gives one of `nodes` as a cause, or says that it comes from an outdated view.
+fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[usize]) -> bool {
+    let meta = client.running.node.cores().view().current();
+    let ids = Vec::from_iter(nodes.iter().filter_map(|node| run.audit.borrow().id_of(*node)));
+    let is_affected = |name: &str| ids.iter().any(|id| node_name(&meta, *id) == name);
+    ids.iter().any(|id| meta.node(*id).is_none())
+        || problems.iter().any(|(kind, names)| match kind.as_str() {
+            "fenced" | "isolated" => true,
+            "data_loss" | "corruption" | "shards_unavailable" | "shards_under_replicated" => false,
+            _ => names.split(',').any(is_affected),
+        })
 }
 
 /// Asks random nodes during lasting faults, until the workload ends.
 pub async fn watch(run: Rc<Run>, mut random: Random) {
+    let mut refusing_since = BTreeMap::new();
     while run.has_workload.get() {
-        let since_ns = run.now_ns().saturating_sub(DETECTION_NS);
-        if lasting_fault(&run, &(since_ns..=run.now_ns())).is_some()
+        let asked_ns = run.now_ns();
+        for node in run.nodes() {
+            match refuses_writes(&run, node) {
+                true => _ = refusing_since.entry(node).or_insert(asked_ns),
+                false => _ = refusing_since.remove(&node),
+            }
+        }
+        if !lasting_faults(&run, asked_ns, &refusing_since).is_empty()
             && let Some(client) = run.connect_to_any(&mut random)
-            && let Ok(kinds) = list(&run, &client).await
-            && let Some((fault, nodes)) = lasting_fault(&run, &(since_ns..=run.now_ns()))
+            && let Ok(problems) = list(&run, &client).await
         {
-            run.count("lasting faults", 1);
-            if kinds.iter().all(|kind| kind == "data_loss") {
-                let (node, numbers) = (client.node + 1, Vec::from_iter(nodes.iter().map(|node| node + 1)));
-                run.report("health", format!("node {node} lists {kinds:?} during {fault:?} on {numbers:?}"));
+            for (fault, nodes) in lasting_faults(&run, asked_ns, &refusing_since) {
+                let is_of_disk = matches!(fault, Fault::DiskFull | Fault::DiskFails | Fault::DiskStalls);
+                run.count(if is_of_disk { "lasting disk faults" } else { "lasting faults" }, 1);
+                if !blames(&run, &client, &problems, &nodes) {
+                    let (node, numbers) = (client.node + 1, Vec::from_iter(nodes.iter().map(|it| it + 1)));
+                    run.report(
+                        "health",
+                        format!("node {node} lists {problems:?} during {fault:?} on {numbers:?}"),
+                    );
+                }
             }
         }
         run.sleep_ms(POLL_MS).await;
@@ -80,7 +128,7 @@ pub async fn wait_for_recovery(run: &Run, random: &mut Random) -> Verdict {
 async fn check_recovered(run: &Run, random: &mut Random) -> Verdict {
     for node in run.data_nodes() {
         let client = run.connect(node, random).ok_or(format!("node {} is not running", node + 1))?;
-        let kinds = list(run, &client).await?;
+        let kinds = Vec::from_iter(list(run, &client).await?.into_iter().map(|(kind, _)| kind));
         run.observe_metadata();
         let audit = run.audit.borrow();
         let is_corrupt = audit.meta.live_shards().any(|(_, shard)| audit.is_beyond_repair(shard));
@@ -88,7 +136,6 @@ async fn check_recovered(run: &Run, random: &mut Random) -> Verdict {
         let is_allowed = |kind: &String| match kind.as_str() {
             "data_loss" => has_loss,
             "corruption" | "shards_unavailable" => is_corrupt,
-            "clock_skew" => run.timeline.borrow().episodes.iter().any(|it| it.fault == Fault::ClockSteps),
             _ => false,
         };
         let is_missing = |is_wrong: bool, kind: &str| is_wrong && !kinds.iter().any(|it| it == kind);
