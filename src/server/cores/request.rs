@@ -105,7 +105,7 @@ pub enum CoreRequest {
     /// Takes over WAL entries of this core's shards that another core read during replay.
     AdoptWalEntries(Vec<ForeignEntry>),
     Stats,
-    /// Returns the error that a write would get now, if any.
+    /// Returns the error that a write would get now, if any. `Cancelled` means that it would hang.
     CheckWritable,
     CoreHealth,
     /// Returns the last assessment of the cluster. Core 0 only.
