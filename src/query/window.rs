@@ -126,6 +126,16 @@ impl Windows {
         }
     }
 
+    /// Extends the range by the window that precedes it in the query's direction.
+    pub(crate) fn look_back(&mut self, ascending: bool) {
+        if ascending && self.start > MIN_TIME {
+            self.start = self.shift(self.start, -1).max(MIN_TIME);
+        } else if !ascending && self.end < MAX_TIME {
+            let next = self.shift(self.end, 1).min(MAX_TIME);
+            self.end = if self.calendar().is_some() { self.bounds(next).1 - 1 } else { next };
+        }
+    }
+
     /// Returns the start of the window that contains `time`.
     #[inline]
     pub fn start_of(&self, time: i64) -> i64 {

@@ -14,10 +14,11 @@ use super::catalog::Catalog;
 use super::tree::{BoundSelect, Relation, StoredMeasurement, Typed};
 use super::types::{Type, Types};
 use crate::compile::CompiledSelect;
+use crate::compile::walk::lookback;
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::source::PolicyName;
-use crate::window::{MIN_TIME, time_range};
+use crate::window::{MIN_TIME, Windows, time_range};
 
 /// The approximate CPU cost of looking up one name in one source, in nanoseconds.
 const NAME_NS: u64 = 150;
@@ -177,10 +178,11 @@ impl<'a> Scope<'a> {
     pub(super) async fn add_measurements(&mut self, measurement: &'a Measurement) -> Result<()> {
         let (Some(catalog), select) = (self.binder.catalog, self.select) else { return Ok(()) };
         let (policy, name) = (catalog.source.policy_of(measurement)?, &measurement.name);
-        let (mut time, mut in_range) = (time_range(select.start, select.end), None);
+        let (start, end) = self.read_range((select.start, select.end));
+        let (mut time, mut in_range) = (time_range(start, end), None);
         let mut schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
         if select.reads_earlier_points {
-            (time, in_range) = (time_range(MIN_TIME, select.end), Some(schemas));
+            (time, in_range) = (time_range(MIN_TIME, end), Some(schemas));
             schemas = catalog.schemas(slice::from_ref(&policy), name, time).await?;
         }
         let groups = || catalog.source.groups(&policy, time).into_iter().map(|it| (it.start, it.end - 1));
@@ -207,6 +209,18 @@ impl<'a> Scope<'a> {
         }
         self.listed.push(listed);
         Ok(())
+    }
+
+    /// Extends a subquery's or this query's range by the windows that transformations here and above read.
+    fn read_range(&self, own: (i64, i64)) -> (i64, i64) {
+        let (select, (start, end)) = (self.select, self.outer.map_or(own, |outer| outer.read_range(own)));
+        let is_inherited = if select.ascending { own.0 == select.start } else { own.1 == select.end };
+        let mut windows = Windows { start, end, ..select.windows() };
+        if is_inherited && select.interval.is_some() {
+            (0..select.columns().map(lookback).max().unwrap_or(0))
+                .for_each(|_| windows.look_back(select.ascending));
+        }
+        (windows.start, windows.end)
     }
 
     /// Records the CPU cost of handling this many names, and yields if the time slice is used up.

@@ -28,6 +28,17 @@ pub(crate) fn outermost_calls(expr: &Expr) -> impl Iterator<Item = &Expr> {
     result_operands(expr).into_iter().filter(is_call)
 }
 
+/// Returns how many windows before the time range the transformations in an expression read.
+pub(crate) fn lookback(expr: &Expr) -> usize {
+    match (expr, Function::of(expr)) {
+        (Expr::Binary(binary), _) => lookback(&binary.left).max(lookback(&binary.right)),
+        (Expr::Paren(inner), _) => lookback(inner),
+        (_, Some((function, [input @ Expr::Call(_), ..]))) if function.looks_back() => 1 + lookback(input),
+        (_, Some((_, args))) => args.iter().map(lookback).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
 /// Returns the first result of `select` for the nodes of `expr`, in pre-order.
 pub(crate) fn find_map<'a, T>(expr: &'a Expr, select: impl Fn(&'a Expr) -> Option<T>) -> Option<T> {
     let mut found = None;

@@ -191,6 +191,15 @@ impl Function {
         matches!(self.class(), Class::Aggregate | Class::Selector | Class::Counter)
     }
 
+    /// Returns whether the function reads the window before the time range, if its argument has windows.
+    pub(crate) fn looks_back(self) -> bool {
+        self.class() == Class::Transformation
+            && !matches!(
+                self,
+                Self::CumulativeSum | Self::CountHll | Self::HoltWinters | Self::HoltWintersWithFit
+            )
+    }
+
     pub(crate) fn check_argument_count(self, count: usize) -> Result<()> {
         let expected = match self.signature().arguments.clone().into_inner() {
             (min, max) if (min..=max).contains(&count) => return Ok(()),

@@ -13,7 +13,7 @@ use crate::functions::reduce::Reduce;
 use crate::functions::table::{Class, Function};
 use crate::functions::technical::{TechnicalIndicator, Warmup};
 use crate::functions::transform::Transform;
-use crate::window::{MAX_TIME, MIN_TIME, Windows};
+use crate::window::{MIN_TIME, Windows};
 
 /// Plans a call and its nested calls, adding the columns that they read to `inputs`. Returns `None` if the
 /// argument is not a known field.
@@ -67,19 +67,11 @@ pub(super) fn plan_call(
     // The first window's result depends on the previous window. InfluxDB reads exactly one extra window,
     // regardless of the size of a moving average.
     let mut first_window = i64::MIN;
-    if every.is_some()
-        && argument.function().is_some()
-        && !matches!(function, Function::CumulativeSum | Function::CountHll)
-    {
-        if select.ascending && windows.start > MIN_TIME {
-            if !select.reads_points() {
-                first_window = windows.start_of(windows.start);
-            }
-            windows.start = windows.shift(windows.start, -1).max(MIN_TIME);
-        } else if !select.ascending && windows.end < MAX_TIME {
-            let next = windows.shift(windows.end, 1).min(MAX_TIME);
-            windows.end = if windows.calendar().is_some() { windows.bounds(next).1 - 1 } else { next };
+    if every.is_some() && argument.function().is_some() && function.looks_back() {
+        if select.ascending && windows.start > MIN_TIME && !select.reads_points() {
+            first_window = windows.start_of(windows.start);
         }
+        windows.look_back(select.ascending);
     }
     let (kind, input) = plan_input(argument, windows)?;
     let output = transform.output(kind);

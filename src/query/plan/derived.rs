@@ -85,8 +85,6 @@ impl BoundSelect {
         let Windows { start, end, .. } = &mut self.windows;
         *start = if *start == inherited.0 { read.0 } else { *start };
         *end = if *end == inherited.1 { read.1 } else { *end };
-        // The wider range can have other shard groups.
-        self.stored_range.take_if(|_| inherited != read);
         for source in self.sources.iter_mut().filter(|_| inherited != read) {
             if let Relation::Subquery(inner) = &mut source.relation {
                 Rc::make_mut(inner).widen(inherited, read);

@@ -137,6 +137,22 @@ fn transformation_over_date_part_groups_reads_the_previous_shard_group() {
     }
 }
 
+/// Recorded from influxd 1.6.7, except for the subquery and the descending order.
+#[test]
+fn transformation_reads_a_field_that_only_the_window_before_the_range_has() {
+    let mut source = source("m old=5 5\nm v=1 15\nm new=3 35", "");
+    source.shard_groups =
+        [(0, 10), (10, 30), (30, 40)].map(|(a, b)| TimeRange::new(a * SECOND, b * SECOND)).into();
+    let rest = "WHERE time >= 10s AND time < 30s GROUP BY time(10s) fill(0)";
+    for (select, order, expected) in [
+        ("difference(mean(old)) FROM m", "", "[[10,-5],[20,0"),
+        ("difference(sum(x)) FROM (SELECT max(old) AS x FROM m GROUP BY time(5s))", "", "[[10,-5],[20,0"),
+        ("difference(mean(new)) FROM m", "ORDER BY time DESC", "[[20,-3],[10,0"),
+    ] {
+        assert_eq!(values(&source, &format!("SELECT {select} {rest} {order}")), expected, "{select}");
+    }
+}
+
 #[test]
 fn call_does_not_depend_on_the_range_that_another_reads() {
     let source = source(&String::from_iter((0..60).map(|at| format!("m,h={} v={at} {at}\n", at % 3))), "");
