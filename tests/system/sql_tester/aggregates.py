@@ -180,8 +180,9 @@ class Aggregation:
 
         match self.query.fill:
             case "null" if call.function == "count":
-                # Stays null in a series in which only other calls have points.
-                return f"coalesce({value}, 0 * max({value}) OVER (PARTITION BY {self.keys}))"
+                # Stays null before the range, and in a series in which only other calls have points.
+                zero = f"0 * max({value}) OVER (PARTITION BY {self.keys})"
+                return f"coalesce({value}, CASE WHEN t >= (SELECT min(lo) FROM {self.windows}) THEN {zero} END)"
             case "null":
                 return value
             case "previous":
