@@ -174,8 +174,9 @@ impl DataSource for MemorySource {
             .collect())
     }
 
-    fn group_ranges(&self, _policy: &PolicyName, _time: TimeRange) -> Vec<TimeRange> {
-        if self.shard_groups.is_empty() { vec![TimeRange::ALL] } else { self.shard_groups.clone() }
+    fn group_ranges(&self, _policy: &PolicyName, time: TimeRange) -> Vec<TimeRange> {
+        let groups = self.shard_groups.iter().copied().filter(|group| group.overlaps(&time));
+        if self.shard_groups.is_empty() { vec![TimeRange::ALL] } else { groups.collect() }
     }
 
     fn shard_count(&self, _policy: &PolicyName, _time: TimeRange) -> u64 {

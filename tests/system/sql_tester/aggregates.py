@@ -182,7 +182,8 @@ class Aggregation:
             case "null" if call.function == "count":
                 # Stays null before the range, and in a series in which only other calls have points.
                 zero = f"0 * max({value}) OVER (PARTITION BY {self.keys})"
-                return f"coalesce({value}, CASE WHEN t >= (SELECT min(lo) FROM {self.windows}) THEN {zero} END)"
+                first = f"(SELECT min(lo) FROM {self.windows})"
+                return f"coalesce({value}, CASE WHEN t >= {first} THEN {zero} END)"
             case "null":
                 return value
             case "previous":
