@@ -30,8 +30,15 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
         || run.scenario.faults.contains(&Fault::DeleteHints)
         || run.timeline.borrow().episodes.iter().any(|episode| episode.fault.destroys_data());
     let has_clock_step = run.timeline.borrow().episodes.iter().any(|it| it.fault == Fault::ClockSteps);
+    let has_drop = run.history.borrow().operations.iter().any(|it| matches!(it.action, Action::DropDatabase));
+    let is_explained = |cause| match cause {
+        LossCause::WrongClock => has_clock_step,
+        // A node that is cut off goes on writing to the database that another has replaced.
+        LossCause::MisdirectedWrites => has_drop,
+        _ => false,
+    };
     let audit = run.audit.borrow();
-    match audit.meta.losses.reports.iter().find(|it| it.cause != LossCause::WrongClock || !has_clock_step) {
+    match audit.meta.losses.reports.iter().find(|it| !is_explained(it.cause)) {
         Some(report) if !may_lose_data => Err(format!("no fault explains {report:?}")),
         _ => Ok(()),
     }
