@@ -39,8 +39,8 @@ async fn list(run: &Run, client: &Client) -> Result<Vec<(String, String)>, Strin
     Ok(problems)
 }
 
-/// Returns the faults that have affected members for long enough at `asked_ns`, and still do. `refusing_since`
-/// has the time since which each disk has been refusing writes to the WAL.
+/// Returns the faults that have affected members for long enough at `asked_ns`, and still do.
+/// `refusing_since` has the time since which each disk has been refusing writes to the WAL.
 fn lasting_faults(
     run: &Run,
     asked_ns: u64,
