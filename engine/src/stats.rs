@@ -93,6 +93,8 @@ pub struct Stats {
     pub block_cache_max_now: u64,
     pub block_cache_hits: u64,
     pub block_cache_misses: u64,
+    pub tsm_reads: u64,
+    pub tsm_read_bytes: u64,
     /// Writes and deletes waiting for the WAL.
     pub commit_queue_now: u64,
     pub commit_queue_bytes_now: u64,

@@ -36,6 +36,7 @@ impl<D: Disk> Store<D> {
         stats.block_cache_bytes_now = inner.block_cache.bytes() as u64;
         stats.block_cache_max_now = pools.block_cache.max();
         (stats.block_cache_hits, stats.block_cache_misses) = inner.block_cache.hits_and_misses();
+        (stats.tsm_reads, stats.tsm_read_bytes) = inner.block_cache.open_files().reads_and_bytes();
         stats.compactions_now = u64::from(inner.background.has_compaction());
         (stats.commit_queue_now, stats.commit_queue_bytes_now) = inner.commit.queue_size();
         stats.backlog_bytes_now = inner.replay.unapplied.borrow().bytes();

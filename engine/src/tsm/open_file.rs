@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 
-use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 use crate::error::Result;
 
 /// A core's currently open files.
@@ -16,6 +16,8 @@ pub(crate) struct OpenFiles {
     /// The eviction queue, oldest first. Eviction moves a recently read file to the back instead of closing
     /// it.
     open: RefCell<VecDeque<Weak<dyn ClosableFile>>>,
+    reads: Cell<u64>,
+    read_bytes: Cell<u64>,
 }
 
 /// A file that can be closed, independent of its `Disk` type.
@@ -65,6 +67,11 @@ impl OpenFiles {
     /// Returns the number of open files, including dropped ones that are still in the queue.
     pub(crate) fn count(&self) -> usize {
         self.open.borrow().len()
+    }
+
+    /// Returns the number of reads since startup, and their size in bytes, rounded to whole disk blocks.
+    pub(crate) fn reads_and_bytes(&self) -> (u64, u64) {
+        (self.reads.get(), self.read_bytes.get())
     }
 
     fn add(&self, file: Weak<dyn ClosableFile>) {
@@ -134,7 +141,11 @@ impl<D: Disk> OpenFile<D> {
     }
 
     pub(crate) async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
-        self.file().await?.read_at(offset, length).await
+        let bytes = self.file().await?.read_at(offset, length).await?;
+        let transferred = (offset as usize % BLOCK_BYTES + bytes.len()).next_multiple_of(BLOCK_BYTES);
+        self.files.reads.update(|reads| reads + 1);
+        self.files.read_bytes.update(|total| total + transferred as u64);
+        Ok(bytes)
     }
 }
 

@@ -105,7 +105,7 @@ const OLD_NAMES: [(&str, &str); 12] = [
 
 /// The storage engine's metrics, as name, help text and accessor. The suffix `_now` marks a gauge; see
 /// [`exported_name`].
-const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 61] = [
+const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 63] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
     ("store_points", "points written", |store| store.points_written),
@@ -159,6 +159,8 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 61] = [
         store.block_cache_hits
     }),
     ("block_cache_misses", "TSM data and index reads that went to disk", |store| store.block_cache_misses),
+    ("tsm_reads", "disk reads of TSM files by queries and background work", |store| store.tsm_reads),
+    ("tsm_read_bytes", "bytes transferred by disk reads of TSM files", |store| store.tsm_read_bytes),
     // snapshots and compaction
     ("snapshots", "cache snapshots written to TSM files", |store| store.snapshots),
     ("snapshot_rows", "rows written by cache snapshots", |store| store.snapshot_rows),
