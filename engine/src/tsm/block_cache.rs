@@ -6,74 +6,30 @@
 //! | Top levels, tag page directories, slices, excerpts | Up to 1/2 | See `evictable.rs` |
 //! | *Resident* state of shards and files | As needed | None |
 //! | *Pinned* state, which only its readers keep alive | As needed | None |
-//! | Pages, blocks, chunks and measurements | The rest, at least 1/8 | CLOCK (second chance) |
+//! | Pages, extents, chunks and measurements | The rest, at least 1/8 | See `eviction.rs` |
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use hashbrown::HashMap;
 
+use super::cache_entries::CacheEntries;
+pub use super::cache_entries::CacheEntry;
 use super::catalog::{Catalog, FileMeasurement};
 use super::evictable::{self, Charged, LoadGate, SlotPool, charge_to};
-use super::index::IndexPage;
+use super::eviction::Stamp;
+use super::extent::Extent;
 use super::open_file::OpenFiles;
 use super::shared_catalog::SharedCatalog;
-use super::tag_page::TagPage;
 use crate::model::series_key;
 use crate::pool::{MemoryCharge, Pool};
-use crate::prefetch::prefetch;
 use crate::task::Signal;
 
-/// Cached data of a file. Pages and chunks have passed their checksums before they are cached. The chunks of
-/// a whole block are verified one by one, when they are first read.
-#[derive(Debug, Clone)]
-pub enum CacheEntry {
-    Page(Rc<IndexPage>),
-    TagPage(Rc<TagPage>),
-    /// One chunk of a block that is too large to cache whole.
-    Bytes(Rc<[u8]>),
-    Block(Rc<BlockBytes>),
-    /// Its key is the catalog's ID and the hash of the name.
-    Measurement(Rc<FileMeasurement>),
-}
-
-/// The encoded data of a block.
-#[derive(Debug)]
-pub struct BlockBytes {
-    pub bytes: Box<[u8]>,
-    /// Bit `i` is set once chunk `i` has passed its checksum. Chunks after the first 64 are verified on every
-    /// read.
-    verified_chunks: Cell<u64>,
-}
-
-impl BlockBytes {
-    /// Wraps data that was read from disk. Its chunks are not verified yet.
-    pub(crate) fn unverified(bytes: &[u8]) -> Rc<Self> {
-        Rc::new(Self { bytes: bytes.into(), verified_chunks: Cell::new(0) })
-    }
-
-    /// Wraps data that was just written and needs no verification.
-    pub(crate) fn verified(bytes: &[u8]) -> Rc<Self> {
-        Rc::new(Self { bytes: bytes.into(), verified_chunks: Cell::new(u64::MAX) })
-    }
-
-    pub(crate) fn is_verified(&self, chunk: usize) -> bool {
-        chunk < 64 && self.verified_chunks.get() >> chunk & 1 == 1
-    }
-
-    pub(crate) fn mark_verified(&self, chunk: usize) {
-        if chunk < 64 {
-            self.verified_chunks.set(self.verified_chunks.get() | 1 << chunk);
-        }
-    }
-}
-
-/// A cache file ID and a byte offset in that file.
-type Key = (u64, u64);
-
-/// Memory overhead per entry: its header, and its part of the tables, which are a third empty on average.
-const ENTRY_OVERHEAD_BYTES: usize = 160;
+/// Data that was read ahead may take one part in this many of the room for new entries. It must stay cached
+/// while its pages are decoded and other scans read ahead.
+const READ_AHEAD_DIVISOR: usize = 3;
 
 /// The limit of pinned state as a multiple of the cache's. It leaves room for one full write cache.
 const PINNED_FACTOR: u64 = 3;
@@ -90,7 +46,12 @@ const CORRUPT_FILES_MAX: usize = 1_000;
 
 #[derive(Debug)]
 pub struct BlockCache {
-    inner: RefCell<Inner>,
+    bytes_max: usize,
+    entries: RefCell<CacheEntries>,
+    /// The stamp of the newest reader.
+    now: Cell<Stamp>,
+    /// Each reader that reads ahead holds a clone.
+    read_ahead_shares: Rc<()>,
     catalogs: SlotPool,
     pub(super) catalogs_by_crc: RefCell<HashMap<u32, Weak<SharedCatalog>>>,
     metadata: SlotPool,
@@ -110,32 +71,13 @@ pub struct BlockCache {
     corruption_found: Signal,
 }
 
-#[derive(Debug, Default)]
-struct Inner {
-    bytes_max: usize,
-    bytes: usize,
-    /// Maps each key to its index in `slots`.
-    entries: HashMap<Key, usize>,
-    slots: Vec<Option<Slot>>,
-    free_slots: Vec<usize>,
-    clock_hand: usize,
-    /// The slot after the one that [`BlockCache::block`] returned last.
-    next_slot: usize,
-}
-
-#[derive(Debug)]
-struct Slot {
-    key: Key,
-    value: CacheEntry,
-    bytes: usize,
-    /// The CLOCK reference bit: set by a cache hit, cleared when the clock hand passes.
-    is_used: bool,
-}
-
 impl BlockCache {
     pub fn new(bytes_max: usize) -> Rc<Self> {
         Rc::new(Self {
-            inner: RefCell::new(Inner { bytes_max, ..Inner::default() }),
+            bytes_max,
+            entries: RefCell::new(CacheEntries::new(bytes_max)),
+            now: Cell::new(Stamp(1)),
+            read_ahead_shares: Rc::default(),
             catalogs: SlotPool::new("catalog cache", bytes_max / 4),
             catalogs_by_crc: RefCell::default(),
             metadata: SlotPool::new("file metadata cache", bytes_max / 2),
@@ -171,7 +113,7 @@ impl BlockCache {
     /// Evicts metadata down to its share. Returns false if too much of it is pinned.
     pub(super) fn trim_metadata(&self) -> bool {
         // The shares leave an eighth for resident state.
-        let excess = self.resident.used().saturating_sub(self.inner.borrow().bytes_max as u64 / 8);
+        let excess = self.resident.used().saturating_sub(self.bytes_max as u64 / 8);
         self.catalogs.trim(excess / 3) & self.metadata.trim(excess - excess / 3)
     }
 
@@ -198,11 +140,8 @@ impl BlockCache {
     }
 
     pub(super) fn measurement(&self, catalog: u64, name: &[u8]) -> Option<Rc<FileMeasurement>> {
-        let inner = &mut *self.inner.borrow_mut();
-        let slot = inner.slots[*inner.entries.get(&(catalog, series_key::hash(name)))?].as_mut()?;
-        slot.is_used = true;
-        match &slot.value {
-            CacheEntry::Measurement(measurement) if *measurement.name == *name => Some(measurement.clone()),
+        match self.lookup(catalog, series_key::hash(name), self.now.get())? {
+            CacheEntry::Measurement(measurement) if *measurement.name == *name => Some(measurement),
             _ => None,
         }
     }
@@ -215,7 +154,7 @@ impl BlockCache {
 
     /// Returns the bytes that pages and blocks may always use.
     pub(super) fn entry_bytes_min(&self) -> usize {
-        self.inner.borrow().bytes_max / 8
+        self.entries.borrow().queues.bytes_min()
     }
 
     /// Returns the bytes of everything but the entries.
@@ -226,10 +165,23 @@ impl BlockCache {
     /// Evicts metadata and entries until `bytes` more fit.
     pub(crate) fn make_room(&self, bytes: usize) {
         self.trim_metadata();
-        let (bytes_min, mut inner) = (self.entry_bytes_min(), self.inner.borrow_mut());
-        let limit = inner.bytes_max.saturating_sub(self.other_bytes()).max(bytes_min);
-        let target = limit.max(inner.bytes.saturating_sub(SHRINK_BYTES_MAX)).saturating_sub(bytes);
-        inner.evict_down_to(target, &self.pinned);
+        let mut entries = self.entries.borrow_mut();
+        let limit = entries.queues.cede(self.other_bytes());
+        let limit = limit.max(entries.queues.bytes().saturating_sub(SHRINK_BYTES_MAX));
+        entries.evict(bytes, limit, &self.pinned);
+    }
+
+    /// Returns the stamp for a new reader.
+    pub(super) fn next_stamp(&self) -> Stamp {
+        self.now.update(|now| Stamp(now.0 + 1));
+        self.now.get()
+    }
+
+    /// Returns how much one reader may read ahead. It counts as such a reader while it keeps `share`.
+    pub(super) fn read_ahead_bytes(&self, share: &mut Option<Rc<()>>) -> usize {
+        let readers = Rc::strong_count(share.get_or_insert_with(|| self.read_ahead_shares.clone())) - 1;
+        let room = self.entries.borrow().queues.probation_bytes().min(self.bytes_max / 4);
+        room / READ_AHEAD_DIVISOR / readers
     }
 
     /// Returns the core's file descriptor cache.
@@ -283,130 +235,95 @@ impl BlockCache {
         }
     }
 
+    /// Returns whether the cache is below the size limit for newly written data.
+    pub(super) fn admits_written(&self) -> bool {
+        self.entries.borrow().queues.bytes() < WRITTEN_BYTES_MAX.min(self.bytes_max / 4)
+    }
+
     /// Inserts newly written data, unless the cache has reached the size limit for writes.
     pub(crate) fn put_written(&self, file: u64, offset: u64, value: impl FnOnce() -> Option<CacheEntry>) {
-        let Inner { bytes, bytes_max, .. } = *self.inner.borrow();
-        if bytes < WRITTEN_BYTES_MAX.min(bytes_max / 4)
+        if self.admits_written()
             && let Some(value) = value()
         {
-            self.put(file, offset, value);
+            self.put_at(file, offset, value, Stamp::default());
         }
+    }
+
+    fn lookup(&self, file: u64, offset: u64, stamp: Stamp) -> Option<CacheEntry> {
+        let mut entries = self.entries.borrow_mut();
+        let at = entries.find((file, offset))?;
+        Some(entries.queues.get(at, stamp)?.1.clone())
     }
 
     pub(crate) fn get(&self, file: u64, offset: u64) -> Option<CacheEntry> {
-        let mut inner = self.inner.borrow_mut();
-        let slot = inner.entries.get(&(file, offset)).copied();
-        let entry = slot.and_then(|at| inner.slots[at].as_mut());
-        let counter = if entry.is_some() { &self.hits } else { &self.misses };
-        counter.set(counter.get() + 1);
-        entry.map(|slot| {
-            slot.is_used = true;
-            slot.value.clone()
-        })
+        self.get_at(file, offset, self.now.get())
     }
 
-    /// Returns a block that is cached whole. A miss is not counted, because the read that follows counts it.
-    pub(crate) fn block(&self, file: u64, offset: u64) -> Option<Rc<BlockBytes>> {
-        let inner = &mut *self.inner.borrow_mut();
-        // Scans tend to read blocks in the order in which they were cached, which saves the hash lookup.
-        let at = match inner.slots.get(inner.next_slot) {
-            Some(Some(slot)) if slot.key == (file, offset) => inner.next_slot,
-            _ => *inner.entries.get(&(file, offset))?,
-        };
-        inner.next_slot = at + 1;
-        if let Some(Some(Slot { value: CacheEntry::Block(next), .. })) = inner.slots.get(at + 1) {
-            prefetch(std::slice::from_ref(&**next), 0);
+    /// Like [`get`](Self::get), for the reader that has `stamp`.
+    pub(super) fn get_at(&self, file: u64, offset: u64, stamp: Stamp) -> Option<CacheEntry> {
+        let entry = self.lookup(file, offset, stamp);
+        if entry.is_some() {
+            self.count_hit();
+        } else {
+            self.count_miss();
         }
-        let slot = inner.slots[at].as_mut()?;
-        let CacheEntry::Block(block) = &slot.value else { return None };
-        slot.is_used = true;
-        self.hits.set(self.hits.get() + 1);
-        Some(block.clone())
+        entry
+    }
+
+    /// Returns an extent that covers `range`. The caller counts the hit or miss.
+    pub(super) fn extent(&self, file: u64, range: &Range<u64>, stamp: Stamp) -> Option<Rc<Extent>> {
+        let mut entries = self.entries.borrow_mut();
+        let at = entries.find_extent(file, range)?;
+        entries.queues.get(at, stamp)?.1.extent().cloned()
+    }
+
+    #[inline]
+    pub(super) fn count_hit(&self) {
+        self.hits.update(|hits| hits + 1);
+    }
+
+    pub(super) fn count_miss(&self) {
+        self.misses.update(|misses| misses + 1);
     }
 
     /// Returns whether the entry exists, without marking it as used.
     pub(crate) fn contains(&self, file: u64, offset: u64) -> bool {
-        self.inner.borrow().entries.contains_key(&(file, offset))
+        self.entries.borrow().find((file, offset)).is_some()
+    }
+
+    /// Returns whether an extent covers `range`, without marking it as used.
+    pub(super) fn covers(&self, file: u64, range: &Range<u64>) -> bool {
+        self.entries.borrow().find_extent(file, range).is_some()
     }
 
     pub fn put(&self, file: u64, offset: u64, value: CacheEntry) {
-        let bytes = ENTRY_OVERHEAD_BYTES
-            + match &value {
-                CacheEntry::Page(page) => page.memory_bytes(),
-                CacheEntry::TagPage(page) => page.memory_bytes(),
-                CacheEntry::Bytes(bytes) => bytes.len(),
-                CacheEntry::Block(block) => block.bytes.len(),
-                CacheEntry::Measurement(measurement) => measurement.memory_bytes,
-            };
-        if bytes > self.inner.borrow().bytes_max / 8 || self.contains(file, offset) {
+        self.put_at(file, offset, value, self.now.get());
+    }
+
+    /// Like [`put`](Self::put), for an entry that was last used at `stamp`.
+    pub(super) fn put_at(&self, file: u64, offset: u64, value: CacheEntry, stamp: Stamp) {
+        let (key, bytes) = ((file, offset), value.memory_bytes());
+        if bytes > self.entry_bytes_min() || self.entries.borrow().is_redundant(key, &value) {
             return;
         }
+        self.entries.borrow_mut().remove_replaced(key, &value, &self.pinned);
         self.make_room(bytes);
-        let (mut inner, key) = (self.inner.borrow_mut(), (file, offset));
-        let slot = Some(Slot { key, value, bytes, is_used: false });
-        let at = match inner.free_slots.pop() {
-            Some(at) => {
-                inner.slots[at] = slot;
-                at
-            }
-            None => {
-                inner.slots.push(slot);
-                inner.slots.len() - 1
-            }
-        };
-        inner.entries.insert(key, at);
-        inner.bytes += bytes;
+        self.entries.borrow_mut().insert(key, value, stamp);
     }
 
     /// Evicts all entries of a file.
     pub(crate) fn evict_file(&self, file: u64) {
-        let mut inner = self.inner.borrow_mut();
-        for at in 0..inner.slots.len() {
-            if inner.slots[at].as_ref().is_some_and(|slot| slot.key.0 == file) {
-                inner.remove(at);
-            }
-        }
+        self.entries.borrow_mut().remove_file(file, &self.pinned);
     }
 
     /// Returns the current size in bytes. Only state that cannot be evicted takes it above the limit.
     pub(crate) fn bytes(&self) -> usize {
-        self.inner.borrow().bytes + self.other_bytes()
+        self.entries.borrow().queues.bytes() + self.other_bytes()
     }
 
     /// Returns the hit and miss counts since startup.
     pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())
-    }
-}
-
-impl Inner {
-    fn evict_down_to(&mut self, target: usize, pinned: &Pool) {
-        // Two passes are enough, because the first clears every `is_used` flag.
-        let mut steps = self.slots.len() * 2;
-        while self.bytes > target && steps > 0 {
-            steps -= 1;
-            self.clock_hand = if self.clock_hand + 1 >= self.slots.len() { 0 } else { self.clock_hand + 1 };
-            match &mut self.slots[self.clock_hand] {
-                Some(slot) if slot.is_used => slot.is_used = false,
-                Some(slot) => {
-                    if let CacheEntry::Page(page) = &slot.value
-                        && Rc::strong_count(page) > 1
-                    {
-                        page.charge.get_or_init(|| charge_to(pinned, page.memory_bytes()));
-                    }
-                    self.remove(self.clock_hand);
-                }
-                None => {}
-            }
-        }
-    }
-
-    fn remove(&mut self, at: usize) {
-        if let Some(slot) = self.slots[at].take() {
-            self.entries.remove(&slot.key);
-            self.bytes -= slot.bytes;
-            self.free_slots.push(at);
-        }
     }
 }
 
@@ -418,32 +335,48 @@ mod tests {
         CacheEntry::Bytes(vec![1; length].into())
     }
 
-    #[test]
-    fn block_lookup_is_independent_of_the_access_order() {
-        let cache = BlockCache::new(1 << 20);
-        for file in 0..4 {
-            cache.put(file, 8, CacheEntry::Block(BlockBytes::verified(&[file as u8])));
-        }
-        cache.evict_file(2);
-        let found = [0, 1, 2, 3, 0, 3].map(|file| cache.block(file, 8).map(|block| block.bytes[0]));
-        assert_eq!(found, [Some(0), Some(1), None, Some(3), Some(0), Some(3)]);
-        assert_eq!(cache.hits_and_misses(), (5, 0));
+    /// Uses each of `count` entries twice as one reader, and returns the misses. The cache has room for 992.
+    fn scan(cache: &BlockCache, file: u64, count: u64) -> usize {
+        let stamp = cache.next_stamp();
+        let is_miss = |offset: &u64| {
+            let is_miss = cache.get_at(file, *offset, stamp).is_none();
+            cache.put_at(file, *offset, bytes(4_000 - bytes(0).memory_bytes()), stamp);
+            assert!(cache.get_at(file, *offset, stamp).is_some() && cache.bytes() <= cache.bytes_max);
+            is_miss
+        };
+        (0..count).filter(is_miss).count()
     }
 
     #[test]
-    fn cache_respects_limit_and_retains_used_entries() {
-        let cache = BlockCache::new(100_000);
-        cache.put(0, 0, bytes(1000));
-        for offset in 1..1000 {
-            assert!(cache.get(0, 0).is_some(), "frequently used entry was evicted at offset {offset}");
-            cache.put(0, offset, bytes(1000));
-            assert!(cache.bytes() <= 100_000);
+    fn large_scans_keep_other_entries_and_a_part_of_their_own() {
+        let cache = BlockCache::new(4_000_000);
+        scan(&cache, 0, 200);
+        for misses_max in [2_000, 1_460, 1_460, 1_460] {
+            assert!(scan(&cache, 1, 2_000) <= misses_max);
+            assert_eq!(scan(&cache, 0, 200), 0);
         }
-        assert!(cache.get(0, 1).is_none());
-        assert!(cache.get(0, 999).is_some());
-        cache.evict_file(0);
+    }
+
+    #[test]
+    fn new_working_set_replaces_an_idle_one() {
+        let cache = BlockCache::new(4_000_000);
+        for file in 0..3 {
+            let misses = [(); 4].map(|()| scan(&cache, file, 800));
+            assert!(misses[2] < 400 && misses[3] == 0, "{misses:?}");
+        }
+    }
+
+    #[test]
+    fn segments_are_found_by_any_range_that_they_cover() {
+        let cache = BlockCache::new(1 << 20);
+        for (offset, length) in [(20, 5), (10, 5), (10, 30), (15, 5), (35, 15)] {
+            cache.put(1, offset, CacheEntry::Segment(Extent::new(offset, &vec![0; length])));
+        }
+        let found = [9..12, 10..40, 22..30, 36..50, 30..45].map(|range| cache.covers(1, &range));
+        assert_eq!(found, [false, true, true, true, false]);
+        assert!(!cache.covers(2, &(36..37)));
+        cache.evict_file(1);
         assert_eq!(cache.bytes(), 0);
-        assert!(cache.get(0, 0).is_none());
     }
 
     #[test]

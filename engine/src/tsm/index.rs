@@ -667,6 +667,15 @@ impl BlockEntry {
         self.page.offset
     }
 
+    pub(super) fn page(&self) -> &Rc<IndexPage> {
+        &self.page
+    }
+
+    /// Returns the offset of the chunk table within [`page`](Self::page).
+    pub(super) fn table_offset(&self) -> usize {
+        self.table_at as usize
+    }
+
     /// Returns the encoded chunk table, followed by the data if the block is inline.
     pub(super) fn table_bytes(&self) -> &[u8] {
         let start = self.table_at as usize;

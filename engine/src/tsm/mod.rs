@@ -51,8 +51,11 @@
 
 pub mod block;
 pub(crate) mod block_cache;
+mod cache_entries;
 mod catalog;
 mod evictable;
+mod eviction;
+pub(crate) mod extent;
 pub mod footer;
 pub(crate) mod index;
 pub(crate) mod inline_block;

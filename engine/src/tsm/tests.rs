@@ -495,9 +495,11 @@ fn newly_written_blocks_are_read_from_the_cache() {
             .with_cache(&cache);
         writer.begin_series(b"cpu").expect("failed to begin a series");
         let field = writer.intern_field(b"v", FieldType::Integer);
-        let column =
-            Column { data: ColumnData::Integer((0..1000).map(|row| row * row).collect()), present: None };
-        let times: Vec<i64> = (0..1000).collect();
+        let column = Column {
+            data: ColumnData::Integer((0..20_000).map(|row| row * row * row % 1_000_003).collect()),
+            present: None,
+        };
+        let times: Vec<i64> = (0..20_000).collect();
         writer.write_rows(&times, &[(field, &column)]).await.expect("failed to write the file");
         assert!(cache.bytes() > 0);
         writer.abandon().await.expect("failed to abandon the file");

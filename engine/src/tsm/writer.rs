@@ -12,7 +12,8 @@ use hashbrown::HashMap;
 
 use super::FieldId;
 use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockLayout, put_chunks};
-use super::block_cache::{BlockBytes, BlockCache, CacheEntry};
+use super::block_cache::{BlockCache, CacheEntry};
+use super::extent::Extent;
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
 use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page};
 use super::reader::TsmReader;
@@ -88,16 +89,40 @@ pub struct TsmWriter<D: Disk> {
 /// Approximate cost in nanoseconds of encoding one value.
 const ENCODE_COST_NS: u64 = 12;
 
+/// Adjacent blocks are cached together once they reach this size, at which a lookup costs little per block.
+const CACHED_RUN_BYTES: usize = 32 << 10;
+
 /// Adds blocks and index pages to the block cache as they are written.
 struct WriteThrough {
     cache: Rc<BlockCache>,
     cache_file_id: u64,
     path: String,
     is_finished: bool,
+    /// The last blocks written, which are not cached yet.
+    blocks: Vec<u8>,
 }
 
 impl WriteThrough {
-    fn cache_page(&self, bytes: &[u8], offset: u64) {
+    fn add_block(&mut self, bytes: &[u8], offset: u64) {
+        if !self.blocks.is_empty() || self.cache.admits_written() {
+            self.blocks.extend_from_slice(bytes);
+        }
+        if self.blocks.len() >= CACHED_RUN_BYTES {
+            self.cache_blocks(offset + bytes.len() as u64);
+        }
+    }
+
+    /// Caches the pending blocks, which end at file offset `end`.
+    fn cache_blocks(&mut self, end: u64) {
+        let blocks = std::mem::take(&mut self.blocks);
+        let offset = end - blocks.len() as u64;
+        self.cache.put_written(self.cache_file_id, offset, || {
+            (!blocks.is_empty()).then(|| CacheEntry::Segment(Extent::new(offset, &blocks)))
+        });
+    }
+
+    fn cache_page(&mut self, bytes: &[u8], offset: u64) {
+        self.cache_blocks(offset);
         self.cache.put_written(self.cache_file_id, offset, || {
             let page = IndexPage::new(bytes.to_vec(), offset).ok()?;
             // A page with only inline blocks holds the data of many short series, which would crowd out other
@@ -176,6 +201,7 @@ impl<D: Disk> TsmWriter<D> {
             cache_file_id: file,
             path: self.path.clone(),
             is_finished: false,
+            blocks: Vec::new(),
         });
         self
     }
@@ -354,9 +380,8 @@ impl<D: Disk> TsmWriter<D> {
         }
         self.page.add_block(&encoder.layout, extent, &self.chunk_table, offset, &encoder.data);
         if !extent.is_inline {
-            if let Some(write_through) = &self.write_through {
-                let block = || Some(CacheEntry::Block(BlockBytes::verified(&encoder.data)));
-                write_through.cache.put_written(write_through.cache_file_id, offset, block);
+            if let Some(write_through) = &mut self.write_through {
+                write_through.add_block(&encoder.data, offset);
             }
             self.append(&encoder.data).await?;
         }
@@ -432,11 +457,11 @@ impl<D: Disk> TsmWriter<D> {
 
     async fn write_page(&mut self) -> Result<()> {
         let (bytes, mut entry) = self.page.finish();
-        if let Some(write_through) = &self.write_through {
-            write_through.cache_page(&bytes, self.offset());
+        entry.offset = self.offset();
+        if let Some(write_through) = &mut self.write_through {
+            write_through.cache_page(&bytes, entry.offset);
         }
         let (bytes, raw_length) = compress_page(bytes);
-        entry.offset = self.offset();
         entry.length = bytes.len() as u32;
         entry.raw_length = raw_length;
         entry.crc = checksum::compute(&bytes);

@@ -1,19 +1,23 @@
 //! Reads, verifies and caches blocks, either whole or by column. A *chunk* is one encoded column of a block,
 //! and the *chunk table* describes a block's chunks. An *inline* block is stored in its index page.
 
+use std::ops::Range;
 use std::rc::Rc;
+
+use futures_lite::future::zip;
 
 use super::{ColumnSelection, ColumnSummary, TsmReader};
 use crate::checksum;
 use crate::codec::{DecodeError, Values};
 use crate::disk::Disk;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::tsm::block::{
     BlockRows, Chunk, ColumnChunk, GroupChunks, decode_group_column, decode_present, decode_times,
     join_groups,
 };
-use crate::tsm::block_cache::{BlockBytes, CacheEntry};
-use crate::tsm::index::BlockEntry;
+use crate::tsm::block_cache::CacheEntry;
+use crate::tsm::extent::Extent;
+use crate::tsm::index::{BlockEntry, BlockInfo};
 use crate::tsm::statistics::compute_statistics;
 
 /// Maximum size of a single read of adjacent blocks (a *run*).
@@ -21,9 +25,8 @@ const RUN_BYTES_MAX: u64 = 1 << 20;
 /// TSM blocks up to this size are read and cached whole, because reading single columns would save only a few
 /// disk sectors.
 const WHOLE_BLOCK_BYTES_MAX: u64 = 32 << 10;
-/// Maximum size of a read that prefetches the following blocks. Transferring this much costs about the same
-/// as a second read.
-const READ_AHEAD_BYTES_MAX: u64 = 32 << 10;
+/// Transferring this much costs about the same as another read.
+pub(super) const SEEK_BYTES: u64 = 32 << 10;
 /// Reads are coalesced across gaps up to this size, because a seek would cost more.
 const GAP_BYTES_MAX: usize = 64 << 10;
 
@@ -96,15 +99,30 @@ impl<D: Disk> TsmReader<D> {
         if selected.is_empty() {
             return Ok(BlockRows::default());
         }
-        if block.data_length <= WHOLE_BLOCK_BYTES_MAX && matches!(selection, ColumnSelection::Fields(_)) {
-            let block_bytes = self.load_whole_block(blocks).await?;
-            self.verify_selected_chunks(block, &groups, selection, &block_bytes)?;
-            let decoded =
-                decode_selected(&selected, |chunk| Ok(&block_bytes.bytes[chunk.at..chunk.at + chunk.length]));
+        let should_cache = matches!(selection, ColumnSelection::Fields(_));
+        let mut extent = if should_cache { self.cached_block(block) } else { None };
+        if should_cache && extent.is_none() && block.data_length <= WHOLE_BLOCK_BYTES_MAX {
+            extent = Some(Box::pin(self.load_whole_block(blocks, selection)).await?);
+        }
+        if let Some(extent) = extent {
+            for chunk in stored_chunks(&selected) {
+                self.verified_chunk(block, &extent, &chunk)?;
+            }
+            let decoded = decode_selected(&selected, |chunk| {
+                let bytes = extent.unverified(block.data_at + chunk.at as u64, chunk.length);
+                bytes.ok_or(DecodeError("block: chunk is out of bounds"))
+            });
             return self.or_corrupt(block.data_at, decoded);
         }
-        let chunks =
-            self.read_chunks(block, &selected, matches!(selection, ColumnSelection::Fields(_))).await?;
+        let (cache, file) = (&self.inner.cache, self.inner.cache_file_id);
+        let is_missing = |chunk: Chunk| !cache.contains(file, block.data_at + chunk.at as u64);
+        let read = self.read_chunks(block, &selected, should_cache);
+        let chunks = if should_cache && stored_chunks(&selected).any(is_missing) {
+            let bytes = blocks.len() * stored_chunks(&selected).map(|chunk| chunk.length).sum::<usize>();
+            Box::pin(zip(read, self.read_series_ahead(&blocks[..1], bytes as u64, selection))).await.0?
+        } else {
+            read.await?
+        };
         let decoded = decode_selected(&selected, |chunk| {
             if chunk.length == 0 {
                 return Ok(&[][..]);
@@ -115,78 +133,101 @@ impl<D: Disk> TsmReader<D> {
         self.or_corrupt(block.data_at, decoded)
     }
 
-    /// Returns the data of the first of `blocks`, and prefetches adjacent blocks into the cache. None of the
-    /// data is verified yet.
-    async fn load_whole_block(&self, blocks: &[BlockEntry]) -> Result<Rc<BlockBytes>> {
-        let inner = &*self.inner;
-        let first = &blocks[0];
-        if let Some(CacheEntry::Block(block)) = inner.cache.get(inner.cache_file_id, first.data_at) {
-            return Ok(block);
+    /// Returns the extent that holds a block, if it is cached. The block must not be inline. A miss is not
+    /// counted, because the read that follows counts it.
+    #[inline]
+    pub(crate) fn cached_block(&self, block: &BlockInfo) -> Option<Rc<Extent>> {
+        let last = self.access.extent.borrow().upgrade();
+        let extent =
+            last.filter(|last| last.covers(&data_range(block))).or_else(|| self.find_extent(block))?;
+        if let Some(pattern) = &mut *self.access.pattern.borrow_mut() {
+            pattern.visit_block(&self.index.top.pages, block);
         }
-        let mut end = first.data_at + first.data_length;
-        let mut count = 1;
-        for next in &blocks[1..] {
-            let next_end = next.data_at + next.data_length;
-            let is_next =
-                !next.is_inline && next.data_at == end && next_end - first.data_at <= READ_AHEAD_BYTES_MAX;
-            if !is_next || inner.cache.contains(inner.cache_file_id, next.data_at) {
-                break;
-            }
-            (end, count) = (next_end, count + 1);
-        }
-        let bytes = self.read(first.data_at, (end - first.data_at) as usize).await?;
-        let mut first_block = None;
-        for block in &blocks[..count] {
-            let at = (block.data_at - first.data_at) as usize;
-            let block_bytes = BlockBytes::unverified(&bytes[at..at + block.data_length as usize]);
-            inner.cache.put(inner.cache_file_id, block.data_at, CacheEntry::Block(block_bytes.clone()));
-            first_block.get_or_insert(block_bytes);
-        }
-        first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
+        self.inner.cache.count_hit();
+        Some(extent)
     }
 
-    /// Returns the bytes of the block's chunk number `index`, and verifies them on first use.
-    pub(super) fn verified_chunk<'b>(
+    fn find_extent(&self, block: &BlockInfo) -> Option<Rc<Extent>> {
+        let extent =
+            self.inner.cache.extent(self.inner.cache_file_id, &data_range(block), self.access.stamp)?;
+        self.access.extent.replace(Rc::downgrade(&extent));
+        Some(extent)
+    }
+
+    /// Returns the bytes of a chunk of a block in `extent`, and verifies them on first use.
+    #[inline]
+    pub(crate) fn verified_chunk<'b>(
         &self,
-        block: &BlockEntry,
-        block_bytes: &'b BlockBytes,
-        index: usize,
+        block: &BlockInfo,
+        extent: &'b Extent,
         chunk: &Chunk,
     ) -> Result<&'b [u8]> {
-        let bytes = &block_bytes.bytes[chunk.at..chunk.at + chunk.length];
-        if !block_bytes.is_verified(index) {
-            self.verify_chunk(block, chunk, bytes)?;
-            block_bytes.mark_verified(index);
-        }
-        Ok(bytes)
+        let offset = block.data_at + chunk.at as u64;
+        extent
+            .chunk(offset, chunk.length, chunk.crc)
+            .ok_or_else(|| self.corrupted(offset, "chunk: checksum mismatch"))
     }
 
-    /// Verifies the selected chunks of a block, skipping those that were verified earlier.
-    fn verify_selected_chunks(
+    /// Reads the first of `blocks`, which is not cached, and whatever the reader is likely to need next.
+    async fn load_whole_block(
         &self,
-        block: &BlockEntry,
-        groups: &[GroupChunks],
+        blocks: &[BlockEntry],
         selection: ColumnSelection<'_>,
-        block_bytes: &BlockBytes,
-    ) -> Result<()> {
-        let check = |index, chunk| self.verified_chunk(block, block_bytes, index, chunk);
-        let mut chunk_index = 0;
-        for group in groups {
-            let times_index = chunk_index;
-            let mut is_selected = false;
-            for column in &group.columns {
-                chunk_index += 1;
-                if selection.contains(column.layout.field) {
-                    is_selected = true;
-                    check(chunk_index, &column.chunk)?;
-                }
-            }
-            if is_selected {
-                check(times_index, &group.times)?;
-            }
-            chunk_index += 1;
+    ) -> Result<Rc<Extent>> {
+        self.inner.cache.count_miss();
+        self.read_segments_ahead(&blocks[0]).await;
+        if let Some(extent) = self.find_extent(&blocks[0]) {
+            return Ok(extent);
         }
-        Ok(())
+        let run = self.uncached_run(blocks);
+        let series_bytes = data_range(&blocks[blocks.len() - 1]).end.saturating_sub(blocks[0].data_at);
+        zip(self.cache_run(run), self.read_series_ahead(run, series_bytes, selection)).await.0
+    }
+
+    /// Caches what [`Self::read_with_prefetch`] needs for the same arguments. No block may be inline.
+    pub(super) async fn cache_blocks(
+        &self,
+        blocks: &[BlockEntry],
+        selection: ColumnSelection<'_>,
+    ) -> Result<()> {
+        let Some(block) = blocks.first().filter(|block| !self.is_cached(block)) else { return Ok(()) };
+        if block.data_length <= WHOLE_BLOCK_BYTES_MAX {
+            return self.cache_run(self.uncached_run(blocks)).await.map(drop);
+        }
+        let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
+        self.read_chunks(block, &select_columns(&groups, selection), true).await.map(drop)
+    }
+
+    fn is_cached(&self, block: &BlockInfo) -> bool {
+        self.inner.cache.covers(self.inner.cache_file_id, &data_range(block))
+    }
+
+    /// Returns the first of `blocks`, and the adjacent ones that are worth adding to its read.
+    fn uncached_run<'b>(&self, blocks: &'b [BlockEntry]) -> &'b [BlockEntry] {
+        let joins = |pair: &&[BlockEntry]| {
+            !pair[1].is_inline
+                && pair[1].data_at == data_range(&pair[0]).end
+                && data_range(&pair[1]).end - blocks[0].data_at <= SEEK_BYTES
+                && !self.is_cached(&pair[1])
+        };
+        &blocks[..=blocks.windows(2).take_while(joins).count()]
+    }
+
+    /// Caches adjacent blocks with one read, and returns the first.
+    async fn cache_run(&self, run: &[BlockEntry]) -> Result<Rc<Extent>> {
+        let start = run[0].data_at;
+        let bytes = self.read(start, (data_range(&run[run.len() - 1]).end - start) as usize).await?;
+        let cache = |block: &BlockEntry| {
+            let data = &bytes[(block.data_at - start) as usize..][..block.data_length as usize];
+            let extent = Extent::new(block.data_at, data);
+            self.put_cached(block.data_at, CacheEntry::Extent(extent.clone()));
+            extent
+        };
+        let first = cache(&run[0]);
+        for block in &run[1..] {
+            cache(block);
+        }
+        Ok(first)
     }
 
     /// Returns the verified bytes of the selected chunks, sorted by offset within the block.
@@ -196,14 +237,10 @@ impl<D: Disk> TsmReader<D> {
         selected: &[(&GroupChunks, Vec<&ColumnChunk>)],
         should_cache: bool,
     ) -> Result<Vec<(usize, Rc<[u8]>)>> {
-        let inner = &*self.inner;
         let mut chunks = Vec::new();
         let mut uncached_chunks: Vec<Chunk> = Vec::new();
-        let selected_chunks = selected.iter().flat_map(|(group, columns)| {
-            std::iter::once(group.times).chain(columns.iter().map(|column| column.chunk))
-        });
-        for chunk in selected_chunks.filter(|chunk| chunk.length > 0) {
-            match inner.cache.get(inner.cache_file_id, block.data_at + chunk.at as u64) {
+        for chunk in stored_chunks(selected) {
+            match self.get_cached(block.data_at + chunk.at as u64) {
                 Some(CacheEntry::Bytes(bytes)) if bytes.len() == chunk.length => {
                     chunks.push((chunk.at, bytes))
                 }
@@ -221,7 +258,7 @@ impl<D: Disk> TsmReader<D> {
                 let chunk_bytes: Rc<[u8]> = chunk_bytes.into();
                 if should_cache {
                     let offset = block.data_at + chunk.at as u64;
-                    inner.cache.put(inner.cache_file_id, offset, CacheEntry::Bytes(chunk_bytes.clone()));
+                    self.put_cached(offset, CacheEntry::Bytes(chunk_bytes.clone()));
                 }
                 chunks.push((chunk.at, chunk_bytes));
             }
@@ -339,6 +376,19 @@ impl<D: Disk> TsmReader<D> {
         });
         self.or_corrupt(if block.is_inline { block.page_offset() } else { block.data_at }, decoded)
     }
+}
+
+#[inline]
+fn data_range(block: &BlockInfo) -> Range<u64> {
+    block.data_at..block.data_at + block.data_length
+}
+
+/// Returns the chunks of the selected columns and of their timestamps, except the empty ones.
+fn stored_chunks(selected: &[(&GroupChunks, Vec<&ColumnChunk>)]) -> impl Iterator<Item = Chunk> {
+    let chunks = selected.iter().flat_map(|(group, columns)| {
+        std::iter::once(group.times).chain(columns.iter().map(|column| column.chunk))
+    });
+    chunks.filter(|chunk| chunk.length > 0)
 }
 
 /// Returns the groups that contain selected columns, each with those columns.

@@ -72,10 +72,10 @@ impl<D: Disk> TsmReader<D> {
         selection: ColumnSelection<'_>,
         mut visit: impl FnMut(FieldId, Column),
     ) -> Result<Option<Vec<i64>>> {
-        let Some(layout) = block.layout().only_group() else { return Ok(None) };
-        let inner = &*self.inner;
-        let cached =
-            if block.is_inline { None } else { inner.cache.block(inner.cache_file_id, block.data_at) };
+        if block.layout().only_group().is_none() {
+            return Ok(None);
+        }
+        let cached = if block.is_inline { None } else { self.cached_block(block) };
         if cached.is_none() && !block.is_inline {
             return Ok(None);
         }
@@ -85,14 +85,13 @@ impl<D: Disk> TsmReader<D> {
             return Ok(Some(Vec::new()));
         }
         let offset = if block.is_inline { block.page_offset() } else { block.data_at };
-        let bytes = |index: usize, chunk: &Chunk| match &cached {
-            Some(cached) => self.verified_chunk(block, cached, index, chunk),
+        let bytes = |chunk: &Chunk| match &cached {
+            Some(cached) => self.verified_chunk(block, cached, chunk),
             None => Ok(&table.inline_data(block)[chunk.at..chunk.at + chunk.length]),
         };
-        let times = self.or_corrupt(offset, decode_times(group, bytes(0, &group.times)?))?;
-        let selected = (1..).zip(layout).filter(|(_, column)| selection.contains(column.field));
-        for (column, (index, _)) in group.columns.iter().zip(selected) {
-            let values = decode_group_column(column, group.rows, bytes(index, &column.chunk)?);
+        let times = self.or_corrupt(offset, decode_times(group, bytes(&group.times)?))?;
+        for column in &group.columns {
+            let values = decode_group_column(column, group.rows, bytes(&column.chunk)?);
             visit(column.layout.field, self.or_corrupt(offset, values)?);
         }
         Ok(Some(times))

@@ -2,11 +2,13 @@
 //! index pages). Everything else is read on demand, verified against its checksum, and stored in the core's
 //! block cache.
 
+mod access;
 mod blocks;
 mod chunk_table;
 mod cursor;
 mod metadata;
 mod narrow;
+mod read_ahead;
 mod tag_values;
 
 use std::cell::{Cell, RefCell};
@@ -14,6 +16,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
 
+use self::access::Access;
 use super::FieldId;
 use super::block_cache::{BlockCache, CacheEntry};
 use super::catalog::FileMeasurement;
@@ -47,17 +50,19 @@ const PAGES_BYTES_MAX: u64 = 128 << 10;
 const PAGE_GAP_BYTES_MAX: u64 = 4 << 10;
 
 /// A handle to an open TSM file. Cheap to clone. The descriptor is closed when the last clone is dropped, or
-/// temporarily if too many files are open. It pins the top level.
+/// temporarily if too many files are open. It pins the top level. The block cache treats a reader and its
+/// clones as one query.
 pub struct TsmReader<D: Disk> {
     inner: Rc<TsmFile<D>>,
     index: Rc<Charged<FileIndex>>,
     /// The size of the slices that cursors hold, or 0 for whole pages. See `narrow.rs`.
     slice_bytes: usize,
+    access: Rc<Access>,
 }
 
 impl<D: Disk> Clone for TsmReader<D> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone(), index: self.index.clone(), ..*self }
+        Self { inner: self.inner.clone(), index: self.index.clone(), access: self.access.clone(), ..*self }
     }
 }
 
@@ -97,7 +102,12 @@ impl<D: Disk> TsmFile<D> {
 
     /// Returns a reader, unless the top level has been evicted.
     pub(crate) fn cached_reader(self: &Rc<Self>) -> Option<TsmReader<D>> {
-        Some(TsmReader { index: self.index.get()?, inner: self.clone(), slice_bytes: 0 })
+        Some(TsmReader {
+            index: self.index.get()?,
+            access: Access::new(&self.cache),
+            inner: self.clone(),
+            slice_bytes: 0,
+        })
     }
 
     /// Reads the top level and returns a reader.
@@ -117,6 +127,7 @@ impl<D: Disk> TsmFile<D> {
         let bytes = index.top_bytes;
         Ok(TsmReader {
             index: self.cache.put_metadata(&self.index, index, bytes),
+            access: Access::new(&self.cache),
             inner: self,
             slice_bytes: 0,
         })
@@ -321,16 +332,32 @@ impl<D: Disk> TsmReader<D> {
         Ok(bytes)
     }
 
+    fn get_cached(&self, offset: u64) -> Option<CacheEntry> {
+        self.inner.cache.get_at(self.inner.cache_file_id, offset, self.access.stamp)
+    }
+
+    fn put_cached(&self, offset: u64, entry: CacheEntry) {
+        self.inner.cache.put_at(self.inner.cache_file_id, offset, entry, self.access.stamp);
+    }
+
     // ---- series ----
 
     async fn page(&self, at: usize) -> Result<Rc<IndexPage>> {
-        let inner = &*self.inner;
-        let entry = &self.index.top.pages[at];
-        if let Some(CacheEntry::Page(page)) = inner.cache.get(inner.cache_file_id, entry.offset) {
-            return Ok(page);
+        let (inner, entry) = (&*self.inner, &self.index.top.pages[at]);
+        let count = self.access.visit_page(&self.index.top.pages, at);
+        match self.get_cached(entry.offset) {
+            Some(CacheEntry::Page(page)) => return Ok(page),
+            None if count > 1 => Box::pin(self.read_pages_ahead(at, count)).await,
+            _ => {}
         }
-        let page = self.read_page(at).await?;
-        inner.cache.put(inner.cache_file_id, entry.offset, CacheEntry::Page(page.clone()));
+        let range = entry.offset..entry.offset + u64::from(entry.length);
+        let extent = inner.cache.extent(inner.cache_file_id, &range, self.access.stamp);
+        let bytes = extent.and_then(|it| it.unverified(entry.offset, entry.length as usize).map(Vec::from));
+        let page = match bytes {
+            Some(bytes) => self.decode_page(at, bytes)?,
+            None => self.read_page(at).await?,
+        };
+        self.put_cached(entry.offset, CacheEntry::Page(page.clone()));
         Ok(page)
     }
 
