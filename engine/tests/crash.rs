@@ -142,10 +142,12 @@ fn changing_the_core_count_preserves_data() {
             for core in 0..cores {
                 // There are at most two WALs, and exactly one core replays each.
                 let wals: Vec<u64> = (0..2).filter(|wal| wal % cores == core).collect();
-                let (store, entries) =
+                let (store, mut entries) =
                     Store::open(disk.clone(), options_for(core, cores, &wals)).await.expect("open failed");
+                while let Some(part) = entries.next_part(&store).await.expect("read failed") {
+                    foreign.extend(part);
+                }
                 stores.push(store);
-                foreign.extend(entries);
             }
             for entry in foreign {
                 let owner = core_of(entry.shard, cores) as usize;

@@ -171,7 +171,10 @@ fn deletes_without_matches_survive_changes_of_the_core_count() {
                 placement: Rc::new(placement),
                 ..replica_options()
             };
-            block_on(Store::open(disk.clone(), options)).expect("open failed")
+            let (store, mut foreign) = block_on(Store::open(disk.clone(), options)).expect("open failed");
+            let parts = std::iter::from_fn(|| block_on(foreign.next_part(&store)).expect("read failed"));
+            let entries = Vec::from_iter(parts.flatten());
+            (store, entries)
         };
         let (stores, foreign): (Vec<_>, Vec<_>) = (0..cores).map(open_core).unzip();
         let mut foreign = Vec::from_iter(foreign.into_iter().flatten());

@@ -28,4 +28,5 @@ mod support;
 mod tag_sets;
 mod tsm_sample;
 mod union;
+mod wal_limit;
 mod wear;

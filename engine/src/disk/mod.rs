@@ -96,6 +96,11 @@ pub trait Disk: Clone + 'static {
     /// Returns the free space available for writes.
     async fn free_bytes(&self) -> Result<u64>;
 
+    /// Like [`Disk::free_bytes`], for a directory that may be on another file system.
+    async fn free_bytes_in(&self, _dir: &str) -> Result<u64> {
+        self.free_bytes().await
+    }
+
     /// Returns a handle to the same disk that has `claim` on the reserve, if the disk has one.
     #[must_use]
     fn with_claim(&self, _claim: Option<Claim>) -> Self {

@@ -157,8 +157,12 @@ impl Disk for SystemDisk {
     }
 
     async fn free_bytes(&self) -> Result<u64> {
+        self.free_bytes_in("").await
+    }
+
+    async fn free_bytes_in(&self, dir: &str) -> Result<u64> {
         let claim = self.claim;
-        self.run_blocking("", move |reserves, root| reserves.available_bytes(root, claim)).await
+        self.run_blocking(dir, move |reserves, dir| reserves.available_bytes(dir, claim)).await
     }
 
     fn with_claim(&self, claim: Option<Claim>) -> Self {

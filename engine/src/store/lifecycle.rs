@@ -7,7 +7,7 @@ use super::background::state::BackgroundState;
 use super::replay::CONCURRENT_DIR_READS;
 use super::state::Inner;
 use super::state::removal::Removals;
-use super::{ForeignEntry, Store, StoreOptions};
+use super::{ForeignEntries, Store, StoreOptions};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::fields::FieldTypes;
@@ -21,7 +21,7 @@ use crate::tsm::BlockCache;
 
 impl<D: Disk> Store<D> {
     /// Opens the store and replays its WALs. Also returns the WAL entries that belong to other cores.
-    pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
+    pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, ForeignEntries<D>)> {
         let pools = Pools::new(options.pools);
         let cluster_node = options.cluster_node;
         let work_list = WorkList::new();

@@ -57,7 +57,7 @@ pub use import_position::ImportPosition;
 pub use live_fields::FileOrigin;
 pub use options::{Placement, StoreOptions};
 pub use repair::Transfer;
-pub use replay::ForeignEntry;
+pub use replay::foreign::{ForeignEntries, ForeignEntry};
 pub use replay::state::ReplayedWal;
 pub use replication::ReplicaChanges;
 pub use request::{DeleteRequest, DropReason, ShardWrite, WriteOutcome};

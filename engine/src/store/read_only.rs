@@ -20,6 +20,7 @@ impl<D: Disk> Store<D> {
         };
         if self.0.read_only_error.set(read_only).is_ok() {
             self.0.became_read_only.raise();
+            self.0.commit.capacity_freed.raise();
         }
     }
 

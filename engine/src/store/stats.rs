@@ -41,11 +41,11 @@ impl<D: Disk> Store<D> {
         (stats.commit_queue_now, stats.commit_queue_bytes_now) = inner.commit.queue_size();
         stats.backlog_bytes_now = inner.replay.unapplied.borrow().bytes();
         if let Some(wal) = inner.wal.get() {
+            stats.wal_bytes_max_now = wal.live_bytes_max();
             let wal = wal.stats();
             stats.wal_writes = wal.records;
             stats.wal_bytes = wal.entry_bytes;
             stats.wal_bytes_now = wal.live_bytes_now;
-            stats.wal_bytes_max_now = inner.options.wal_bytes_max;
             stats.wal_segments_now = wal.segments_now;
             stats.wal_spares_now = wal.spares_now;
         }

@@ -35,12 +35,17 @@ pub(crate) use entry::ENTRY_HEADER_BYTES;
 pub use entry::{Entry, EntryKind, decode_entries, encode_record};
 pub use replay::{ReplayedGroup, WalReplay};
 
+/// A WAL may use 1/N of the space that is left on its disk, so any number of WALs leave room for snapshots.
+const FREE_SPACE_DIVISOR: u64 = 8;
+/// A lack of disk space does not lower the size limit below this many segments, or 256 MiB by default.
+const SEGMENTS_MIN: u64 = 32;
+
 /// The layout and size limit of a WAL.
 #[derive(Debug, Clone, Copy)]
 pub struct WalOptions {
     pub journal: JournalOptions,
     /// The limit on unreleased record bytes, which bounds startup time. It must span several segments, so
-    /// that the oldest can be released while the newest fills.
+    /// that the oldest can be released while the newest fills. A small disk lowers it.
     pub live_bytes_max: u64,
 }
 
@@ -69,6 +74,8 @@ pub struct Wal<D: Disk> {
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
     rate: Cell<WriteRate>,
+    /// The size limit, given the last known free disk space.
+    live_bytes_max: Cell<u64>,
     /// Signaled when maintenance is needed, and on close.
     maintenance_needed: Signal,
     is_closed: Cell<bool>,
@@ -91,6 +98,7 @@ impl<D: Disk> Wal<D> {
             options,
             watermarks: RefCell::new(watermarks),
             rate: Cell::default(),
+            live_bytes_max: Cell::new(options.live_bytes_max),
             maintenance_needed: Signal::new(),
             is_closed: Cell::new(false),
             stats: Cell::new(WalStats::default()),
@@ -107,20 +115,16 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Writes the entries as one record, and returns its sequence once it is durable. If the future is
-    /// dropped, either all of the entries are stored or none is.
+    /// dropped, either all of the entries are stored or none is. The caller enforces the size limit.
     ///
     /// On error, nothing is acknowledged:
-    /// - [`Error::Full`]: the WAL is at its size limit. Snapshot [`Wal::oldest_unsnapshotted`] and retry.
     /// - [`Error::DiskFull`]: retry when space is available. No restart is needed.
     /// - [`Error::ReadOnly`]: a write or sync failed. A restart is required.
     pub async fn append(&self, entries: &[Entry<'_>]) -> Result<u64> {
         let record = encode_record(entries);
         let bytes = record.body_len() as u64;
-        // Deletes are exempt from the size limit, because they eventually free space.
+        let segment_count = self.journal.segment_count();
         let has_writes = entries.iter().any(|entry| matches!(entry, Entry::Write { .. }));
-        if has_writes && !self.has_capacity(bytes) {
-            return Err(Error::Full { what: "the WAL".into() });
-        }
         let appended = match has_writes {
             true => self.journal.append_record(record).await?,
             false => Box::pin(self.journal.append_deletion(record.body())).await?,
@@ -136,15 +140,27 @@ impl<D: Disk> Wal<D> {
         stats.entries += entries.len() as u64;
         stats.entry_bytes += bytes;
         self.stats.set(stats);
-        if self.journal.needs_spare() {
+        if self.journal.needs_spare() || self.journal.segment_count() > segment_count && self.is_large() {
             self.maintenance_needed.raise();
         }
         Ok(appended.sequence)
     }
 
-    /// Returns whether a group commit of `bytes` fits within the size limit.
-    pub(crate) fn has_capacity(&self, bytes: u64) -> bool {
-        self.journal.live_bytes() + bytes <= self.options.live_bytes_max
+    /// Returns whether new writes must wait for a segment to be released. The newest one never is.
+    pub(crate) fn is_full(&self) -> bool {
+        self.journal.live_bytes() >= self.live_bytes_max() && self.journal.segment_count() > 1
+    }
+
+    /// Returns the shard to snapshot if the segments that are still needed take 3/4 of the size limit.
+    pub(crate) fn shard_to_snapshot(&self) -> Option<ShardId> {
+        let excess = self.journal.live_bytes().checked_sub(self.live_bytes_max() / 4 * 3)?;
+        let (shard, sequence) = self.oldest_unsnapshotted()?;
+        (excess > self.journal.releasable_bytes(sequence)).then_some(shard)
+    }
+
+    /// Returns whether the WAL is near a size at which the free disk space may limit it.
+    fn is_large(&self) -> bool {
+        self.journal.live_bytes() > SEGMENTS_MIN / 2 * self.options.journal.segment_bytes
     }
 
     /// Records that the shard's entries up to and including `through` are durable in its files, or obsolete.
@@ -184,7 +200,7 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(crate) fn live_bytes_max(&self) -> u64 {
-        self.options.live_bytes_max
+        self.live_bytes_max.get()
     }
 
     /// Returns the error that writes fail with, if the WAL is closed or read-only.
@@ -207,17 +223,15 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Releases segments and zeroes spares until [`Wal::close`] is called. Run this as a separate task so
-    /// that appends never wait for it. Errors are passed to `on_error`, and the work is retried in the next
-    /// round.
-    pub(crate) async fn maintenance_loop(&self, on_error: impl Fn(Error)) {
+    /// that appends never wait for it. The result of each round is passed to `on_round`, and failed work is
+    /// retried in the next.
+    pub(crate) async fn maintenance_loop(&self, on_round: impl Fn(Result<()>)) {
         loop {
             let seen = self.maintenance_needed.count();
             if self.is_closed.get() {
                 return;
             }
-            if let Err(error) = self.run_maintenance().await {
-                on_error(error);
-            }
+            on_round(self.run_maintenance().await);
             self.maintenance_needed.wait_after(seen).await;
         }
     }
@@ -229,6 +243,13 @@ impl<D: Disk> Wal<D> {
 
     /// Runs one round of [`Wal::maintenance_loop`].
     pub async fn run_maintenance(&self) -> Result<()> {
+        if self.is_large() {
+            let share = self.journal.free_bytes().await.unwrap_or(0) / FREE_SPACE_DIVISOR;
+            let bytes_min = SEGMENTS_MIN * self.options.journal.segment_bytes;
+            // A sudden loss of space starts a snapshot, but leaves writers the usual room until it ends.
+            let gradual = self.live_bytes_max().min(self.live_bytes() / 3 * 4);
+            self.live_bytes_max.set(share.max(bytes_min).max(gradual).min(self.options.live_bytes_max));
+        }
         let spare = self.journal.make_spare().await;
         // Release segments even if creating the spare failed, because that may free the space it needs.
         self.journal.release(self.first_needed_sequence()).await?;

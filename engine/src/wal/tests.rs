@@ -68,22 +68,18 @@ fn full_wal_accepts_writes_after_oldest_shard_snapshots() {
         let work = async {
             wal.append(&[write(1, b"early")]).await.unwrap();
             for round in 0..10 {
-                let full = loop {
-                    match wal.append(&[write(2, b"busy")]).await {
-                        Ok(sequence) => wal.mark_snapshotted(ShardId(2), sequence),
-                        Err(error) => break error,
-                    }
-                };
-                assert_eq!(full, Error::Full { what: "the WAL".into() });
+                while !wal.is_full() {
+                    wal.mark_snapshotted(ShardId(2), wal.append(&[write(2, b"busy")]).await.unwrap());
+                }
                 let (oldest_shard, sequence) = wal.oldest_unsnapshotted().unwrap();
                 assert_eq!(oldest_shard, ShardId(1));
                 let delete = Entry::Delete { shard: ShardId(2), group: GROUP, body: b"" };
                 let last = wal.append(&[delete]).await.expect("a full WAL rejected a delete");
                 wal.mark_snapshotted(ShardId(2), last);
-                wal.append(&[write(1, b"late")]).await.unwrap_err();
+                assert!(wal.is_full());
                 wal.mark_snapshotted(oldest_shard, sequence);
                 wal.run_maintenance().await.unwrap();
-                assert!(wal.has_capacity(4096), "round {round}");
+                assert!(!wal.is_full(), "round {round}");
                 wal.append(&[write(1, b"next")]).await.unwrap();
             }
             let stats = wal.stats();

@@ -214,7 +214,7 @@ pub(crate) async fn open<D: Disk>(
         super::type_resets::load(&cores, &disk).await?;
     }
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
-    let (store, foreign_entries) = Store::open(disk.clone(), options).await?;
+    let (store, mut foreign_entries) = Store::open(disk.clone(), options).await?;
     if store.replays().iter().any(|wal| !wal.report.corruptions.is_empty()) {
         losses::record_and_report(&cores, &disk, LossCause::CorruptWal).await;
     }
@@ -256,7 +256,10 @@ pub(crate) async fn open<D: Disk>(
 
     // Once all cores drain their mailboxes, WAL entries can be forwarded between them.
     barrier.wait(endpoint.core).await?;
-    forward_wal_entries(&cores, &store, foreign_entries).await?;
+    while let Some(entries) = foreign_entries.next_part(&store).await? {
+        forward_wal_entries(&cores, entries).await?;
+    }
+    store.release_foreign().await?;
     if is_current {
         remove_dropped_shards(&store, &cluster_meta, node, &retained).await?;
     }
@@ -323,14 +326,7 @@ fn store_options(
     }
 }
 
-async fn forward_wal_entries<D: Disk>(
-    cores: &Cores,
-    store: &Store<D>,
-    foreign_entries: Vec<ForeignEntry>,
-) -> Result<()> {
-    if foreign_entries.is_empty() {
-        return Ok(());
-    }
+async fn forward_wal_entries(cores: &Cores, foreign_entries: Vec<ForeignEntry>) -> Result<()> {
     let placements = cores.placements(&cores.view().current());
     let mut by_core: Vec<Vec<ForeignEntry>> = (0..cores.count()).map(|_| Vec::new()).collect();
     for entry in foreign_entries {
@@ -350,7 +346,7 @@ async fn forward_wal_entries<D: Disk>(
             cores.execute(core, CoreRequest::AdoptWalEntries(entries)).await?;
         }
     }
-    store.release_foreign().await
+    Ok(())
 }
 
 /// Removes the remains of shards that were dropped or that `node` no longer owns.

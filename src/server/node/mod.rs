@@ -60,8 +60,11 @@ use tls::node::NodeCertificate;
 
 pub use bootstrap::resources::wals_replayed;
 
-/// Maximum size of a core's live WAL. Bounds the replay time at startup.
-const WAL_BYTES_MAX: u64 = 256 << 20;
+/// A core's WAL may be as large as its memory budget, within these bounds. With its series key, a row takes
+/// several times as much WAL as cache, so a smaller WAL forces early snapshots. The maximum bounds the replay
+/// time at startup.
+const WAL_BYTES_MIN: u64 = 256 << 20;
+const WAL_BYTES_MAX: u64 = 1 << 30;
 
 /// Data files may use a quarter of the descriptors, and connections the other three. Idle connections keep
 /// only two of them, which leaves one for the journals.
@@ -445,7 +448,7 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
         cache_cold_ns: config.data.cache_snapshot_write_cold_duration.0,
         full_cold_ns: config.data.compact_full_write_cold_duration.0,
         wal_segment_bytes: JournalOptions::preallocated().segment_bytes,
-        wal_bytes_max: WAL_BYTES_MAX,
+        wal_bytes_max: resources.core_bytes.clamp(WAL_BYTES_MIN, WAL_BYTES_MAX),
         cold_codec: config.engine.cold_codec == "pco",
         scrub_interval_ns: config.engine.scrub_interval.0,
         files_open_max: resources.files_open_max,

@@ -111,7 +111,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 63] = [
     ("store_points", "points written", |store| store.points_written),
     ("store_values", "field values written", |store| store.values_written),
     ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
-    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_rejected),
+    ("store_writes_refused", "writes rejected by a full memory pool or WAL", |store| store.writes_rejected),
     ("store_points_cache_full", "points in writes that failed because a cache was full", |store| {
         store.points_cache_full
     }),

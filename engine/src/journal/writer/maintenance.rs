@@ -31,6 +31,20 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
+    /// Returns the size of the records that [`Journal::release`] would release.
+    pub(crate) fn releasable_bytes(&self, below: u64) -> u64 {
+        let state = self.state.borrow();
+        let next = state.sealed.iter().skip(1).chain(state.active.as_ref().map(|active| &active.segment));
+        let releasable =
+            state.sealed.iter().zip(next).take_while(|(_, next)| next.id.first_sequence <= below);
+        releasable.map(|(segment, _)| segment.used_bytes).sum()
+    }
+
+    /// Returns the free space of the journal's file system.
+    pub(crate) async fn free_bytes(&self) -> Result<u64> {
+        self.disk.free_bytes_in(&self.dir).await
+    }
+
     /// Returns whether a spare should be created now, before the active segment fills up.
     pub(crate) fn needs_spare(&self) -> bool {
         let state = self.state.borrow();

@@ -38,9 +38,6 @@ use crate::tsm::FileMeta;
 const IDLE_NS: u64 = 60 * 1_000_000_000;
 /// A WAL with no live entries releases its disk space after this long without writes.
 const WAL_IDLE_NS: u64 = 10 * 1_000_000_000;
-/// When the unreleased WAL records exceed this fraction (numerator, denominator) of the WAL's size limit, the
-/// shard with unflushed entries in the oldest segment is snapshotted.
-const WAL_SNAPSHOT_FRACTION: (u64, u64) = (3, 4);
 
 /// Below this many rows per series, the caches count as sparse and snapshots are delayed. The fixed cost of a
 /// block equals that of a few hundred rows, and is paid both when writing and when compacting it.
@@ -199,9 +196,7 @@ impl<D: Disk> Store<D> {
 
     /// Returns the shard with the oldest entry that is still needed, if the WAL is nearly full.
     fn shard_filling_wal(&self) -> Option<ShardId> {
-        let (parts, whole) = WAL_SNAPSHOT_FRACTION;
-        let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > wal.live_bytes_max() / whole * parts)?;
-        wal.oldest_unsnapshotted().map(|(shard, _)| shard)
+        self.0.wal.get()?.shard_to_snapshot()
     }
 
     /// Returns whether to delay the snapshot of a sealed generation by a few batches. A delay lets the file

@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
 use crate::model::ShardId;
 use crate::pool::Reservation;
+use crate::wal::Wal;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
 const CACHE_ROW_BYTES: usize = 32;
@@ -112,7 +113,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Reserves `bytes` in the write pool. Fails with `Error::Limit` if they can never fit, and with
-    /// `Error::Full` if the write pool or the index pool is currently full.
+    /// `Error::Full` if the write pool, the index pool or the WAL is currently full. The WAL takes every
+    /// write that passes, so it can exceed its limit by the size of the commit queue.
     fn reserve_capacity(&self, bytes: u64) -> Result<Reservation> {
         let max = self.0.pools.write.max();
         if bytes > max {
@@ -121,25 +123,30 @@ impl<D: Disk> Store<D> {
         if self.is_index_full() {
             return Err(self.0.pools.index.reject());
         }
+        if self.is_wal_full() {
+            return Err(Error::Full { what: "the WAL".into() });
+        }
         self.0.pools.write.reserve(bytes)
     }
 
-    /// Waits until the pools have capacity for `writes`, triggering snapshots in the meantime. Does not wait
-    /// for the write pool if the writes can never fit in it.
+    fn is_wal_full(&self) -> bool {
+        self.0.wal.get().is_some_and(Wal::is_full)
+    }
+
+    /// Waits until the pools and the WAL have capacity for `writes`, triggering snapshots in the meantime.
+    /// Does not wait in vain: for a write pool that is too small, a WAL on a full disk, or a read-only store.
     pub async fn wait_for_capacity(&self, writes: &[ShardWrite]) {
         let inner = &*self.0;
-        let (pools, needed) = (&inner.pools, pool_bytes(writes));
-        let has_capacity =
-            || !self.is_index_full() && (pools.write.free() >= needed || needed > pools.write.max());
-        if has_capacity() {
-            return;
-        }
-        let _waiting = CapacityWaiter::new(&inner.commit.capacity_waiters);
+        let (pool, needed) = (&inner.pools.write, pool_bytes(writes));
         loop {
             let seen = inner.commit.capacity_freed.count();
-            if has_capacity() {
+            let lacks_memory = self.is_index_full() || pool.free() < needed && needed <= pool.max();
+            let awaits_wal = self.is_wal_full() && !inner.space.is_full.get();
+            if !(lacks_memory || awaits_wal) || self.read_only_error().is_some() {
                 return;
             }
+            // Any snapshot frees memory, whereas the WAL asks for those that it needs.
+            let _waiting = lacks_memory.then(|| CapacityWaiter::new(&inner.commit.capacity_waiters));
             inner.background.signal.raise();
             inner.commit.capacity_freed.wait_after(seen).await;
         }
@@ -174,12 +181,12 @@ impl<D: Disk> Store<D> {
     /// returns after [`Store::close`].
     pub async fn commit_loop(&self) {
         let Some(wal) = self.0.wal.get() else { return };
-        let maintenance = wal.maintenance_loop(|error| {
-            let _ = self.stop_on_write_error(if error.is_failed_removal() {
-                self.schedule_removal_retry(error)
-            } else {
-                Err(error)
+        let maintenance = wal.maintenance_loop(|result| {
+            let _ = self.stop_on_write_error(match result {
+                Err(error) if error.is_failed_removal() => self.schedule_removal_retry(error),
+                result => result,
             });
+            self.0.commit.capacity_freed.raise();
         });
         zip(self.finish_wal_replay(), zip(self.commit_groups(), maintenance)).await;
     }
@@ -256,7 +263,7 @@ impl<D: Disk> Store<D> {
                 if matches!(error, Error::DiskFull { .. }) {
                     inner.space.record_wal_failure(inner.latest_time_ns.get());
                 }
-                // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
+                // The background task may be able to free disk space.
                 inner.background.signal.raise();
                 for pending in group {
                     pending.completion.complete(Err(error.clone()));

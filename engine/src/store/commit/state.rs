@@ -29,9 +29,9 @@ pub(in crate::store) struct CommitState {
     /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
     /// record may be partly applied.
     pub applying: Cell<Option<(u64, Option<Version>)>>,
-    /// Raised when memory may have been returned to the write pool or the index pool.
+    /// Raised when the write pool, the index pool or the WAL may have more room.
     pub capacity_freed: Signal,
-    /// Number of writes waiting for `capacity_freed`.
+    /// Number of writes waiting for memory.
     pub capacity_waiters: Cell<usize>,
 }
 

@@ -8,11 +8,13 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
+pub(super) mod foreign;
 pub(super) mod state;
 mod unapplied;
 
 use std::rc::Rc;
 
+use self::foreign::{ForeignEntries, ForeignEntry};
 use self::state::{OrphanWal, UnflushedEntries};
 use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
@@ -28,27 +30,13 @@ use crate::wal::{Entry, EntryKind, WalReplay};
 /// thousands. Opening a manifest briefly takes two file descriptors, so a core needs twice this many.
 pub(super) const CONCURRENT_DIR_READS: usize = 16;
 
-/// An entry in one of this core's WALs whose shard now belongs to another core.
-///
-/// Before the node serves requests, pass these entries to [`Store::adopt`] on the owning core, then call
-/// [`Store::release_foreign`].
-pub struct ForeignEntry {
-    pub shard: ShardRef,
-    /// The WAL that contains the entry.
-    pub wal_id: u64,
-    pub sequence: u64,
-    pub kind: EntryKind,
-    /// The entry's body as stored in the WAL.
-    pub body: Vec<u8>,
-}
-
 impl<D: Disk> Store<D> {
     /// Replays all WALs assigned to this core and opens its own WAL for writing. Returns the entries that
     /// belong to other cores.
-    pub(super) async fn replay(&self) -> Result<Vec<ForeignEntry>> {
+    pub(super) async fn replay(&self) -> Result<ForeignEntries<D>> {
         let inner = &*self.0;
         self.read_manifests().await?;
-        let mut foreign = Vec::new();
+        let mut foreign = ForeignEntries::new();
         let local_wal_id = inner.options.wal_id;
         let mut unflushed = UnflushedEntries::default();
         let replay = self.read_wal(local_wal_id, &mut foreign, Some(&mut unflushed)).await?;
@@ -63,7 +51,6 @@ impl<D: Disk> Store<D> {
         for (shard, sequence) in inner.replay.obsolete_entries.take() {
             wal.mark_snapshotted(shard, sequence);
         }
-        *inner.replay.foreign_shards.borrow_mut() = foreign.iter().map(|entry| entry.shard.shard).collect();
         let _ = inner.wal.set(wal);
         let orphan_ids: Vec<u64> =
             inner.options.wal_ids_replayed.iter().copied().filter(|wal_id| *wal_id != local_wal_id).collect();
@@ -123,7 +110,7 @@ impl<D: Disk> Store<D> {
     async fn read_wal(
         &self,
         wal_id: u64,
-        foreign: &mut Vec<ForeignEntry>,
+        foreign: &mut ForeignEntries<D>,
         mut unflushed: Option<&mut UnflushedEntries>,
     ) -> Result<WalReplay<D>> {
         let inner = &*self.0;
@@ -160,10 +147,13 @@ impl<D: Disk> Store<D> {
                         buffer = self.replay_entry(shard, kind, buffer, wal_id, sequence).await?;
                     }
                     Placement::Elsewhere | Placement::Unknown => {
-                        foreign.push(ForeignEntry { shard, wal_id, sequence, kind, body: body.to_vec() });
+                        foreign.count(wal_id, sequence);
+                        if wal_id == inner.options.wal_id {
+                            inner.replay.foreign_shards.borrow_mut().insert(shard.shard);
+                        }
                     }
                     Placement::Gone if wal_id == inner.options.wal_id => {
-                        inner.replay.obsolete_entries.borrow_mut().push((shard.shard, sequence));
+                        inner.replay.obsolete_entries.borrow_mut().insert(shard.shard, sequence);
                     }
                     Placement::Gone => {}
                 }
@@ -255,19 +245,19 @@ impl<D: Disk> Store<D> {
         Ok(body)
     }
 
-    /// Snapshots the largest shards until the caches are within their limit, because a WAL may be larger than
-    /// the caches.
+    /// Snapshots the largest shards until the caches and indexes are within their limits, because the WAL may
+    /// have been written with more memory.
     ///
     /// Call this only between records. A manifest can only mark whole records as flushed.
     async fn snapshot_while_over_limit(&self) -> Result<()> {
         let inner = &*self.0;
         // The rows were in memory before the restart. If they do not fit on the disk, they must stay there,
         // because only a running server can delete data.
-        let bytes_max = || match inner.replay.is_disk_full.get() {
-            true => CACHE_GENERATION_BYTES_MAX / 2,
-            false => inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2,
-        };
-        while inner.cache_size.get().row_bytes > bytes_max() {
+        let row_bytes = || inner.cache_size.get().row_bytes;
+        let exceeds_pools = || row_bytes() > inner.pools.write.max() / 2 || self.is_index_full();
+        while row_bytes() > CACHE_GENERATION_BYTES_MAX / 2
+            || exceeds_pools() && !inner.replay.is_disk_full.get()
+        {
             let largest =
                 inner.shards.borrow().values().max_by_key(|shard| shard.charged_size.get()).cloned();
             let Some(largest) = largest.filter(|shard| shard.needs_snapshot()) else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! The results of replaying the WALs at startup, and the durable writes that have yet to reach the caches.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use crate::disk::Disk;
@@ -16,13 +16,12 @@ pub(in crate::store) struct ReplayState<D: Disk> {
     pub unapplied: RefCell<UnappliedWrites>,
     /// Raised when all unapplied writes have reached the caches.
     pub finished: Signal,
-    /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
-    /// replay.
-    pub(super) obsolete_entries: RefCell<Vec<(ShardId, u64)>>,
+    /// The last sequence number in this core's WAL of each shard that is gone. Used only during replay.
+    pub(super) obsolete_entries: RefCell<BTreeMap<ShardId, u64>>,
     /// WALs of cores that no longer exist, replayed but not yet emptied.
     pub(super) orphan_wals: RefCell<Vec<OrphanWal<D>>>,
     /// Shards that have entries in this core's WAL but are now owned by another core.
-    pub(super) foreign_shards: RefCell<Vec<ShardId>>,
+    pub(super) foreign_shards: RefCell<BTreeSet<ShardId>>,
     /// The highest hybrid logical clock timestamp in the WALs replayed at startup.
     pub(super) max_hlc: Cell<u64>,
     /// Whether a replayed batch came from an earlier release, so that its rows depend on the field types.
