@@ -89,6 +89,8 @@ pub(super) struct ParseCache {
     /// The bytes of all raw and canonical keys, concatenated.
     arena: Vec<u8>,
     measurements: Vec<Vec<u8>>,
+    /// The total length of `measurements`.
+    measurement_bytes: usize,
     by_measurement: HashTable<u32>,
     layouts: Vec<RowLayout>,
     by_layout: HashTable<u32>,
@@ -134,6 +136,7 @@ impl ParseCache {
             self.series.clear();
             self.arena.clear();
             self.measurements.clear();
+            self.measurement_bytes = 0;
             self.by_measurement.clear();
             self.layouts.clear();
             self.by_layout.clear();
@@ -186,7 +189,8 @@ impl ParseCache {
     fn bytes(&self) -> usize {
         self.arena.len()
             + self.raw_keys.len() * (size_of::<RawKey>() + size_of::<Prediction>() + size_of::<Series>() + 8)
-            + self.measurements.iter().map(|name| name.len() + 32).sum::<usize>()
+            + self.measurement_bytes
+            + 32 * self.measurements.len()
     }
 
     #[inline]
@@ -293,6 +297,7 @@ impl ParseCache {
         }
         let at = self.measurements.len() as u32;
         self.measurements.push(name.to_vec());
+        self.measurement_bytes += name.len();
         self.names_bytes += name.len();
         let measurements = &self.measurements;
         self.by_measurement.insert_unique(hash, at, |&at| series_key::hash(&measurements[at as usize]));

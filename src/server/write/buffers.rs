@@ -5,6 +5,9 @@
 //!
 //! A write starts a step with at most 3/8 of its allowance, because the step may double every buffer. The
 //! remaining quarter is for what the step adds, which the parser and the router limit.
+//!
+//! A write returns its buffers before it waits for its last batches. Any number of small writes therefore
+//! share one set, in which their series and fields are already cached.
 
 use std::cell::RefCell;
 
@@ -61,10 +64,12 @@ impl BufferPool {
         })
     }
 
-    pub(super) fn put(&self, buffers: WriteBuffers) {
-        let mut idle = self.idle.borrow_mut();
-        if idle.len() < POOLED_BUFFERS_MAX {
-            idle.push(buffers);
+    /// Keeps buffers for reuse if there is room for them.
+    pub(super) fn put(&self, scratch: Scratch, router: Router) {
+        let (mut idle, mut memory) = (self.idle.borrow_mut(), self.memory.empty());
+        memory.set((scratch.allocated_bytes() + router.allocated_bytes()) as u64);
+        if idle.len() < POOLED_BUFFERS_MAX && self.memory.used() <= self.memory.limit() {
+            idle.push(WriteBuffers { scratch, router, memory });
         }
     }
 
@@ -121,6 +126,14 @@ impl Input<'_> {
         match self {
             Self::Lines(_, parser) => parser.allocated_bytes(),
             Self::Points(.., scratch) => scratch.allocated_bytes(),
+        }
+    }
+
+    /// Takes the parser's state, at the end of the input.
+    pub(super) fn take_scratch(&mut self) -> Scratch {
+        match self {
+            Self::Lines(_, parser) => parser.take_scratch(),
+            Self::Points(.., scratch) => std::mem::take(*scratch),
         }
     }
 

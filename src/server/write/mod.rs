@@ -41,7 +41,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::Version;
 use tidemark_engine::store::WriteOutcome;
-use tidemark_line_protocol::{Parser, Points, Sink, Step};
+use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::{Pool, Reservation};
 
@@ -190,11 +190,14 @@ impl<B: Backend> Writer<B> {
     ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut buffers = self.buffers.take();
-        let result = self.parse_and_send_lines(request, body, &mut buffers).await;
-        self.notify_observers(request, Body::Lines(body), path, &mut buffers).await;
-        self.return_buffers(buffers);
-        result
+        let policy = self.policy(request)?;
+        let WriteBuffers { scratch, mut router, mut memory } = self.buffers.take();
+        router.begin(policy, self.backend.now_at(request.now));
+        let mut parser = Parser::new(request.options(), scratch);
+        let sent =
+            self.route_and_send(request, &mut router, &mut memory, Input::Lines(body, &mut parser)).await;
+        self.notify_observers(request, Body::Lines(body), path, &router).await;
+        sent.and_then(|()| build_result(router.points(), &router.drops, parser.into_errors().0))
     }
 
     /// Stores points from another protocol, like [`write_lines`](Self::write_lines). Ignores the request's
@@ -214,26 +217,17 @@ impl<B: Backend> Writer<B> {
         }
         self.admit(request.consistency).await?;
         let request = &request.resolved(&self.backend.metadata())?;
-        let mut buffers = self.buffers.take();
-        let result = self.route_and_send_points(request, points, &mut buffers).await;
-        self.notify_observers(request, Body::Points(points), ForwardPath::default(), &mut buffers).await;
-        self.return_buffers(buffers);
-        result
+        let policy = self.policy(request)?;
+        let WriteBuffers { mut scratch, mut router, mut memory } = self.buffers.take();
+        router.begin(policy, self.backend.now_at(request.now));
+        let input = Input::Points(points, 0, &mut scratch);
+        let sent = self.route_and_send(request, &mut router, &mut memory, input).await;
+        self.notify_observers(request, Body::Points(points), ForwardPath::default(), &router).await;
+        sent.and_then(|()| build_result(router.points(), &router.drops, None))
     }
 
-    async fn route_and_send_points(
-        &self,
-        request: &WriteRequest<'_>,
-        points: &Points,
-        WriteBuffers { scratch, router, memory }: &mut WriteBuffers,
-    ) -> Result<WriteSummary, WriteError> {
-        router.begin(self.policy(request)?, self.backend.now_at(request.now));
-        self.route_and_send(request, router, memory, Input::Points(points, 0, scratch)).await?;
-        build_result(router.points(), &router.drops, None)
-    }
-
-    fn return_buffers(&self, mut buffers: WriteBuffers) {
-        if let Some(series) = buffers.scratch.take_non_utf8_key()
+    fn return_buffers(&self, mut scratch: Scratch, router: Router) {
+        if let Some(series) = scratch.take_non_utf8_key()
             && !self.has_logged_invalid_utf8.replace(true)
         {
             tracing::info!(
@@ -242,28 +236,12 @@ impl<B: Backend> Writer<B> {
                  this message is logged only once"
             );
         }
-        self.buffers.put(buffers);
-    }
-
-    async fn parse_and_send_lines(
-        &self,
-        request: &WriteRequest<'_>,
-        body: &[u8],
-        buffers: &mut WriteBuffers,
-    ) -> Result<WriteSummary, WriteError> {
-        let WriteBuffers { scratch, router, memory } = buffers;
-        router.begin(self.policy(request)?, self.backend.now_at(request.now));
-        let mut parser = Parser::new(request.options(), std::mem::take(scratch));
-        let sent = self.route_and_send(request, router, memory, Input::Lines(body, &mut parser)).await;
-        let errors;
-        (errors, *scratch) = parser.into_errors();
-        sent?;
-        build_result(router.points(), &router.drops, errors)
+        self.buffers.put(scratch, router);
     }
 
     /// Feeds the rest of `input` to the router. Sends the batches whenever the router is full or memory is
     /// short, and at the end. The rest is still sent after a failure, because not every client retries.
-    /// Returns the first error.
+    /// Returns the first error. The buffers of `input` and `router` go back to the pool.
     async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,
@@ -282,7 +260,20 @@ impl<B: Backend> Writer<B> {
                 memory.set(input.allocated_bytes() as u64);
             }
             if is_short || step == Step::Done || router.is_full() {
-                let sent = self.send(request, consistency, router, is_short.then_some(&*memory)).await;
+                let mut overflow = self.buffers.bodies.empty();
+                let mut on_taken = |router: &mut Router, batch_bytes: usize| {
+                    if is_short {
+                        // New requests wait for these batches.
+                        router.release_memory();
+                        overflow.set(memory.bytes() + batch_bytes as u64);
+                    }
+                    if step == Step::Done {
+                        let scratch = input.take_scratch();
+                        memory.set((input.allocated_bytes() + if is_short { 0 } else { batch_bytes }) as u64);
+                        self.return_buffers(scratch, router.take_buffers());
+                    }
+                };
+                let sent = self.send(request, consistency, router, &mut on_taken).await;
                 if is_short && matches!(sent, Err(WriteError::Timeout)) {
                     // The write has failed, so its many remaining steps need not wait for a stalled owner.
                     consistency = Consistency::Any;
@@ -309,19 +300,19 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         body: Body<'_>,
         path: ForwardPath,
-        buffers: &mut WriteBuffers,
+        router: &Router,
     ) {
         if self.late_tracker.is_empty() && self.taps.is_empty() {
             return;
         }
-        let Some(earliest) = buffers.router.earliest_timestamp() else { return };
+        let Some(earliest) = router.earliest_timestamp() else { return };
         let Some(policy) = request.destination_id.and_then(|id| id.retention_policy) else { return };
         // Check for late points even if the write failed, because it may have stored some of them.
         let is_late = self.late_tracker.may_be_late(policy, earliest, request.now);
-        let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(policy);
+        let is_subscribed = router.may_be_stored && self.taps.has_tap_for(policy);
         if is_late {
-            self.reparse(request, body, buffers, || self.late_tracker.recorder(policy, request.now), |_| 0)
-                .await;
+            let recorder = || self.late_tracker.recorder(policy, request.now);
+            Box::pin(self.reparse(request, body, recorder, |_| 0)).await;
         }
         if is_subscribed {
             let published = Cell::new(0);
@@ -331,7 +322,7 @@ impl<B: Backend> Writer<B> {
                 self.taps.publish(policy, &Lines { path: path.clone(), ..lines }, earlier_bytes);
             };
             let collector = || LineCollector::new(self.buffers.memory.limit(), &publish);
-            self.reparse(request, body, buffers, collector, LineCollector::allocated_bytes).await;
+            Box::pin(self.reparse(request, body, collector, LineCollector::allocated_bytes)).await;
         }
     }
 
@@ -340,21 +331,19 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         body: Body<'_>,
-        WriteBuffers { scratch, router, memory }: &mut WriteBuffers,
         new_sink: impl Fn() -> S,
         sink_bytes: impl Fn(&S) -> usize,
     ) {
+        let WriteBuffers { mut scratch, mut router, mut memory } = self.buffers.take();
         let (mut parser, mut sink) = (None, new_sink());
         let mut input = match body {
-            Body::Lines(body) => {
-                Input::Lines(body, parser.insert(Parser::new(request.options(), std::mem::take(scratch))))
-            }
-            Body::Points(points) => Input::Points(points, 0, scratch),
+            Body::Lines(body) => Input::Lines(body, parser.insert(Parser::new(request.options(), scratch))),
+            Body::Points(points) => Input::Points(points, 0, &mut scratch),
         };
         loop {
             let step = input.step(&mut sink);
             let bytes = input.allocated_bytes() + router.allocated_bytes() + sink_bytes(&sink);
-            if !self.buffers.charge(memory, bytes) {
+            if !self.buffers.charge(&mut memory, bytes) {
                 input.release_memory();
                 router.release_memory();
                 sink = new_sink();
@@ -365,9 +354,8 @@ impl<B: Backend> Writer<B> {
             }
             self.backend.yield_now().await;
         }
-        if let Some(parser) = parser {
-            *scratch = parser.into_errors().1;
-        }
+        drop((sink, memory));
+        self.return_buffers(input.take_scratch(), router);
     }
 
     fn policy(
@@ -413,26 +401,23 @@ impl<B: Backend> Writer<B> {
         Ok(())
     }
 
-    /// Sends the router's batches to their owners concurrently. If memory is short, `shortage` is the
-    /// write's reservation: the router's buffers are then freed, and new requests wait for the batches.
+    /// Sends the router's batches to their owners concurrently. First calls `on_taken` with the emptied
+    /// router and the size of the batches.
     async fn send(
         &self,
         request: &WriteRequest<'_>,
         consistency: Consistency,
         router: &mut Router,
-        shortage: Option<&Reservation>,
+        on_taken: &mut dyn FnMut(&mut Router, usize),
     ) -> Result<(), WriteError> {
         // A long body may outlast its first admission. The router must be emptied either way.
         let admitted = self.admit(request.consistency).await;
         let (timestamp, issuer) = self.backend.next_write_version();
         let (batches, lines) = router.take_batches(timestamp, issuer);
-        let _overflow = shortage.map(|memory| {
-            router.release_memory();
-            let bytes: usize = batches.iter().map(|routed| size_of::<RoutedBatch>() + routed.bytes()).sum();
-            let mut overflow = self.buffers.bodies.empty();
-            overflow.set(memory.bytes() + bytes as u64);
-            overflow
-        });
+        let batch_bytes = |routed: &RoutedBatch| {
+            size_of::<RoutedBatch>() + routed.bytes() + size_of::<u32>() * routed.write.batch.row_count()
+        };
+        on_taken(router, batches.iter().map(batch_bytes).sum());
         admitted?;
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.

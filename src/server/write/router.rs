@@ -208,11 +208,23 @@ impl Router {
             + self.pending_bytes
     }
 
+    /// Moves the buffers to a new router, after the batches have been taken. The request's state stays here.
+    pub(crate) fn take_buffers(&mut self) -> Self {
+        debug_assert_eq!(self.batch_count, 0, "BUG: released batches that were not sent");
+        Self {
+            routes: std::mem::take(&mut self.routes),
+            routes_by_start: std::mem::take(&mut self.routes_by_start),
+            batches: std::mem::take(&mut self.batches),
+            last_locations: std::mem::take(&mut self.last_locations),
+            earlier_positions: std::mem::take(&mut self.earlier_positions),
+            generation: self.generation,
+            ..Self::default()
+        }
+    }
+
     /// Frees the buffers, after the batches have been taken.
     pub(crate) fn release_memory(&mut self) {
-        debug_assert_eq!(self.batch_count, 0, "BUG: released batches that were not sent");
-        (self.batches, self.last_locations, self.earlier_positions) = Default::default();
-        (self.routes, self.routes_by_start) = Default::default();
+        self.take_buffers();
     }
 
     /// Returns the number of points routed since the start of the request.

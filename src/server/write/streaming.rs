@@ -164,16 +164,13 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
         ticket.set_idle();
         parser.begin_chunk(true);
         let sent = if is_released {
-            writer.send(&request, request.consistency, &mut router, None).await
+            writer.send(&request, request.consistency, &mut router, &mut |_, _| {}).await
         } else {
             Ok(())
         };
         let input = Input::Lines(&rest, &mut parser);
         let parsed = sent.and(writer.route_and_send(&request, &mut router, &mut memory, input).await);
-        let (errors, scratch) = parser.into_errors();
-        let result = parsed.and_then(|()| build_result(router.points(), &router.drops, errors));
-        writer.return_buffers(WriteBuffers { scratch, router, memory });
-        result
+        parsed.and_then(|()| build_result(router.points(), &router.drops, parser.into_errors().0))
     }
 }
 

@@ -513,3 +513,20 @@ fn lines_that_outgrow_a_step_are_written_once() {
     assert_eq!(block_on(stream.finish()), expected);
     assert!(rows(&buffered) == rows(&unlimited) && rows(&streamed) == rows(&unlimited));
 }
+
+#[test]
+fn waiting_writes_share_one_set_of_buffers_and_keep_their_own_results() {
+    let (writer, request) = (Writer::new(fake_backend(0)), request(""));
+    writer.backend().conflicting_fields.borrow_mut().push(b"bad".to_vec());
+    let bodies = ["m v=1", "m bad=1", "m", "m v=1\nn v=1"];
+    let expected = bodies.map(|body| write(&writer, body));
+    let idle_bytes = writer.buffers.memory.used();
+    let mut waiting = bodies.map(|body| Box::pin(writer.write_lines(&request, body.as_bytes())));
+    for write in &mut waiting {
+        assert!(block_on(futures_lite::future::poll_once(write)).is_none());
+    }
+    assert!(writer.buffers.memory.used() > idle_bytes, "the batches are not charged");
+    assert!(writer.buffers.take().scratch.allocated_bytes() > 0, "the buffers were not returned");
+    assert_eq!(waiting.map(block_on), expected);
+    assert_eq!(writer.buffers.memory.used(), 0, "there was a second set of buffers");
+}
