@@ -13,11 +13,11 @@ pub(crate) struct LogQueue {
 }
 
 impl LogQueue {
-    /// Returns the queue and its lines. The iterator blocks, and ends once all senders are dropped.
-    pub(crate) fn new() -> (Self, impl Iterator<Item = String> + Send) {
+    /// Returns both ends of the queue.
+    pub(crate) fn new() -> (Self, QueuedLines) {
         let ((lines, receiver), bytes) = (flume::unbounded(), SharedAtomics::new(1));
         let queue = Self { lines, bytes: bytes.clone() };
-        (queue, receiver.into_iter().inspect(move |line| bytes.add(0, -memory_of(line))))
+        (queue, QueuedLines { receiver, bytes })
     }
 
     /// Queues a line, or drops it if the queue is full. An empty line is a marker and is never dropped.
@@ -26,6 +26,26 @@ impl LogQueue {
             self.bytes.add(0, memory_of(&line));
             let _ = self.lines.send(line);
         }
+    }
+}
+
+/// The receiving end of the queue. The iterator blocks, and ends once all senders are dropped.
+pub(crate) struct QueuedLines {
+    receiver: flume::Receiver<String>,
+    bytes: SharedAtomics,
+}
+
+impl QueuedLines {
+    pub(crate) fn is_drained(&self) -> bool {
+        self.receiver.is_empty()
+    }
+}
+
+impl Iterator for QueuedLines {
+    type Item = String;
+
+    fn next(&mut self) -> Option<String> {
+        self.receiver.recv().ok().inspect(|line| self.bytes.add(0, -memory_of(line)))
     }
 }
 

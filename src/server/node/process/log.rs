@@ -2,9 +2,9 @@
 //! core.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidemark_config::Logging;
 use tracing_subscriber::Layer;
@@ -14,7 +14,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::recent_logs::RecentWarnings;
-use crate::http::log_queue::{LogQueue, truncated};
+use crate::http::log_queue::{LogQueue, QueuedLines, truncated};
 
 /// A longer line is shortened. This leaves room for the 64 KiB of a body that `write-tracing` logs.
 const LINE_BYTES_MAX: usize = 128 << 10;
@@ -24,6 +24,12 @@ const FIELD_BYTES_MAX: usize = 4 << 10;
 
 /// How long shutdown waits for a blocked log.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// While lines arrive more often than this, the thread collects them instead of being woken for each.
+const BATCH_INTERVAL: Duration = Duration::from_millis(2);
+
+/// `PIPE_BUF`. A longer write to a pipe could be interleaved with the output of another process.
+const BATCH_BYTES_MAX: usize = 4096;
 
 /// A handle to the thread that writes log lines.
 pub(crate) struct LineWriter {
@@ -38,26 +44,15 @@ pub(crate) struct LineWriter {
 impl LineWriter {
     /// Starts a thread that appends lines to `file`, or writes them to standard error.
     pub(crate) fn start(file: Option<&Path>) -> std::io::Result<Self> {
-        let mut out: Box<dyn Write + Send> = match file {
+        let out: Box<dyn Write + Send> = match file {
             None => Box::new(std::io::stderr()),
             Some(path) => Box::new(open(path)?),
         };
         let (lines, receiver) = LogQueue::new();
         let (reopen, reopened) = flume::unbounded::<File>();
         let (flushed, written) = flume::unbounded();
-        std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for line in receiver {
-                if line.is_empty() {
-                    let _ = flushed.send(());
-                    continue;
-                }
-                if let Some(file) = reopened.try_iter().last() {
-                    out = Box::new(file);
-                }
-                // There is nowhere to report a failure to write the log.
-                let _ = out.write_all(line.as_bytes());
-            }
-        })?;
+        let write = move || write_lines(receiver, out, &reopened, &flushed);
+        std::thread::Builder::new().name("log".to_owned()).spawn(write)?;
         Ok(Self { lines, flushed_receiver: written, file: file.map(|path| (path.to_owned(), reopen)) })
     }
 
@@ -77,6 +72,33 @@ impl LineWriter {
     pub(crate) fn drain(&self) {
         self.lines.push(String::new());
         let _ = self.flushed_receiver.recv_timeout(DRAIN_TIMEOUT);
+    }
+}
+
+/// Writes whole lines until the queue ends. There is nowhere to report a failure to write the log.
+fn write_lines(
+    mut lines: QueuedLines,
+    out: Box<dyn Write + Send>,
+    reopened: &flume::Receiver<File>,
+    flushed: &flume::Sender<()>,
+) {
+    let (mut out, mut drained_at) = (BufWriter::with_capacity(BATCH_BYTES_MAX, out), Instant::now());
+    while let Some(line) = lines.next() {
+        if let Some(file) = reopened.try_iter().last() {
+            let _ = out.flush();
+            *out.get_mut() = Box::new(file);
+        }
+        let _ = out.write_all(line.as_bytes());
+        if line.is_empty() {
+            let _ = out.flush();
+            let _ = flushed.send(());
+        } else if lines.is_drained() {
+            let _ = out.flush();
+            if drained_at.elapsed() < BATCH_INTERVAL {
+                std::thread::sleep(BATCH_INTERVAL);
+            }
+            drained_at = Instant::now();
+        }
     }
 }
 
