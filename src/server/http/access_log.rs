@@ -3,6 +3,8 @@
 //! Any text that the server does not understand may be a misplaced password, and is redacted. Each part of a
 //! line has a limited length.
 
+use std::borrow::Cow;
+use std::cell::RefCell;
 use std::fmt::Write as _;
 
 use http::Response;
@@ -29,6 +31,11 @@ const PARAMETERS_MAX: usize = 24;
 /// How much of a query is parsed only to log it.
 const PARSED_BYTES_MAX: usize = 1 << 10;
 
+/// Enough for the line of a write.
+const TYPICAL_LINE_BYTES: usize = 256;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
 /// The parameters that the API reads, starting with the common ones.
 #[rustfmt::skip]
 const KNOWN_PARAMETERS: &[&str] = &[
@@ -46,11 +53,17 @@ pub(crate) struct AccessLog {
     lines: LogQueue,
     /// Status patterns to log, such as "4xx" or "401". If empty, all requests are logged.
     filters: Vec<String>,
+    /// The time of the last line, in Unix seconds and as text.
+    last_time: RefCell<(i64, String)>,
 }
 
 impl AccessLog {
     pub(crate) fn new(lines: LogQueue, config: &tidemark_config::Http) -> Self {
-        Self { lines, filters: config.access_log_status_filters.clone() }
+        Self {
+            lines,
+            filters: config.access_log_status_filters.clone(),
+            last_time: RefCell::new((i64::MIN, String::new())),
+        }
     }
 
     pub(crate) fn write(
@@ -68,56 +81,55 @@ impl AccessLog {
         if !matches_filters(&self.filters, status) {
             return;
         }
-        self.lines.push(format_line(head, reply, now_ns, elapsed_ns));
+        let (mut last_time, second) = (self.last_time.borrow_mut(), now_ns.div_euclid(1_000_000_000));
+        if last_time.0 != second {
+            let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
+            *last_time = (second, time.to_string());
+        }
+        self.lines.push(format_line(head, reply, &last_time.1, elapsed_ns));
     }
 }
 
 /// Returns whether `status` passes the filters. "4xx", "40x" and "404" all match 404.
 fn matches_filters(filters: &[String], status: u16) -> bool {
-    let status = status.to_string();
     filters.is_empty()
         || filters.iter().any(|filter| {
             filter.len() == 3
                 && filter
                     .bytes()
-                    .zip(status.bytes())
+                    .zip(itoa::Buffer::new().format(status).bytes())
                     .all(|(expected, digit)| expected.eq_ignore_ascii_case(&b'x') || expected == digit)
         })
 }
 
-fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed_ns: u64) -> String {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { sanitize(prefix(text)) };
+fn format_line(head: &Head, reply: &Response<ResponseBody>, time: &str, elapsed_ns: u64) -> String {
     let user = match head.parameters.get("u") {
         "" => super::credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
         user => loggable_user(user),
     };
-    let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
-    let redactor = Redactor::for_request(head);
-    let mut line = format!(
-        "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
-        client_addresses(head),
-        or_dash(&user),
-        prefix(head.parts.method.as_str()),
-        format_target(head.parts.uri.path(), &head.parameters, &redactor),
-        head.parts.version,
-        head.form.get().map(|fields| format_form(fields, &redactor)).unwrap_or_default(),
-        reply.status().as_u16(),
-        response_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
-        or_dash(&referer(head.header(header::REFERER))),
-        or_dash(head.header(header::USER_AGENT)),
-        prefix(head.request_id.to_str().unwrap_or("-")),
-        elapsed_ns / 1000,
-    );
-    line.push('\n');
+    let (redactor, mut number) = (Redactor::for_request(head), itoa::Buffer::new());
+    let mut line = String::with_capacity(TYPICAL_LINE_BYTES);
+    match head.header(FORWARDED_FOR) {
+        "" => {}
+        hosts => line.extend([sanitize(prefix(hosts)).replace(' ', "").as_str(), ","]),
+    }
+    let _ = write!(line, "{}", head.peer);
+    line.extend([" - ", &or_dash(&user), " [", time, "] \"", prefix(head.parts.method.as_str()), " "]);
+    line.push_str(&format_target(head.parts.uri.path(), &head.parameters, &redactor));
+    let _ = write!(line, " {:?}", head.parts.version);
+    line.extend(head.form.get().map(|fields| format_form(fields, &redactor)));
+    let length = response_length(reply.body()).map_or("-", |length| number.format(length));
+    line.extend(["\" ", reply.status().as_str(), " ", length]);
+    for text in [referer(head.header(header::REFERER)).as_str(), head.header(header::USER_AGENT)] {
+        line.extend([" \"", &or_dash(text), "\""]);
+    }
+    let request_id = prefix(head.request_id.to_str().unwrap_or("-"));
+    line.extend([" ", request_id, " ", number.format(elapsed_ns / 1000), "\n"]);
     line
 }
 
-/// Returns the `X-Forwarded-For` hosts, followed by the peer's address.
-fn client_addresses(head: &Head) -> String {
-    match head.header(HeaderName::from_static("x-forwarded-for")) {
-        "" => head.peer.to_string(),
-        hosts => format!("{},{}", sanitize(prefix(hosts)).replace(' ', ""), head.peer),
-    }
+fn or_dash(text: &str) -> Cow<'_, str> {
+    if text.is_empty() { "-".into() } else { sanitize(prefix(text)) }
 }
 
 /// Formats the fields of a form with passwords redacted.
@@ -232,12 +244,16 @@ impl<'a> Redactor<'a> {
 fn format_target(path: &str, parameters: &Parameters, redactor: &Redactor) -> String {
     // Without its `?`, the query string is a part of the path.
     let mut text = redact_after(path, b"=%+:'");
+    text.reserve(TYPICAL_LINE_BYTES);
     let mut separator = '?';
     for (name, value) in parameters.iter().take(PARAMETERS_MAX) {
-        let _ = match KNOWN_PARAMETERS.contains(&name) {
-            true => write!(text, "{separator}{name}={}", url_encode(&redactor.loggable_value(name, value))),
-            false => write!(text, "{separator}{REDACTED}"),
-        };
+        text.push(separator);
+        if KNOWN_PARAMETERS.contains(&name) {
+            text.extend([name, "="]);
+            push_url_encoded(&mut text, &redactor.loggable_value(name, value));
+        } else {
+            text.push_str(REDACTED);
+        }
         separator = '&';
         if text.len() > TARGET_BYTES_MAX {
             break;
@@ -277,8 +293,7 @@ fn referer(url: &str) -> String {
     text
 }
 
-fn url_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
+fn push_url_encoded(out: &mut String, text: &str) {
     for byte in text.bytes() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
@@ -288,12 +303,12 @@ fn url_encode(text: &str) -> String {
             }
         }
     }
-    out
 }
 
 /// Replaces control characters and double quotes with spaces, so that `text` cannot break the log format.
-fn sanitize(text: &str) -> String {
-    text.replace(|c: char| c.is_control() || c == '"', " ")
+fn sanitize(text: &str) -> Cow<'_, str> {
+    let is_unsafe = |c: char| c.is_control() || c == '"';
+    if text.contains(is_unsafe) { text.replace(is_unsafe, " ").into() } else { text.into() }
 }
 
 #[cfg(test)]

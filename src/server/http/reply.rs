@@ -117,16 +117,25 @@ pub(crate) fn request_id(headers: &HeaderMap, runtime: &Runtime) -> HeaderValue 
     // 100-nanosecond steps since 1582-10-15.
     const GREGORIAN_OFFSET: u64 = 0x01b2_1dd2_1381_4000;
     let time = (runtime.wall_ns() as u64 / 100).wrapping_add(GREGORIAN_OFFSET);
-    let random = runtime.random();
-    let text = format!(
-        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
-        time as u32,
-        (time >> 32) as u16,
-        ((time >> 48) as u16 & 0x0fff) | 0x1000,
-        (random >> 48) as u16 & 0x3fff | 0x8000,
-        random & 0xffff_ffff_ffff,
-    );
-    HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static("0"))
+    HeaderValue::from_bytes(&format_uuid(time, runtime.random()))
+        .unwrap_or_else(|_| HeaderValue::from_static("0"))
+}
+
+fn format_uuid(time: u64, random: u64) -> [u8; 36] {
+    let mut text = [b'-'; 36];
+    for (digits, mut value) in [
+        (0..8, time),
+        (9..13, time >> 32),
+        (14..18, (time >> 48) & 0x0fff | 0x1000),
+        (19..23, (random >> 48) & 0x3fff | 0x8000),
+        (24..36, random),
+    ] {
+        for digit in text[digits].iter_mut().rev() {
+            *digit = b"0123456789abcdef"[value as usize & 0xf];
+            value >>= 4;
+        }
+    }
+    text
 }
 
 #[cfg(test)]
@@ -146,6 +155,12 @@ mod tests {
         assert_eq!(escaped.headers()[&ERROR], "database not found: \"<x&>\"");
         let long = error(&ApiError::bad_request("é".repeat(1000)), "InfluxDB");
         assert_eq!(long.headers()[&ERROR].len(), 1024);
+    }
+
+    #[test]
+    fn request_id_is_a_version_1_uuid() {
+        let text = format_uuid(0x0123_4567_89ab_cdef, 0xfedc_0a98_7654_3210);
+        assert_eq!(&text, b"89abcdef-4567-1123-bedc-0a9876543210");
     }
 
     #[test]
