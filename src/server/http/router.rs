@@ -6,6 +6,7 @@ use std::rc::Rc;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, Response};
+use tidemark_net::budget::Usage;
 use tidemark_net::http1::{RequestBody, ResponseBody};
 use tidemark_net::socket::{BoxStream, Peer};
 use tidemark_runtime::{Priority, allocator};
@@ -128,7 +129,7 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
         _ if path.starts_with(BUCKET_PATH) => BUCKET_PATH,
         _ => path,
     };
-    for (route_path, methods, route) in ROUTES {
+    for &(route_path, methods, route) in &ROUTES {
         if route_path == path {
             if methods.contains(method) {
                 return Ok(route);
@@ -257,33 +258,32 @@ impl Http {
         }
         match route {
             Route::Options => Ok(reply::with_body(200, reply::TEXT, "")),
-            Route::Query => self.query(head, body).await,
+            Route::Query => self.boxed(head, self.query(head, body)).await,
             Route::Write => self.write(head, body).await,
             Route::WriteV2 => self.write_v2(head, body).await,
-            // Boxed, so that other requests do not carry these large futures.
-            Route::WriteV3 => Box::pin(self.write_v3(head, body)).await,
-            Route::Buckets => Box::pin(self.buckets(head, body)).await,
-            Route::DeleteV2 => Box::pin(self.delete_v2(head, body)).await,
-            Route::Organizations => self.organizations(head).await,
+            Route::WriteV3 => self.boxed(head, self.write_v3(head, body)).await,
+            Route::Buckets => self.boxed(head, self.buckets(head, body)).await,
+            Route::DeleteV2 => self.boxed(head, self.delete_v2(head, body)).await,
+            Route::Organizations => self.boxed(head, self.organizations(head)).await,
             Route::Ping => self.ping(head).await,
             Route::Status => self.status(),
-            Route::Health => self.health(head).await,
-            Route::Ready => self.ready(head).await,
-            Route::Metrics => self.metrics(head).await,
-            Route::DebugVars => self.debug_vars(head).await,
-            Route::DebugRequests => self.debug_requests(head).await,
-            Route::ProcessContinuousQueries => self.process_continuous_queries(head).await,
-            Route::PrometheusWrite => self.prometheus_write(head, body).await,
-            Route::PrometheusRead => self.prometheus_read(head, body).await,
+            Route::Health => self.boxed(head, self.health(head)).await,
+            Route::Ready => self.boxed(head, self.ready(head)).await,
+            Route::Metrics => self.boxed(head, self.metrics(head)).await,
+            Route::DebugVars => self.boxed(head, self.debug_vars(head)).await,
+            Route::DebugRequests => self.boxed(head, self.debug_requests(head)).await,
+            Route::ProcessContinuousQueries => self.boxed(head, self.process_continuous_queries(head)).await,
+            Route::PrometheusWrite => self.boxed(head, self.prometheus_write(head, body)).await,
+            Route::PrometheusRead => self.boxed(head, self.prometheus_read(head, body)).await,
             Route::Console => self.console_file(head),
-            Route::ConsoleApi => self.console_api(head, body).await,
-            Route::Transfer => self.transfer(head, body).await,
-            Route::ClusterStatus => self.cluster_status(head).await,
-            Route::Rebalance => self.rebalance(head).await,
-            Route::Repair => self.repair(head).await,
-            Route::CanStop => self.can_stop(head).await,
-            Route::Decommission => self.decommission(head).await,
-            Route::RemoveNode => self.remove_node(head).await,
+            Route::ConsoleApi => self.boxed(head, self.console_api(head, body)).await,
+            Route::Transfer => self.boxed(head, self.transfer(head, body)).await,
+            Route::ClusterStatus => self.boxed(head, self.cluster_status(head)).await,
+            Route::Rebalance => self.boxed(head, self.rebalance(head)).await,
+            Route::Repair => self.boxed(head, self.repair(head)).await,
+            Route::CanStop => self.boxed(head, self.can_stop(head)).await,
+            Route::Decommission => self.boxed(head, self.decommission(head)).await,
+            Route::RemoveNode => self.boxed(head, self.remove_node(head)).await,
             Route::FluxUnsupported => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),
@@ -291,6 +291,20 @@ impl Http {
                 "{} is not supported: the InfluxDB 2 endpoints are write, delete, buckets and orgs",
                 head.parts.uri.path()
             ))),
+        }
+    }
+
+    /// Runs a large future on the heap and charges it, so that small writes need not allocate and copy it.
+    pub(super) fn boxed<F: Future>(
+        &self,
+        head: &Head,
+        future: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let usage = if head.is_write() { Usage::Request } else { Usage::Refusable };
+        let (charge, future) = (self.connections.budget().charge(usage, size_of::<F>()), Box::pin(future));
+        async move {
+            let _charge = charge;
+            future.await
         }
     }
 

@@ -117,9 +117,9 @@ impl Http {
             && !self.config.http.write_tracing
             && !self.should_buffer_bodies(target.database)
             && let Some(streaming) =
-                self.writer.begin_streaming(self.write_request(&target, authorized, head))
+                self.writer.begin_streaming(self.write_request(&target, authorized, head)).map(Box::new)
         {
-            let written = self.write_streaming(head, body, streaming).await?;
+            let written = self.boxed(head, self.write_streaming(head, body, streaming)).await?;
             self.record_rejects(head, &self.write_request(&target, authorized, head), None, &written);
             let written = self.record_write_result(written);
             counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
@@ -226,7 +226,7 @@ impl Http {
         &self,
         head: &Head,
         body: RequestBody,
-        mut streaming: StreamingWrite<'_, '_, WriteBackend>,
+        mut streaming: Box<StreamingWrite<'_, '_, WriteBackend>>,
     ) -> Result<Result<WriteSummary, WriteError>, ApiError> {
         let mut chunks = body.into_chunks(self.body_limit(head)?, self.pools.writes.empty())?;
         while let Some(chunk) =

@@ -130,7 +130,11 @@ impl<D: Disk> Server<D> {
 
     pub(super) async fn handle(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         let may_change_schema = request.may_change_schema();
-        let reply = self.dispatch(request).await;
+        let reply = match request {
+            CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
+            // Boxed, so that a write does not allocate and copy the largest future of any request.
+            request => Box::pin(self.dispatch(request)).await,
+        };
         let changes = self.store.schema_changes();
         // Publish before replying, so that a caller that sees the reply also sees the new counter.
         self.cores.publish_schema_changes(changes);
@@ -143,7 +147,7 @@ impl<D: Disk> Server<D> {
 
     async fn dispatch(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
         match request {
-            CoreRequest::Write { writes } => CoreReply::Written(self.write(writes).await),
+            CoreRequest::Write { .. } => unreachable!("BUG: `handle` serves writes"),
             CoreRequest::RegisterFields { group, .. } if self.cores.view().current().has_deleted(group) => {
                 CoreReply::Fields(Err(Error::Closed))
             }
