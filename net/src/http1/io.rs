@@ -1,8 +1,8 @@
 //! Adapts a futures stream to hyper's I/O traits.
 //!
 //! hyper provides read buffers that may be uninitialized. [`Stream::read_now`] lets the kernel fill them
-//! directly. For `poll_read` the buffer is zeroed first, so that soundness does not depend on the stream.
-//! Only the first 8 KiB are zeroed and used, to keep that cheap.
+//! directly. `poll_read` needs initialized memory, and gets a buffer on the stack. Zeroing hyper's would
+//! cost more than the copy, because the buffers of many connections do not fit in the CPU's cache.
 //!
 //! A *probe* is one byte of the response that is sent early. If the client has closed its socket, the probe
 //! triggers a TCP reset, which reveals the disconnect.
@@ -21,12 +21,12 @@ use super::request_target::{QueryTail, RequestLine};
 use crate::budget::SCRATCH_BYTES;
 use crate::socket::Stream;
 
-/// Maximum bytes zeroed for one `poll_read` call.
-const ZEROED_BYTES_MAX: usize = 8 << 10;
+/// Maximum bytes of one `poll_read` call.
+const POLLED_BYTES_MAX: usize = 8 << 10;
 
 pub(super) struct HyperIo<S> {
     stream: S,
-    /// The last read found no data, so the next one skips `read_now`, which would probably fail.
+    /// The last read found no data or was answered, so the next skips `read_now`, which would probably fail.
     is_waiting: bool,
     /// State of an accepted connection. `None` for an outgoing one.
     connection: Option<Rc<Connection>>,
@@ -199,21 +199,18 @@ impl<S: Stream> HyperIo<S> {
             None if self.is_waiting => None,
             None => self.stream.read_now(memory),
         };
-        let (mut count, capacity) = match immediate {
-            Some(count) => (count?, memory.len()),
+        let mut count = match immediate {
+            Some(count) => count?,
             None => {
-                let zeroed_len = memory.len().min(ZEROED_BYTES_MAX);
-                let memory = &mut memory[..zeroed_len];
-                memory.fill(MaybeUninit::new(0));
-                // SAFETY: every byte was just initialized.
-                let buffer = unsafe { &mut *(std::ptr::from_mut(memory) as *mut [u8]) };
+                let buffer = &mut [0; POLLED_BYTES_MAX][..memory.len().min(POLLED_BYTES_MAX)];
                 self.is_waiting = true;
                 let count = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
                 self.is_waiting = false;
-                (count, zeroed_len)
+                memory[..count].write_copy_of_slice(&buffer[..count]);
+                count
             }
         };
-        assert!(count <= capacity, "BUG: a stream read more than the buffer holds");
+        assert!(count <= memory.len(), "BUG: a stream read more than the buffer holds");
         // SAFETY: `count` bytes were initialized, either above or by `read_now`.
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
         if let Some(encoded) = self.on_read(read).filter(|_| count > 0) {
@@ -278,7 +275,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        self.is_flushed = false;
+        (self.is_flushed, self.is_waiting) = (false, true);
         let written = match self.skip_output(buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
