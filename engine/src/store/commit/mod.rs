@@ -18,10 +18,15 @@ use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
 use crate::model::ShardId;
 use crate::pool::Reservation;
+use crate::task::YieldBudget;
 use crate::wal::Wal;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
 const CACHE_ROW_BYTES: usize = 32;
+
+/// Approximate cost of applying an operation to the caches, and of each of its bytes.
+const APPLY_COST_NS: u64 = 2_000;
+const APPLY_BYTE_COST_NS: u64 = 8;
 
 /// Returns the bytes to reserve in the write pool for `writes`, including the per-row cache overhead.
 fn pool_bytes(writes: &[ShardWrite]) -> u64 {
@@ -254,9 +259,12 @@ impl<D: Disk> Store<D> {
             Ok(sequence) => {
                 inner.background.wal_written_at_ns.set(inner.latest_time_ns.get());
                 inner.commit.applying.set(Some((sequence, inner.commit.committing.get())));
-                let last = group.len() - 1;
+                let (last, yield_budget) = (group.len() - 1, YieldBudget::new());
                 for (at, pending) in group.into_iter().enumerate() {
+                    let cost_ns = APPLY_COST_NS + APPLY_BYTE_COST_NS * pending.bytes as u64;
                     self.apply(pending, sequence, at == last).await;
+                    // Always yield once, so that tests with small batches also see partly applied records.
+                    if at == 0 { yield_now().await } else { yield_budget.consume_at_least(cost_ns).await }
                 }
             }
             Err(error) => {
@@ -329,8 +337,6 @@ impl<D: Disk> Store<D> {
         if is_shard_newly_dirty || rows_rejected > 0 || self.is_snapshot_due() {
             inner.background.signal.raise();
         }
-        // Applying a batch can take a millisecond, so let other tasks run.
-        yield_now().await;
     }
 
     /// Marks all WAL entries of the shard as obsolete, so that their segments can be released.
