@@ -93,7 +93,7 @@ impl History {
         let mut scan = Scan::start(self.store.read_views(&self.shards).await?, request, None).await?;
         let mut rows = Vec::new();
         while let Some(ScanChunk::Rows { times, columns, series, series_keys, .. }) = scan.next().await? {
-            let key = |at: usize| String::from_utf8_lossy(&series_keys[series[at] as usize]).into_owned();
+            let key = |at: usize| String::from_utf8_lossy(series_keys.get(series[at] as usize)).into_owned();
             rows.extend((0..times.len()).map(|at| ((key(at), times[at]), columns[0].get(at))));
         }
         Ok(rows)

@@ -50,11 +50,13 @@ fn stored_name_tag_separates_large_tag_sets() -> Result<()> {
     let mut scan = block_on(Scan::from_sources(vec![shard], request, None))?;
     let mut rows = 0;
     while let Some(chunk) = block_on(scan.next())? {
-        let ScanChunk::Rows { group, times, series_keys, .. } = chunk else { continue };
-        for key in &series_keys {
-            assert_eq!(series_key::tag_value(key, b"_name").unwrap_or_default(), group.values[0]);
+        for chunk in chunk.split() {
+            let ScanChunk::Rows { groups, times, series_keys, .. } = chunk else { continue };
+            for key in series_keys.iter() {
+                assert_eq!(series_key::tag_value(key, b"_name").unwrap_or_default(), groups.values(0).get(0));
+            }
+            rows += times.len();
         }
-        rows += times.len();
     }
     assert_eq!(rows, PREFIXES.len() * HOSTS);
     Ok(())

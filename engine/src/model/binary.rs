@@ -176,7 +176,7 @@ pub fn take_byte(bytes: &mut &[u8]) -> Result<u8, Malformed> {
     bytes.split_off_first().copied().ok_or(Malformed("unexpected end of data"))
 }
 
-pub(super) fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
+pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
     bytes.split_off(..length).ok_or(Malformed("unexpected end of data"))
 }
 

@@ -3,6 +3,8 @@
 //! Aggregation functions operate directly on the arrays, so a row without a value (an *absent* value) still
 //! has an element. That element holds zero, false or an empty string.
 
+use std::ops::Range;
+
 use super::field::{FieldType, Value};
 
 /// One bit per row, least significant first.
@@ -97,6 +99,7 @@ pub struct StringColumn {
 }
 
 impl StringColumn {
+    #[inline]
     pub fn push(&mut self, value: &[u8]) {
         self.bytes.extend_from_slice(value);
         self.ends.push(self.bytes.len() as u32);
@@ -131,12 +134,41 @@ impl StringColumn {
         append_range(&self.bytes, self.range(at), out);
     }
 
-    pub(crate) fn len(&self) -> usize {
+    /// Appends a range of strings from another column.
+    #[inline]
+    pub fn append_range(&mut self, from: &Self, rows: Range<usize>) {
+        if rows.is_empty() {
+            return;
+        }
+        let (start, base) = (from.range(rows.start).0, self.bytes.len() as u32);
+        self.bytes.extend_from_slice(&from.bytes[start..from.ends[rows.end - 1] as usize]);
+        self.ends.extend(from.ends[rows].iter().map(|end| end - start as u32 + base));
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        (0..self.len()).map(|at| self.get(at))
+    }
+
+    /// Returns the size of the strings and their offsets in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.bytes.len() + 4 * self.len()
+    }
+
+    #[inline]
+    pub fn len(&self) -> usize {
         self.ends.len()
     }
 
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
+    }
+}
+
+impl<T: AsRef<[u8]>> FromIterator<T> for StringColumn {
+    fn from_iter<I: IntoIterator<Item = T>>(strings: I) -> Self {
+        let mut column = Self::default();
+        strings.into_iter().for_each(|string| column.push(string.as_ref()));
+        column
     }
 }
 
@@ -246,7 +278,7 @@ impl Column {
         let data = match &self.data {
             ColumnData::Float(_) | ColumnData::Integer(_) | ColumnData::Unsigned(_) => 8 * self.len(),
             ColumnData::Boolean(_) => self.len(),
-            ColumnData::String(strings) => 4 * strings.len() + strings.bytes.len(),
+            ColumnData::String(strings) => strings.size(),
         };
         data + self.present.as_ref().map_or(0, |bits| bits.words.len() * 8)
     }

@@ -316,24 +316,33 @@ impl Column {
 
     /// Adds all rows of `later`, which must have the same type.
     pub fn append(&mut self, later: &Column) {
+        self.append_range(later, 0..later.len());
+    }
+
+    /// Adds a range of rows of `later`, which must have the same type.
+    pub fn append_range(&mut self, later: &Column, rows: Range<usize>) {
         let before = self.len();
         match (&mut self.data, &later.data) {
-            (ColumnData::Float(values), ColumnData::Float(more)) => values.extend_from_slice(more),
-            (ColumnData::Integer(values), ColumnData::Integer(more)) => values.extend_from_slice(more),
-            (ColumnData::Unsigned(values), ColumnData::Unsigned(more)) => values.extend_from_slice(more),
-            (ColumnData::Boolean(values), ColumnData::Boolean(more)) => values.extend_from_slice(more),
-            (ColumnData::String(values), ColumnData::String(more)) => {
-                let base = values.bytes.len() as u32;
-                values.bytes.extend_from_slice(&more.bytes);
-                values.ends.extend(more.ends.iter().map(|end| base + end));
+            (ColumnData::Float(values), ColumnData::Float(more)) => {
+                values.extend_from_slice(&more[rows.clone()])
             }
+            (ColumnData::Integer(values), ColumnData::Integer(more)) => {
+                values.extend_from_slice(&more[rows.clone()])
+            }
+            (ColumnData::Unsigned(values), ColumnData::Unsigned(more)) => {
+                values.extend_from_slice(&more[rows.clone()])
+            }
+            (ColumnData::Boolean(values), ColumnData::Boolean(more)) => {
+                values.extend_from_slice(&more[rows.clone()])
+            }
+            (ColumnData::String(values), ColumnData::String(more)) => values.append_range(more, rows.clone()),
             _ => panic!("BUG: appended a column of a different type"),
         }
         match (&mut self.present, &later.present) {
             (None, None) => {}
             (present, later_present) => {
                 let bits = present.get_or_insert_with(|| Bitmap::filled(before, true));
-                for at in 0..later.len() {
+                for at in rows {
                     bits.push(later_present.as_ref().is_none_or(|bits| bits.get(at)));
                 }
             }

@@ -11,7 +11,7 @@ use super::budget::Budget;
 use super::gather::RowRef;
 use super::merge_queue::MergeQueue;
 use super::projection::OutputRows;
-use super::request::{ScanChunk, ScanGroup};
+use super::request::{Groups, ScanChunk, ScanGroup};
 use super::rows::{CHUNK_ROWS, ReadContext, SeriesReader, VALUE_NS, chunk_rows, directed_time, gather_rows};
 use super::source::MatchedSeries;
 use crate::disk::Disk;
@@ -84,8 +84,9 @@ impl PendingChunk {
             [whole] if whole.len() == self.order.len() => Rc::unwrap_or_clone(self.chunks.remove(0)),
             chunks => gather_rows(chunks, &self.order),
         };
-        let series_keys = self.keys.iter().map(|key| key.to_vec()).collect();
-        ScanChunk::Rows { group: group.clone(), times, columns, series: self.series, series_keys }
+        let series_keys = self.keys.iter().map(|key| key.as_slice()).collect();
+        let groups = Groups::one(group, times.len());
+        ScanChunk::Rows { groups, times, columns, series: self.series, series_keys }
     }
 }
 

@@ -23,11 +23,13 @@ pub(crate) mod aggregate;
 pub mod binary;
 pub(crate) mod budget;
 pub mod candidates;
+mod chunk;
 pub(crate) mod cursor;
 pub mod derive;
 mod file_batches;
 pub mod filter;
 pub mod gather;
+mod groups;
 pub mod merge_queue;
 pub(crate) mod merger;
 pub mod order_key;
@@ -95,6 +97,7 @@ pub struct Scan<D: Disk> {
     /// The number of series streamed so far, checked against `series_max`. Counted only without `GROUP BY`
     /// tags; otherwise [`TagSets`] enforces the limit.
     series_count: Cell<u64>,
+    /// The chunks since the last check of the caches. A chunk counts once for each of its tag sets.
     chunk_count: u64,
 }
 
@@ -156,8 +159,17 @@ impl<D: Disk> Scan<D> {
     /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
         let Some(mut chunk) = self.next_without_tags().await? else { return Ok(None) };
-        self.chunk_count += 1;
-        if self.chunk_count.is_multiple_of(PIN_CHECK_CHUNKS) {
+        while chunk.has_room()
+            && let Some(next) = self.next_without_tags().await?
+        {
+            if !chunk.try_append(&next) {
+                self.ready_chunks.push_front(next);
+                break;
+            }
+        }
+        self.chunk_count += chunk.groups().len() as u64;
+        if self.chunk_count >= PIN_CHECK_CHUNKS {
+            self.chunk_count = 0;
             self.sources.check_pinned_caches()?;
         }
         self.sources.yield_budget.consume(self.tag_columns.insert_into(&mut chunk)).await;

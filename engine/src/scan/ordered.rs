@@ -73,7 +73,7 @@ impl OrderedReader {
             && let (Some(time), Some(series)) = (times.last(), series.last())
         {
             self.rows_left = self.rows_left.saturating_sub(times.len() as u64);
-            let key = series_keys.get(*series as usize).cloned().unwrap_or_default();
+            let key = series_keys.get(*series as usize).to_vec();
             self.last_position = Some(Position { time: directed_time(*time, context.descending), key });
         }
         Ok(chunk)

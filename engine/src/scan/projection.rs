@@ -9,7 +9,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
-use super::request::{ScanChunk, ScanColumn, ScanGroup, ScanRequest};
+use super::request::{Groups, ScanChunk, ScanColumn, ScanGroup, ScanRequest};
 use super::source::{Block, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -348,7 +348,8 @@ impl OutputRows {
     }
 
     pub(super) fn into_chunk(self, group: ScanGroup, series: Vec<u32>, keys: Vec<Vec<u8>>) -> ScanChunk {
-        ScanChunk::Rows { group, times: self.times, columns: self.columns, series, series_keys: keys }
+        let (groups, series_keys) = (Groups::one(&group, self.times.len()), keys.iter().collect());
+        ScanChunk::Rows { groups, times: self.times, columns: self.columns, series, series_keys }
     }
 }
 

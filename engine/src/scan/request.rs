@@ -11,9 +11,10 @@
 //! A *tag set* is the group of series that have the same values for the `GROUP BY` tags. Names are unescaped
 //! bytes.
 
-use super::summary::WindowSummary;
+pub use super::chunk::{PartialColumn, ScanChunk};
+pub use super::groups::{GroupValues, Groups, ScanGroup};
 use crate::error::{Error, Result};
-use crate::model::{Column, ColumnData, FieldType, ShardRef, TagFilter, TimeRange, Value, Window, kernel};
+use crate::model::{FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScanRequest {
@@ -210,120 +211,6 @@ impl PartialKind {
 
     pub(crate) fn is_sketch(self) -> bool {
         matches!(self, Self::Sketch | Self::SketchUnion)
-    }
-}
-
-/// Identifies one tag set in a scan's result.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ScanGroup {
-    /// The value of each `GROUP BY` tag, in request order. A value is empty if the series do not have that
-    /// tag.
-    pub values: Vec<Vec<u8>>,
-}
-
-/// A part of a scan's result, with about a thousand rows.
-///
-/// Tag sets are sorted by their values, and a tag set's chunks are consecutive, with rows in time order. Both
-/// orders are reversed in a descending scan.
-#[derive(Debug, Clone, PartialEq)]
-pub enum ScanChunk {
-    Rows {
-        group: ScanGroup,
-        times: Vec<i64>,
-        /// One column per [`ScanRequest::columns`] entry.
-        columns: Vec<Column>,
-        /// For each row, an index into `series_keys`. Used to order rows with equal timestamps from different
-        /// cores.
-        series: Vec<u32>,
-        /// The canonical keys of the series in this chunk.
-        series_keys: Vec<Vec<u8>>,
-    },
-    Partials {
-        group: ScanGroup,
-        /// The start times of the non-empty windows, in scan order. Without windows, this is the start of the
-        /// time range.
-        windows: Vec<i64>,
-        /// One column per requested [`PartialCall`].
-        partials: Vec<PartialColumn>,
-    },
-    /// Accompanies the tag set's `Partials`. The summaries are in no particular order.
-    Summaries { group: ScanGroup, summaries: Vec<WindowSummary> },
-}
-
-impl ScanChunk {
-    #[inline]
-    pub fn group(&self) -> &ScanGroup {
-        let (Self::Rows { group, .. } | Self::Partials { group, .. } | Self::Summaries { group, .. }) = self;
-        group
-    }
-
-    pub fn is_empty(&self) -> bool {
-        match self {
-            Self::Rows { times, .. } | Self::Partials { windows: times, .. } => times.is_empty(),
-            Self::Summaries { summaries, .. } => summaries.is_empty(),
-        }
-    }
-
-    /// Returns the memory usage in bytes.
-    pub fn bytes(&self) -> u64 {
-        let string_bytes = |strings: &[Vec<u8>]| strings.iter().map(|text| text.len() + 24).sum::<usize>();
-        let bytes = match self {
-            Self::Rows { group, times, columns, series, series_keys } => {
-                let columns: usize = columns.iter().map(Column::bytes).sum();
-                string_bytes(&group.values)
-                    + string_bytes(series_keys)
-                    + 8 * times.len()
-                    + 4 * series.len()
-                    + columns
-            }
-            Self::Partials { group, windows, partials } => {
-                let column = |partial: &PartialColumn| partial.values.bytes() + 8 * partial.times.len();
-                string_bytes(&group.values) + 8 * windows.len() + partials.iter().map(column).sum::<usize>()
-            }
-            Self::Summaries { group, summaries } => {
-                string_bytes(&group.values) + summaries.iter().map(WindowSummary::bytes).sum::<usize>()
-            }
-        };
-        bytes as u64
-    }
-}
-
-/// The partial aggregates of one call, with one row per window. Windows without a value are absent in
-/// `values`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct PartialColumn {
-    /// Integers for counts; otherwise the type of the input column.
-    pub values: Column,
-    /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`.
-    ///
-    /// For a `Sum` of integers that has wrapped in any window, the *carries*: how many times 2^64 must be
-    /// added to each value. They share this field because earlier releases accept and ignore it in a sum.
-    ///
-    /// Empty otherwise.
-    pub times: Vec<i64>,
-    /// For `First` and `Last`, whether several series had a value at the selected timestamp. The flag is
-    /// exact for a single window. With several windows, true means only that this may have happened in at
-    /// least one of them.
-    pub tied: bool,
-}
-
-impl PartialColumn {
-    /// Returns the result of a `Sum` as a float, which does not wrap.
-    #[inline]
-    pub fn float_sum(&self, row: usize) -> Option<f64> {
-        match &self.values.data {
-            _ if !self.values.is_present(row) => None,
-            ColumnData::Float(sums) => Some(sums[row]),
-            ColumnData::Integer(sums) => Some(kernel::sum_to_float(self.with_carry(row, sums[row]))),
-            ColumnData::Unsigned(sums) => Some(kernel::sum_to_float(self.with_carry(row, sums[row]))),
-            ColumnData::Boolean(_) | ColumnData::String(_) => None,
-        }
-    }
-
-    /// Returns the exact result of a `Sum` whose value in `row` is `wrapped`.
-    pub(crate) fn with_carry(&self, row: usize, wrapped: impl Into<i128>) -> i128 {
-        let carry = self.times.get(row).copied().unwrap_or(0);
-        (i128::from(carry) << 64).wrapping_add(wrapped.into())
     }
 }
 

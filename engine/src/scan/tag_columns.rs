@@ -59,7 +59,7 @@ impl TagColumns {
         VALUE_NS * (self.positions.len() * series.len()) as u64
     }
 
-    fn find_values(&mut self, series_keys: &[Vec<u8>]) {
+    fn find_values(&mut self, series_keys: &StringColumn) {
         let Self { names, bytes, ranges, .. } = self;
         bytes.clear();
         ranges.clear();

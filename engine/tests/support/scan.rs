@@ -37,7 +37,7 @@ pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, lim
     while let Some(chunk) = scan.next().await? {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { continue };
         for (row, time) in times.iter().enumerate() {
-            let series = model.entry(series_keys[series[row] as usize].clone()).or_default();
+            let series = model.entry(series_keys.get(series[row] as usize).to_vec()).or_default();
             let values = kinds
                 .iter()
                 .zip(&columns)

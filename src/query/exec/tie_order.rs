@@ -210,7 +210,7 @@ impl TieMerger {
     pub(crate) fn push_chunk(&mut self, stream: usize, chunk: ScanChunk) {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return };
         let mut indexes = Vec::with_capacity(series_keys.len());
-        for key in series_keys {
+        for key in series_keys.iter().map(<[u8]>::to_vec) {
             let index = self.series_indexes.entry((stream, key)).or_insert_with_key(|(_, key)| {
                 self.series.push(Series { key: key.clone(), stream, last_received: i64::MIN, next: None });
                 self.series.len() - 1
@@ -369,7 +369,7 @@ fn text(row: &Row, column: usize) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use tidemark_engine::model::Value;
-    use tidemark_engine::scan::request::ScanGroup;
+    use tidemark_engine::scan::request::{Groups, ScanGroup};
 
     use super::*;
 
@@ -411,7 +411,7 @@ mod tests {
         }
         let mut ties = TieMerger::new(order, 1);
         let chunk = ScanChunk::Rows {
-            group: ScanGroup { values: Vec::new() },
+            groups: Groups::one(&ScanGroup { values: Vec::new() }, sent.len()),
             times: sent.iter().map(|row| row.2).collect(),
             columns,
             series: sent.iter().map(|row| row.1 as u32).collect(),

@@ -14,8 +14,8 @@ use tidemark_engine::scan::derive::Derivations;
 use tidemark_engine::scan::filter::{IntegerDivision, Program, SeriesMatch};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
-    MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup, ScanOutput, ScanRequest, SchemaQuery,
-    SchemaQueryKind, SchemaQueryReply,
+    Groups, MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup, ScanOutput, ScanRequest,
+    SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
 use tidemark_engine::task::YieldBudget;
 
@@ -37,6 +37,8 @@ pub(crate) struct MemorySource {
     /// Makes the source act like a cluster with nodes of an older release.
     pub lacks_extended_scans: bool,
     pub lacks_exact_sums: bool,
+    /// Makes every chunk hold one tag set.
+    pub separates_tag_sets: bool,
     /// If there are any, each series moves to the other core from one shard group to the next.
     pub shard_groups: Vec<TimeRange>,
     /// The requests of all scans so far.
@@ -384,22 +386,22 @@ impl MemorySource {
                             series.push(at as u32);
                         }
                         chunks.push_back(ScanChunk::Rows {
-                            group: group.clone(),
+                            groups: Groups::one(&group, rows.len()),
                             times: rows.iter().map(|row| row.0).collect(),
                             columns: columns_of(request, rows),
                             series,
-                            series_keys,
+                            series_keys: series_keys.iter().collect(),
                         });
                     }
                 }
             }
         }
+        let mut chunks: Vec<ScanChunk> = chunks.into();
         if request.descending {
-            let mut by_group: Vec<ScanChunk> = chunks.into();
-            by_group.sort_by(|a, b| b.group().cmp(a.group()));
-            chunks = by_group.into();
+            chunks.sort_by(|a, b| b.groups().values(0).cmp(&a.groups().values(0)));
         }
-        Ok(chunks)
+        chunks.dedup_by(|next, chunk| !self.separates_tag_sets && chunk.has_room() && chunk.try_append(next));
+        Ok(chunks.into())
     }
 }
 

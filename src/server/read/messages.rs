@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
+use tidemark_engine::task::YieldBudget;
 use tidemark_engine::{Error, binary_enum, binary_struct};
 use tidemark_runtime::Runtime;
 
@@ -149,6 +150,23 @@ binary_enum!(ReadMessage, "unknown read response message", {
     6 => ServingStale(stale),
 });
 
+/// Estimated cost of copying a tag set out of its chunk, apart from its bytes, in nanoseconds.
+const TAG_SET_NS: u64 = 500;
+
+/// Encodes [`ReadMessage::Chunks`] with one chunk for each tag set, as the protocol requires.
+pub(crate) async fn encode_chunks(chunks: Vec<ScanChunk>, is_last: bool, peak_bytes: u64) -> Vec<u8> {
+    let mut message = encode(&ReadMessage::Chunks { chunks: Vec::new(), is_last, peak_bytes });
+    // The message ends with the number of chunks.
+    message.pop();
+    chunks.iter().map(|chunk| chunk.groups().len() as u64).sum::<u64>().put(&mut message);
+    let yield_budget = YieldBudget::new();
+    for chunk in chunks.into_iter().flat_map(ScanChunk::split) {
+        chunk.put(&mut message);
+        yield_budget.consume(TAG_SET_NS + chunk.bytes()).await;
+    }
+    message
+}
+
 /// As the memory limit of a schema query, asks a node to run it even if its query pool is full.
 pub(crate) const ESSENTIAL_BUDGET: u64 = u64::MAX;
 
@@ -176,8 +194,28 @@ pub(crate) async fn with_keepalive<T>(
 mod tests {
     use tidemark_engine::model::ShardGroupId;
     use tidemark_engine::model::binary::decode_exact;
+    use tidemark_engine::scan::request::{Groups, ScanGroup};
 
     use super::*;
+
+    #[test]
+    fn joined_tag_sets_are_sent_as_separate_chunks() {
+        let chunk = |host: &str| ScanChunk::Rows {
+            groups: Groups::one(&ScanGroup { values: vec![host.into()] }, 1),
+            times: vec![1],
+            columns: Vec::new(),
+            series: vec![0],
+            series_keys: [host].into_iter().collect(),
+        };
+        let mut joined = chunk("a");
+        assert!(joined.try_append(&chunk("b")));
+        let message = futures_lite::future::block_on(encode_chunks(vec![joined, chunk("c")], true, 300));
+        let chunks = ["a", "b", "c"].map(chunk).into();
+        assert_eq!(
+            decode_exact(&message),
+            Ok(ReadMessage::Chunks { chunks, is_last: true, peak_bytes: 300 })
+        );
+    }
 
     #[test]
     fn messages_round_trip() {

@@ -549,7 +549,12 @@ impl PeerScan {
 
     async fn next_chunk(&mut self) -> Result<Option<ScanChunk>> {
         loop {
-            if let Some(chunk) = self.chunks.next() {
+            if let Some(mut chunk) = self.chunks.next() {
+                while chunk.has_room()
+                    && self.chunks.as_slice().first().is_some_and(|next| chunk.try_append(next))
+                {
+                    self.chunks.next();
+                }
                 return Ok(Some(chunk));
             }
             if self.is_last {

@@ -19,7 +19,7 @@ use crate::cluster::{Responder, RpcError};
 use crate::cores::{ScanBatch, ScanStream};
 use crate::read::messages::{
     ESSENTIAL_BUDGET, KEEPALIVE_INTERVAL, PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
-    RemoteSchemaResponse, send, with_keepalive,
+    RemoteSchemaResponse, encode_chunks, send, with_keepalive,
 };
 
 type SendResult = Result<(), RpcError>;
@@ -88,7 +88,7 @@ impl FanOut {
                     Ok(batch) => batch,
                     Err(error) => break error,
                 };
-            let message = encode(&ReadMessage::Chunks { chunks, is_last, peak_bytes });
+            let message = encode_chunks(chunks, is_last, peak_bytes).await;
             if is_last {
                 // Frees the scan's memory before the coordinator receives the last chunk.
                 drop((stream, grant));

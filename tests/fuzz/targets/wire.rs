@@ -155,11 +155,11 @@ pub fn scan_seeds() -> Vec<Vec<u8>> {
     let mut strings = Column::empty(FieldType::String);
     [Some(b"ab".to_vec()), None].into_iter().for_each(|text| strings.push(text.map(Value::String).as_ref()));
     let chunk = ScanChunk::Rows {
-        group: ScanGroup { values: vec![b"a".to_vec()] },
+        groups: Groups::one(&ScanGroup { values: vec![b"a".to_vec()] }, 2),
         times: vec![1, 2],
         columns: vec![strings],
         series: vec![0, 1],
-        series_keys: vec![b"cpu,host=a".to_vec(), b"cpu,host=b".to_vec()],
+        series_keys: ["cpu,host=a", "cpu,host=b"].into_iter().collect(),
     };
     let schema_query = SchemaQuery {
         shards,

@@ -98,7 +98,7 @@ impl Contents {
         while let Some(chunk) = scan.next().await? {
             let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { continue };
             for (row, time) in times.iter().enumerate() {
-                let key = parse_key(&series_keys[series[row] as usize], *time);
+                let key = parse_key(series_keys.get(series[row] as usize), *time);
                 if let Some((key, value)) = key.zip(columns.iter().find_map(|column| column.get(row))) {
                     self.values.insert(key, operation_of(&value));
                     self.nonempty.insert(shard.shard);

@@ -7,9 +7,9 @@
 mod pushdown;
 
 use super::request::*;
-use crate::model::binary::{BinaryCodec, Malformed, take_byte};
+use crate::model::binary::{BinaryCodec, Malformed, take_byte, take_bytes};
 use crate::model::column_binary::{put_numbers, take_numbers};
-use crate::model::{Column, FieldType, ShardRef};
+use crate::model::{Column, FieldType, ShardRef, StringColumn};
 use crate::{binary_enum, binary_struct};
 
 /// Expressions nested deeper than this are rejected as malformed. The nesting limit for InfluxQL statements
@@ -18,7 +18,6 @@ const EXPR_DEPTH_MAX: u32 = 256;
 
 binary_struct!(ShardRef { shard, group });
 binary_struct!(SchemaQuery { shards, measurements, time, series, kind, limit, budget_bytes });
-binary_struct!(ScanGroup { values });
 binary_struct!(MeasurementSchema { measurement, fields, tag_keys });
 binary_struct!(ScanCost { shards, series, cached_values, files, blocks, block_bytes });
 binary_enum!(PartialKind {
@@ -210,61 +209,64 @@ fn take_expr(bytes: &mut &[u8], depth: u32) -> Result<Expr, Malformed> {
     })
 }
 
-/// Encoding:
+/// An encoded chunk has one tag set, so the sender must [split](ScanChunk::split) others. Encoding:
 /// - `Rows`: 0, group, row count, times, columns, series keys, and each row's index into the keys (omitted if
 ///   there is exactly one key).
 /// - `Partials`: 1, group, window count, window starts, columns.
 /// - `Summaries`: 2, group, summaries.
 impl BinaryCodec for ScanChunk {
     fn put(&self, out: &mut Vec<u8>) {
+        assert_eq!(self.groups().len(), 1, "BUG: encoded a chunk of several tag sets");
         match self {
-            Self::Rows { group, times, columns, series, series_keys } => {
+            Self::Rows { groups, times, columns, series, series_keys } => {
                 out.push(0);
-                group.put(out);
+                put_strings(out, groups.width(), groups.values(0).iter());
                 put_times(out, times);
                 columns.put(out);
-                series_keys.put(out);
+                put_strings(out, series_keys.len(), series_keys.iter());
                 if series_keys.len() != 1 {
                     put_numbers(out, series);
                 }
             }
-            Self::Partials { group, windows, partials } => {
+            Self::Partials { groups, windows, partials } => {
                 out.push(1);
-                group.put(out);
+                put_strings(out, groups.width(), groups.values(0).iter());
                 put_times(out, windows);
                 partials.put(out);
             }
-            Self::Summaries { group, summaries } => {
+            Self::Summaries { groups, summaries } => {
                 out.push(2);
-                group.put(out);
+                put_strings(out, groups.width(), groups.values(0).iter());
                 summaries.put(out);
             }
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let (kind, group) = (take_byte(bytes)?, ScanGroup::take(bytes)?);
+        let (kind, mut groups) = (take_byte(bytes)?, Groups::default());
+        groups.push(take_strings(bytes)?.iter(), 0);
         if kind == 2 {
-            return Ok(Self::Summaries { group, summaries: BinaryCodec::take(bytes)? });
+            return Ok(Self::Summaries { groups, summaries: BinaryCodec::take(bytes)? });
         }
         let times = take_times(bytes)?;
         let rows = times.len();
+        groups.ends_mut()[0] = rows;
         match kind {
             0 => {
-                let (columns, series_keys) = (Vec::<Column>::take(bytes)?, Vec::<Vec<u8>>::take(bytes)?);
+                let (columns, series_keys) = (Vec::<Column>::take(bytes)?, take_strings(bytes)?);
                 let series = match series_keys.len() {
                     1 => vec![0; rows],
                     _ => take_numbers(bytes, rows)?,
                 };
                 let is_consistent = columns.iter().all(|column| column.len() == rows)
                     && series.iter().all(|at| (*at as usize) < series_keys.len());
-                let chunk = Self::Rows { group, times, columns, series, series_keys };
+                let chunk = Self::Rows { groups, times, columns, series, series_keys };
                 if is_consistent { Ok(chunk) } else { Err(Malformed("inconsistent row chunk")) }
             }
             1 => {
                 let partials = Vec::<PartialColumn>::take(bytes)?;
                 let is_consistent = partials.iter().all(|partial| partial.values.len() == rows);
-                let chunk = Self::Partials { group, windows: times, partials };
+                let chunk = Self::Partials { groups, windows: times, partials };
                 if is_consistent { Ok(chunk) } else { Err(Malformed("inconsistent partial aggregate chunk")) }
             }
             _ => Err(Malformed("unknown scan chunk kind")),
@@ -288,6 +290,24 @@ impl BinaryCodec for PartialColumn {
         }
         Ok(Self { values, times, tied: BinaryCodec::take(bytes)? })
     }
+}
+
+/// Writes `count` strings in the encoding of a list.
+fn put_strings<'a>(out: &mut Vec<u8>, count: usize, strings: impl Iterator<Item = &'a [u8]>) {
+    (count as u64).put(out);
+    for string in strings {
+        (string.len() as u64).put(out);
+        out.extend_from_slice(string);
+    }
+}
+
+fn take_strings(bytes: &mut &[u8]) -> Result<StringColumn, Malformed> {
+    let mut strings = StringColumn::default();
+    for _ in 0..u64::take(bytes)? {
+        let length = usize::try_from(u64::take(bytes)?).map_err(|_| Malformed("length is too large"))?;
+        strings.push(take_bytes(bytes, length)?);
+    }
+    Ok(strings)
 }
 
 fn put_times(out: &mut Vec<u8>, times: &[i64]) {
@@ -321,7 +341,7 @@ impl ScanChunk {
             }
             _ => false,
         };
-        columns_match && self.group().values.len() == request.dimensions.len()
+        columns_match && self.groups().width() == request.dimensions.len()
     }
 }
 

@@ -61,11 +61,11 @@ fn rows_chunk() -> impl Strategy<Value = ScanChunk> {
             prop::collection::vec(name(), keys),
         )
             .prop_map(|(values, times, columns, series, series_keys)| ScanChunk::Rows {
-                group: ScanGroup { values },
+                groups: Groups::one(&ScanGroup { values }, times.len()),
                 times,
                 columns,
                 series,
-                series_keys,
+                series_keys: series_keys.iter().collect(),
             })
     })
 }
@@ -80,7 +80,7 @@ fn partials_chunk() -> impl Strategy<Value = ScanChunk> {
         });
         (prop::collection::vec(any::<i64>(), rows), prop::collection::vec(partial, 0..3)).prop_map(
             |(windows, partials)| ScanChunk::Partials {
-                group: ScanGroup { values: Vec::new() },
+                groups: Groups::one(&ScanGroup { values: Vec::new() }, windows.len()),
                 windows,
                 partials,
             },
@@ -164,7 +164,7 @@ fn summaries_chunk() -> impl Strategy<Value = ScanChunk> {
         });
     (any::<(u32, i64)>(), prop_oneof![moments, values, segment]).prop_map(|((call, window), summary)| {
         ScanChunk::Summaries {
-            group: ScanGroup { values: Vec::new() },
+            groups: Groups::one(&ScanGroup { values: Vec::new() }, 0),
             summaries: vec![WindowSummary { call, window, summary }],
         }
     })
@@ -354,11 +354,11 @@ fn chunk_with_wrong_columns_does_not_match_request() {
         derivations: Vec::new(),
     };
     let rows = |columns: Vec<Column>| ScanChunk::Rows {
-        group: ScanGroup { values: Vec::new() },
+        groups: Groups::one(&ScanGroup { values: Vec::new() }, 1),
         times: vec![1],
         columns,
         series: vec![0],
-        series_keys: vec![Vec::new()],
+        series_keys: StringColumn::from_iter([""]),
     };
     assert!(rows(vec![Column::from_value(&Value::Float(1.0))]).matches_request(&request));
     assert!(!rows(vec![Column::from_value(&Value::Integer(1))]).matches_request(&request));
@@ -366,7 +366,7 @@ fn chunk_with_wrong_columns_does_not_match_request() {
     let calls = vec![PartialCall { column: 0, kind: PartialKind::Max }];
     let aggregated = ScanRequest { output: ScanOutput::Partials { window: None, calls }, ..request };
     let partial = |times| ScanChunk::Partials {
-        group: ScanGroup { values: Vec::new() },
+        groups: Groups::one(&ScanGroup { values: Vec::new() }, 1),
         windows: vec![0],
         partials: vec![PartialColumn { values: Column::from_value(&Value::Float(1.0)), times, tied: false }],
     };

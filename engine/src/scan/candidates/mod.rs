@@ -19,11 +19,11 @@ use self::window::{Batch, Candidate, Rank, WindowCandidates};
 use super::gather::gather;
 use super::order_key;
 use super::projection::OutputRows;
-use super::request::{Ranking, ScanChunk, ScanGroup, Selection};
+use super::request::{Groups, Ranking, ScanChunk, ScanGroup, Selection};
 use super::rows::{chunk_rows, pick_rows};
 use super::window::{runs, window_bounds};
 use crate::error::Result;
-use crate::model::{Column, kernel, series_key};
+use crate::model::{Column, StringColumn, kernel, series_key};
 use crate::task::YieldBudget;
 
 /// Approximate cost in nanoseconds of storing, sorting or copying a candidate.
@@ -118,10 +118,11 @@ impl CandidateTable {
         Ok(())
     }
 
-    /// Adds a chunk of another table's result. Returns its number of rows.
+    /// Adds a chunk of another table's result for the same tag set. Returns its number of rows.
     pub fn add_chunk(&mut self, chunk: ScanChunk) -> Result<usize> {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return Ok(0) };
         let rankers: Vec<Ranker> = series_keys.iter().map(|key| self.ranker(key)).collect();
+        let series_keys = series_keys.iter().map(<[u8]>::to_vec).collect();
         let batch = Batch::new(OutputRows { times, columns }, series, series_keys, &self.batch_bytes);
         let column = &batch.rows.columns[self.selection.column as usize];
         for (row, key) in order_key::for_comparison(column).into_iter().enumerate() {
@@ -253,7 +254,7 @@ fn mix(mut value: u64) -> u64 {
 
 fn to_chunk(group: &ScanGroup, candidates: &[Candidate]) -> ScanChunk {
     let (mut batches, mut batch_indexes) = (Vec::new(), HashMap::new());
-    let (mut series_keys, mut key_indexes) = (Vec::new(), HashMap::new());
+    let (mut series_keys, mut key_indexes) = (StringColumn::default(), HashMap::new());
     let (mut order, mut series) =
         (Vec::with_capacity(candidates.len()), Vec::with_capacity(candidates.len()));
     for candidate in candidates {
@@ -263,10 +264,11 @@ fn to_chunk(group: &ScanGroup, candidates: &[Candidate]) -> ScanChunk {
         });
         order.push((batch, candidate.row));
         series.push(*key_indexes.entry(candidate.series_key()).or_insert_with(|| {
-            series_keys.push(candidate.series_key().to_vec());
+            series_keys.push(candidate.series_key());
             series_keys.len() as u32 - 1
         }));
     }
     let times = candidates.iter().map(Candidate::time).collect();
-    ScanChunk::Rows { group: group.clone(), times, columns: gather(&batches, &order), series, series_keys }
+    let groups = Groups::one(group, candidates.len());
+    ScanChunk::Rows { groups, times, columns: gather(&batches, &order), series, series_keys }
 }

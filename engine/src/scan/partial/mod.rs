@@ -20,7 +20,7 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use self::state::{State, pick};
-use super::request::{PartialCall, PartialColumn, PartialKind, ScanChunk, ScanGroup};
+use super::request::{Groups, PartialCall, PartialColumn, PartialKind, ScanChunk, ScanGroup};
 use super::rows::CHUNK_ROWS;
 use super::summary::{SummaryBuilder, WindowSummary};
 use super::window::runs;
@@ -285,7 +285,7 @@ impl PartialTable {
                     summaries.push(summary);
                     if bytes >= SUMMARY_CHUNK_BYTES {
                         let summaries = std::mem::take(&mut summaries);
-                        chunks.push(ScanChunk::Summaries { group: group.clone(), summaries });
+                        chunks.push(ScanChunk::Summaries { groups: Groups::one(&group, 0), summaries });
                         bytes = 0;
                     }
                 });
@@ -293,18 +293,22 @@ impl PartialTable {
             }
         }
         if !summaries.is_empty() {
-            chunks.push(ScanChunk::Summaries { group: group.clone(), summaries });
+            chunks.push(ScanChunk::Summaries { groups: Groups::one(&group, 0), summaries });
         }
         let (windows, partials) = self.finish(descending);
         match windows.len() {
             0 => chunks.clear(),
-            1..=CHUNK_ROWS => chunks.push(ScanChunk::Partials { group, windows, partials }),
+            1..=CHUNK_ROWS => chunks.push(ScanChunk::Partials {
+                groups: Groups::one(&group, windows.len()),
+                windows,
+                partials,
+            }),
             length => chunks.extend((0..length).step_by(CHUNK_ROWS).map(|start| {
                 let end = length.min(start + CHUNK_ROWS);
                 ScanChunk::Partials {
-                    group: group.clone(),
+                    groups: Groups::one(&group, end - start),
                     windows: windows[start..end].to_vec(),
-                    partials: partials.iter().map(|partial| slice_partial(partial, start, end)).collect(),
+                    partials: partials.iter().map(|partial| partial.slice(start, end)).collect(),
                 }
             })),
         }
@@ -324,11 +328,6 @@ impl PartialTable {
         let partials = self.states.iter_mut().map(|state| state.build_column(&order)).collect();
         (windows, partials)
     }
-}
-
-fn slice_partial(partial: &PartialColumn, start: usize, end: usize) -> PartialColumn {
-    let times = partial.times.get(start..end).unwrap_or_default().to_vec();
-    PartialColumn { values: partial.values.slice(start, end), times, tied: partial.tied }
 }
 
 /// Merges the partial aggregates that several cores computed for one tag set, yielding periodically.

@@ -41,11 +41,11 @@ fn check(case: &Case, sources: Vec<ShardSources<SimDisk>>, selection: Selection)
     case.apply_to(&mut request);
     let mut actual = Vec::new();
     for chunk in block_on(run(sources, request)).expect("scan failed") {
-        let ScanChunk::Rows { group, times, columns, .. } = chunk else { panic!("expected rows") };
+        let ScanChunk::Rows { groups, times, columns, .. } = chunk else { panic!("expected rows") };
         assert!(times.is_sorted_by_key(|time| if case.descending { -time } else { *time }));
         for (row, time) in times.into_iter().enumerate() {
             let Some(Value::Integer(value)) = columns[1].get(row) else { panic!("expected an integer") };
-            actual.push((group.values.clone(), (time, value)));
+            actual.push((groups.group(0).values, (time, value)));
         }
     }
     actual.sort();

@@ -259,7 +259,7 @@ async fn run(sources: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Resul
     let mut scan: Scan<SimDisk> = Scan::from_sources(sources, request, None).await?;
     let mut chunks = Vec::new();
     while let Some(chunk) = scan.next().await? {
-        chunks.push(chunk);
+        chunks.extend(chunk.split());
     }
     assert_eq!(scan.next().await?, None);
     Ok(chunks)
@@ -272,9 +272,10 @@ type Row = (i64, Vec<u8>, Vec<Option<Value>>);
 fn collect_rows(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
     let mut tag_sets: Vec<(Vec<Vec<u8>>, Vec<Row>)> = Vec::new();
     for chunk in chunks {
-        let ScanChunk::Rows { group, times, columns: chunk_columns, series, series_keys } = chunk else {
+        let ScanChunk::Rows { groups, times, columns: chunk_columns, series, series_keys } = chunk else {
             panic!("expected a row chunk");
         };
+        let group = groups.group(0);
         assert!(!times.is_empty() && chunk_columns.len() == columns && series.len() == times.len());
         assert!(chunk_columns.iter().all(|column| column.len() == times.len()));
         if tag_sets.last().is_none_or(|(values, _)| *values != group.values) {
@@ -283,7 +284,7 @@ fn collect_rows(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<
         let rows = &mut tag_sets.last_mut().expect("no tag set was started").1;
         for (at, time) in times.iter().enumerate() {
             let values = chunk_columns.iter().map(|column| column.get(at)).collect();
-            rows.push((*time, series_keys[series[at] as usize].clone(), values));
+            rows.push((*time, series_keys.get(series[at] as usize).to_vec(), values));
         }
     }
     tag_sets

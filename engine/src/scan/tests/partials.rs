@@ -101,7 +101,7 @@ fn check_partials(
     }
     let mut actual = Vec::new();
     for chunk in &chunks {
-        let ScanChunk::Partials { group, windows, partials } = chunk else {
+        let ScanChunk::Partials { groups, windows, partials } = chunk else {
             panic!("expected a partial aggregate chunk")
         };
         for (at, start) in windows.iter().enumerate() {
@@ -109,7 +109,7 @@ fn check_partials(
                 .iter()
                 .map(|partial| Some((partial.times.get(at).copied().unwrap_or(0), partial.values.get(at)?)))
                 .collect();
-            actual.push((group.values.clone(), *start, values));
+            actual.push((groups.group(0).values, *start, values));
         }
     }
     assert_eq!(actual, expected);

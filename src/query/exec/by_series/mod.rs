@@ -155,9 +155,9 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
     /// Reads all groups of the scan that belong to the query's next tag set, and returns that tag set.
     async fn load_tag_set(&mut self, loaded: &mut LoadedSeries) -> Result<Option<ScanGroup>> {
         let Some(first) = self.merged.peek_group().await? else { return Ok(None) };
-        let values: Vec<_> = first.values.iter().take(self.plan.dimensions.len()).cloned().collect();
+        let values: Vec<_> = first.iter().take(self.plan.dimensions.len()).map(<[u8]>::to_vec).collect();
         while !loaded.has_short_series()
-            && self.merged.peek_group().await?.is_some_and(|group| group.values.starts_with(&values))
+            && self.merged.peek_group().await?.is_some_and(|group| group.starts_with(&values))
             && let Some((_, chunks)) = self.merged.next_group(&self.context).await?
         {
             for (key, block) in chunks.into_iter().flat_map(split_by_series) {
@@ -218,7 +218,7 @@ fn split_by_series(chunk: ScanChunk) -> Vec<(Vec<u8>, Block)> {
         Some(ColumnData::Unsigned(values)) => values,
         _ => return Vec::new(),
     };
-    let mut blocks: Vec<_> = series_keys.into_iter().map(|key| (key, Block::default())).collect();
+    let mut blocks: Vec<_> = series_keys.iter().map(|key| (key.to_vec(), Block::default())).collect();
     if let [(_, block)] = blocks.as_mut_slice() {
         *block = Block { times, values };
         // A few rows must not hold on to the buffers of a whole storage block.

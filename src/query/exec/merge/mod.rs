@@ -6,17 +6,19 @@
 //! InfluxDB does, a core can send each series' next row ahead of time order (a lookahead row); see
 //! [`super::tie_order`].
 
+mod cursor;
+
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::gather::{RowRef, gather};
-use tidemark_engine::scan::request::{ScanChunk, ScanGroup};
+use tidemark_engine::scan::request::{GroupValues, ScanChunk, ScanGroup};
 
+use self::cursor::StreamCursor;
 use super::series_limit::TagSets;
 use super::tie_order::{MergeStep, TieMerger, TieOrder};
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::rows;
 use crate::source::ChunkStream;
 
 /// Merges the per-core streams of one scan.
@@ -29,81 +31,12 @@ pub(crate) struct MergedScan<S> {
     tie_merger: Option<(ScanGroup, TieMerger)>,
 }
 
-/// The read position in one core's stream.
-struct StreamCursor<S> {
-    stream: S,
-    /// The tag sets to return, or `None` for all. Only the leading tag values of a group are compared,
-    /// because a subquery may group by more tags than the outer query.
-    allowed_tag_sets: Option<Rc<TagSets>>,
-    chunk: Option<ScanChunk>,
-    /// The number of rows consumed from `chunk`.
-    at: usize,
-    ended: bool,
-}
-
 /// A chunk of merged output.
 #[derive(Debug)]
 pub(crate) struct MergedChunk {
     pub group: ScanGroup,
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
-}
-
-impl<S: ChunkStream> StreamCursor<S> {
-    /// Reads the next non-empty chunk of an allowed tag set, unless a chunk is already loaded. If
-    /// `reverses_ties` is set, reverses the order of rows with equal timestamps.
-    async fn load_chunk(&mut self, reverses_ties: bool) -> Result<()> {
-        while self.chunk.is_none() && !self.ended {
-            match self.stream.next().await? {
-                None => self.ended = true,
-                Some(chunk) => {
-                    let group = chunk.group();
-                    if !chunk.is_empty()
-                        && self.allowed_tag_sets.as_ref().is_none_or(|allowed| contains_group(allowed, group))
-                    {
-                        self.chunk = Some(if reverses_ties { reverse_ties(chunk) } else { chunk });
-                        self.at = 0;
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Takes the remaining rows of the current chunk.
-    fn take_rows(&mut self) -> Option<MergedChunk> {
-        let (group, mut times, mut columns) = match self.chunk.take()? {
-            ScanChunk::Rows { group, times, columns, .. } => (group, times, columns),
-            other => (other.group().clone(), Vec::new(), Vec::new()),
-        };
-        if self.at > 0 {
-            columns = columns.iter().map(|column| rows::slice(column, self.at..times.len())).collect();
-            times.drain(..self.at);
-        }
-        Some(MergedChunk { group, times, columns })
-    }
-
-    #[inline]
-    fn group(&self) -> Option<&ScanGroup> {
-        self.chunk.as_ref().map(ScanChunk::group)
-    }
-
-    /// Returns the timestamps of the current chunk, or an empty slice if it holds no rows.
-    #[inline]
-    fn times(&self) -> &[i64] {
-        match &self.chunk {
-            Some(ScanChunk::Rows { times, .. }) => times,
-            _ => &[],
-        }
-    }
-
-    #[inline]
-    fn columns(&self) -> &[Column] {
-        match &self.chunk {
-            Some(ScanChunk::Rows { columns, .. }) => columns,
-            _ => &[],
-        }
-    }
 }
 
 impl<S: ChunkStream> MergedScan<S> {
@@ -117,13 +50,7 @@ impl<S: ChunkStream> MergedScan<S> {
         streams: impl IntoIterator<Item = (S, Option<Rc<TagSets>>)>,
         descending: bool,
     ) -> Self {
-        let cursor = |(stream, allowed_tag_sets)| StreamCursor {
-            stream,
-            allowed_tag_sets,
-            chunk: None,
-            at: 0,
-            ended: false,
-        };
+        let cursor = |(stream, allowed_tag_sets)| StreamCursor::new(stream, allowed_tag_sets);
         Self {
             cursors: streams.into_iter().map(cursor).collect(),
             descending,
@@ -156,19 +83,19 @@ impl<S: ChunkStream> MergedScan<S> {
         if self.tie_order.is_none() && self.cursors[first + 1..].iter().all(|other| other.group() != group) {
             return Ok(self.cursors[first].take_rows());
         }
-        let Some(group) = group.cloned() else { return Ok(None) };
+        let Some(group) = self.cursors[first].owned_group() else { return Ok(None) };
         if let Some(order) = &self.tie_order {
             self.tie_merger = Some((group, TieMerger::new(order.clone(), self.cursors.len())));
             return self.next_rows_in_tie_order().await;
         }
-        let is_in_group = |at: &usize| self.cursors[*at].group() == Some(&group);
+        let is_in_group = |at: &usize| self.cursors[*at].is_in(&group);
         let group_cursors: Vec<usize> = (0..self.cursors.len()).filter(is_in_group).collect();
         Ok(Some(self.merge_group_rows(group, &group_cursors)))
     }
 
     /// Loads a chunk of every stream, and returns the index of the first cursor in the earliest group.
     async fn first_cursor(&mut self, reverses_ties: bool) -> Result<Option<usize>> {
-        for cursor in self.cursors.iter_mut().filter(|cursor| cursor.chunk.is_none()) {
+        for cursor in self.cursors.iter_mut().filter(|cursor| !cursor.is_loaded()) {
             cursor.load_chunk(reverses_ties).await?;
         }
         let groups = self.cursors.iter().enumerate().filter_map(|(at, cursor)| Some((at, cursor.group()?)));
@@ -177,7 +104,7 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Returns the group that [`next_group`](Self::next_group) will return.
-    pub(crate) async fn peek_group(&mut self) -> Result<Option<&ScanGroup>> {
+    pub(crate) async fn peek_group(&mut self) -> Result<Option<GroupValues<'_>>> {
         Ok(self.first_cursor(false).await?.and_then(|first| self.cursors[first].group()))
     }
 
@@ -187,8 +114,8 @@ impl<S: ChunkStream> MergedScan<S> {
         while let MergeStep::NeedsChunk(stream) = tie_merger.step() {
             let cursor = &mut self.cursors[stream];
             cursor.load_chunk(false).await?;
-            if cursor.group() == Some(&*group)
-                && let Some(chunk) = cursor.chunk.take()
+            if cursor.is_in(group)
+                && let Some(chunk) = cursor.take_group()
             {
                 tie_merger.push_chunk(stream, chunk);
             } else {
@@ -202,8 +129,8 @@ impl<S: ChunkStream> MergedScan<S> {
                 // `first` and `last` do not need the remaining rows of the tag set.
                 for cursor in self.cursors.iter_mut().filter(|_| tie_merger.is_first_last()) {
                     cursor.load_chunk(false).await?;
-                    while cursor.group() == Some(&group) {
-                        cursor.chunk = None;
+                    while cursor.is_in(&group) {
+                        cursor.skip_group();
                         cursor.load_chunk(false).await?;
                     }
                 }
@@ -213,17 +140,16 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Returns all chunks of the next group, without merging them. Do not mix with [`next`](Self::next).
-    /// The group is moved out of the first chunk.
     pub(crate) async fn next_group(
         &mut self,
         context: &QueryContext,
     ) -> Result<Option<(ScanGroup, Vec<ScanChunk>)>> {
         let Some(first) = self.first_cursor(false).await? else { return Ok(None) };
+        let Some(group) = self.cursors[first].owned_group() else { return Ok(None) };
         let (mut chunks, mut bytes) = (Vec::<ScanChunk>::new(), 0);
         for cursor in &mut self.cursors[first..] {
-            while let Some(chunk) = cursor
-                .chunk
-                .take_if(|chunk| chunks.first().is_none_or(|first| first.group() == chunk.group()))
+            while cursor.is_in(&group)
+                && let Some(chunk) = cursor.take_group()
             {
                 // Unlike partial aggregates, the other chunks grow with the data, and are copied once.
                 if !matches!(chunk, ScanChunk::Partials { .. }) {
@@ -237,10 +163,7 @@ impl<S: ChunkStream> MergedScan<S> {
                 cursor.load_chunk(false).await?;
             }
         }
-        let (ScanChunk::Rows { group, .. }
-        | ScanChunk::Partials { group, .. }
-        | ScanChunk::Summaries { group, .. }) = &mut chunks[0];
-        Ok(Some((ScanGroup { values: std::mem::take(&mut group.values) }, chunks)))
+        Ok(Some((group, chunks)))
     }
 
     /// Merges the rows of a group until one core's chunk is exhausted. `group_cursors` holds the indexes of
@@ -267,7 +190,7 @@ impl<S: ChunkStream> MergedScan<S> {
                 }
             }
             let Some(first) = first else { break };
-            let times = self.cursors[first].times();
+            let times = &self.cursors[first].times()[..self.cursors[first].rows().end];
             let mut end = at[first] + 1;
             if let Some(second) = second {
                 let limit = self.cursors[second].times()[at[second]];
@@ -289,48 +212,19 @@ impl<S: ChunkStream> MergedScan<S> {
         let columns = gather(&chunks, &order);
         for (cursor, at) in self.cursors.iter_mut().zip(at) {
             cursor.at = at;
-            if cursor.at >= cursor.times().len() {
-                cursor.chunk = None;
+            if cursor.rows().is_empty() {
+                cursor.skip_group();
             }
         }
         MergedChunk { group, times, columns }
     }
 }
 
-/// Returns whether the group's first tag values equal one of the allowed tag sets.
-#[inline]
-fn contains_group(allowed: &TagSets, group: &ScanGroup) -> bool {
-    allowed
-        .first()
-        .is_some_and(|tag_set| allowed.contains(&group.values[..tag_set.len().min(group.values.len())]))
-}
-
-/// Reverses each run of equal timestamps. Cores send ties in ascending series order, but descending queries
-/// need the opposite.
-fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
-    let ScanChunk::Rows { group, times, columns, series, series_keys } = chunk else { return chunk };
-    if !times.windows(2).any(|pair| pair[0] == pair[1]) {
-        return ScanChunk::Rows { group, times, columns, series, series_keys };
-    }
-    let mut order: Vec<usize> = (0..times.len()).collect();
-    order.chunk_by_mut(|a, b| times[*a] == times[*b]).for_each(|run| run.reverse());
-    let columns = columns.iter().map(|column| rows::take(column, &order)).collect();
-    let series = order.iter().filter_map(|row| series.get(*row).copied()).collect();
-    ScanChunk::Rows { group, times, columns, series, series_keys }
-}
-
 /// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Each is a
 /// pair of cursor index and row index.
 fn precedes<S>(cursors: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
-    let (
-        Some(ScanChunk::Rows { times, series, series_keys, .. }),
-        Some(ScanChunk::Rows { times: b_times, series: b_series, series_keys: b_keys, .. }),
-    ) = (&cursors[a.0].chunk, &cursors[b.0].chunk)
-    else {
-        return false;
-    };
-    let by_time = times[a.1].cmp(&b_times[b.1]);
-    let order =
-        by_time.then_with(|| series_keys.get(series[a.1] as usize).cmp(&b_keys.get(b_series[b.1] as usize)));
+    let (left, right) = (&cursors[a.0], &cursors[b.0]);
+    let by_time = left.times()[a.1].cmp(&right.times()[b.1]);
+    let order = by_time.then_with(|| left.series_key(a.1).cmp(right.series_key(b.1)));
     if descending { order.is_gt() } else { order.is_lt() }
 }
