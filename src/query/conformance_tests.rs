@@ -103,7 +103,7 @@ pub(crate) fn run_statements(
         }
         let context =
             StatementContext { now: NOW, query: QueryContext::new(Limits::default()), wants_advice: false };
-        let mut collected = CollectingSink::default();
+        let mut collected = CollectingSink { accepts_runs: true, ..CollectingSink::default() };
         let outcome = futures_lite::future::block_on(select(source, statement, &context, &mut collected));
         encoder.begin_statement(id as u64);
         for series in &collected.series {

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::account::Charge;
 use tidemark_engine::model::{Column, ColumnData};
+use tidemark_engine::scan::request::Groups;
 
 use super::error::Result;
-use super::rows;
 
 /// A dynamically typed value, used in columns such as those of SHOW statements.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,6 +92,8 @@ pub struct Series {
     pub name: Vec<u8>,
     /// Sorted by key.
     pub tags: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Set if the chunk is a *run*: all rows of several series, whose tag values replace those in `tags`.
+    pub run: Option<Groups>,
     /// Column names, shared by all chunks of a result.
     pub columns: Rc<[Vec<u8>]>,
     /// One per column.
@@ -114,6 +116,7 @@ impl Series {
         Self {
             name: name.to_vec(),
             tags: Vec::new(),
+            run: None,
             columns: columns.iter().map(|column| column.as_bytes().to_vec()).collect(),
             values: values.into_iter().map(Cells::Mixed).collect(),
             zone: None,
@@ -124,21 +127,6 @@ impl Series {
     #[inline]
     pub fn rows(&self) -> usize {
         self.values.first().map_or(0, Cells::len)
-    }
-
-    /// Returns a copy of the first `rows` rows.
-    pub(crate) fn first_rows(&self, rows: usize) -> Self {
-        let first = |cells: &Cells| match cells {
-            Cells::Times(times) => Cells::Times(times[..rows].to_vec()),
-            Cells::Typed(column) => Cells::Typed(rows::slice(column, 0..rows)),
-            Cells::Mixed(cells) => Cells::Mixed(cells[..rows].to_vec()),
-        };
-        Self { values: self.values.iter().map(first).collect(), ..self.clone() }
-    }
-
-    /// Returns whether `other` has the same name and tags.
-    pub(crate) fn is_same_series(&self, other: &Self) -> bool {
-        self.name == other.name && self.tags == other.tags
     }
 }
 
@@ -152,6 +140,11 @@ pub trait ResultSink {
 
     /// Discards the statement's rows so that it can start over. Returns false if that is impossible.
     fn rewind(&mut self) -> bool {
+        false
+    }
+
+    /// Returns whether a chunk may be a [run](Series::run).
+    fn accepts_runs(&self) -> bool {
         false
     }
 
@@ -190,9 +183,14 @@ impl ResultSink for DiscardSink {
 pub struct CollectingSink {
     pub series: Vec<Series>,
     pub messages: Vec<(String, String)>,
+    pub accepts_runs: bool,
 }
 
 impl ResultSink for CollectingSink {
+    fn accepts_runs(&self) -> bool {
+        self.accepts_runs
+    }
+
     fn rewind(&mut self) -> bool {
         self.series.is_empty()
     }

@@ -3,8 +3,9 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
+use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn};
 pub(crate) use tidemark_engine::scan::filter::take_rows as take;
+use tidemark_engine::scan::request::Groups;
 
 /// Identifies a series of an intermediate or final result. Shared by all its batches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,15 +15,74 @@ pub(crate) struct SeriesId {
     pub tags: Vec<Vec<u8>>,
 }
 
-/// Rows of one series, ordered by time.
+/// Rows of one series, ordered by time, or a *run*: all rows of consecutive series of one measurement. A
+/// stream returns runs only to a reader that asks for them.
 #[derive(Debug, Clone)]
 pub(crate) struct RowBatch {
+    /// The series of the last row.
     pub series: Rc<SeriesId>,
+    /// The series of a run.
+    pub run: Option<Groups>,
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
 }
 
+impl SeriesId {
+    /// Returns a series of the run that `self` belongs to.
+    pub(crate) fn in_run(&self, run: &Groups, at: usize) -> Rc<Self> {
+        Rc::new(Self { name: self.name.clone(), tags: run.group(at).values })
+    }
+}
+
+/// Returns the *splits* of a run: the rows at which each series but the first begins.
+#[inline]
+pub(crate) fn splits(run: Option<&Groups>) -> &[usize] {
+    run.map_or(&[], |run| &run.ends()[..run.len() - 1])
+}
+
+/// Returns the rows of each series, given their [`splits`] and the total number of rows.
+#[inline]
+pub(crate) fn ranges(splits: &[usize], rows: usize) -> impl Iterator<Item = Range<usize>> + '_ {
+    let mut start = 0;
+    (0..splits.len() + 1).map(move |at| {
+        let end = splits.get(at).copied().unwrap_or(rows);
+        std::mem::replace(&mut start, end)..end
+    })
+}
+
 impl RowBatch {
+    /// Creates a batch of one series.
+    pub(crate) fn new(series: Rc<SeriesId>, times: Vec<i64>, columns: Vec<Column>) -> Self {
+        Self { series, run: None, times, columns }
+    }
+
+    /// Returns the rows of each series.
+    #[inline]
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<usize>> + '_ {
+        ranges(splits(self.run.as_ref()), self.times.len())
+    }
+
+    /// Copies one series of a run. Returns `None` after the last.
+    pub(crate) fn series_of_run(&self, at: usize) -> Option<Self> {
+        let run = self.run.as_ref().filter(|run| at < run.len())?;
+        Some(Self { series: self.series.in_run(run, at), ..self.slice(run.rows(at)) })
+    }
+
+    /// Makes the batch a run of `groups`, whose rows now begin at `splits`. Omits series without rows.
+    pub(crate) fn set_run(&mut self, mut groups: Groups, splits: &[usize]) {
+        let ranges = || ranges(splits, self.times.len());
+        if ranges().any(|rows| rows.is_empty()) {
+            let all = std::mem::take(&mut groups);
+            for (at, rows) in ranges().enumerate().filter(|(_, rows)| !rows.is_empty()) {
+                groups.push_copy(all.values(at), rows.end);
+            }
+            self.series = self.series.in_run(&groups, groups.len() - 1);
+        } else {
+            groups.ends_mut().iter_mut().zip(ranges()).for_each(|(end, rows)| *end = rows.end);
+        }
+        self.run = Some(groups);
+    }
+
     /// Retains only the given range of rows.
     pub(crate) fn retain_range(&mut self, rows: Range<usize>) {
         if rows != (0..self.times.len()) {
@@ -33,7 +93,7 @@ impl RowBatch {
     /// Copies a range of rows.
     pub(crate) fn slice(&self, rows: Range<usize>) -> Self {
         let columns = self.columns.iter().map(|column| slice(column, rows.clone())).collect();
-        Self { series: self.series.clone(), times: self.times[rows].to_vec(), columns }
+        Self::new(self.series.clone(), self.times[rows].to_vec(), columns)
     }
 
     /// Retains only the rows at the given indexes.
@@ -79,38 +139,10 @@ pub(crate) fn slice(column: &Column, rows: Range<usize>) -> Column {
 
 /// Appends a range of rows from another column, or nulls if the types differ.
 pub(crate) fn append(to: &mut Column, from: &Column, rows: Range<usize>) {
-    let old_len = to.len();
-    let added = rows.len();
-    match (&mut to.data, &from.data) {
-        (ColumnData::Float(to), ColumnData::Float(from)) => to.extend_from_slice(&from[rows.clone()]),
-        (ColumnData::Integer(to), ColumnData::Integer(from)) => to.extend_from_slice(&from[rows.clone()]),
-        (ColumnData::Unsigned(to), ColumnData::Unsigned(from)) => to.extend_from_slice(&from[rows.clone()]),
-        (ColumnData::Boolean(to), ColumnData::Boolean(from)) => to.extend_from_slice(&from[rows.clone()]),
-        (ColumnData::String(to), ColumnData::String(from)) => {
-            for row in rows.clone() {
-                to.push(from.get(row));
-            }
-        }
-        _ => {
-            for _ in 0..added {
-                to.push(None);
-            }
-            return;
-        }
-    }
-    match (&mut to.present, &from.present) {
-        (None, None) => {}
-        (Some(to), None) => {
-            for _ in 0..added {
-                to.push(true);
-            }
-        }
-        (to, Some(from)) => {
-            let to = to.get_or_insert_with(|| Bitmap::filled(old_len, true));
-            for row in rows {
-                to.push(from.get(row));
-            }
-        }
+    if to.field_type() == from.field_type() {
+        to.append_range(from, rows)
+    } else {
+        rows.for_each(|_| to.push(None))
     }
 }
 

@@ -19,8 +19,8 @@ use super::source::DataSource;
 
 /// Estimated cost of encoding one cell, in nanoseconds.
 const ENCODED_CELL_NS: u64 = 15;
-/// Up to this many rows, copying the tags of a batch is a large part of its cost.
-const SHORT_BATCH_ROWS: usize = 16;
+/// Estimated cost of encoding the name, tags and columns of a series, in nanoseconds.
+const ENCODED_SERIES_NS: u64 = 200;
 
 /// The execution context of a statement.
 #[derive(Debug, Clone)]
@@ -129,7 +129,9 @@ async fn execute<D: DataSource>(
 ) -> Result<bool> {
     let mut stream = PlanStream::new(plan, source, context.query.clone(), context.now as u64);
     let columns = header(plan, &annotations.time_name);
-    let mut next = stream.next().await;
+    let accepts_runs = sink.accepts_runs();
+    let mut next_batch = async || if accepts_runs { stream.next_run().await } else { stream.next().await };
+    let mut next = next_batch().await;
     if !source.validate_cached_schema().await {
         return Ok(false);
     }
@@ -137,17 +139,10 @@ async fn execute<D: DataSource>(
     while let Some(batch) = next? {
         let _charge = charge.for_working_copies(batch.columns.iter().map(column_bytes).sum())?;
         let cells = batch.times.len() * columns.len();
-        // The stream shares the tags until the series ends. After that, they can be moved instead of copied.
-        let reads_ahead = batch.times.len() <= SHORT_BATCH_ROWS
-            && !plan.dimensions.is_empty()
-            && Rc::strong_count(&batch.series) > 1;
-        let following = if reads_ahead { Some(stream.next().await) } else { None };
+        let series = batch.run.as_ref().map_or(1, |run| run.len() as u64);
         sink.series(to_series(plan, &columns, batch)).await?;
-        context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64).await?;
-        next = match following {
-            Some(following) => following,
-            None => stream.next().await,
-        };
+        context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64 + ENCODED_SERIES_NS * series).await?;
+        next = next_batch().await;
     }
     annotations.send_advice(sink).await?;
     Ok(true)
@@ -167,6 +162,7 @@ fn to_series(plan: &Plan, columns: &Rc<[Vec<u8>]>, batch: RowBatch) -> Series {
     Series {
         name,
         tags: plan.dimensions.iter().map(|key| key.clone().into_bytes()).zip(tags).collect(),
+        run: batch.run,
         columns: columns.clone(),
         values,
         zone: plan.windows.zone,

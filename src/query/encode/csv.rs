@@ -12,10 +12,10 @@ use tidemark_engine::model::series_key::escape_tag_into;
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
-use super::encoded_rows::EncodedRows;
 use super::json::{put_go_float, put_integer, put_unsigned};
+use super::part::Part;
 use super::time::{put_local_time, put_rfc3339};
-use crate::result::{Cell, Cells, Series};
+use crate::result::{Cell, Cells};
 
 /// The CSV implementation of [`super::Encoder`].
 #[derive(Debug)]
@@ -37,7 +37,8 @@ impl CsvEncoder {
         self.columns = None;
     }
 
-    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
+    pub(crate) fn series(&mut self, part: &Part<'_>) {
+        let Part { series, encoded, .. } = *part;
         if self.columns.as_ref() != Some(&series.columns) {
             if self.has_output {
                 self.out.push(b'\n');
@@ -52,7 +53,7 @@ impl CsvEncoder {
             self.columns = Some(series.columns.clone());
         }
         let mut tags = Vec::new();
-        for (key, value) in series.tags.iter().filter(|(_, value)| !value.is_empty()) {
+        for (key, value) in part.tags().filter(|(_, value)| !value.is_empty()) {
             if !tags.is_empty() {
                 tags.push(b',');
             }
@@ -64,7 +65,7 @@ impl CsvEncoder {
         put_text(&mut row_prefix, &escape_for_spreadsheet(self.options, &series.name));
         row_prefix.push(b',');
         put_text(&mut row_prefix, &escape_for_spreadsheet(self.options, &tags));
-        for row in 0..series.rows() {
+        for row in part.rows.clone() {
             self.out.extend_from_slice(&row_prefix);
             match encoded {
                 Some(encoded) => self.out.extend_from_slice(encoded.get(row..row + 1)),
@@ -183,6 +184,7 @@ pub(super) fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 mod tests {
     use super::super::{Encoder, Format};
     use super::*;
+    use crate::result::Series;
 
     #[test]
     fn rows_carry_the_name_and_tags_of_their_series() {

@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use super::Options;
-use super::encoded_rows::EncodedRows;
 use super::json_rows::RowWriter;
+use super::part::Part;
 use crate::result::{ChunkSplit, Series};
 
 /// The JSON implementation of [`super::Encoder`].
@@ -35,7 +35,8 @@ pub struct JsonEncoder {
 
 #[derive(Debug)]
 struct OpenSeries {
-    header: Series,
+    /// `None` if no more rows can follow.
+    header: Option<Box<Series>>,
     rows: usize,
     truncated: bool,
 }
@@ -115,11 +116,13 @@ impl JsonEncoder {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
+    pub(crate) fn series(&mut self, part: &Part<'_>) {
+        let Part { series, encoded, .. } = *part;
         let Some(id) = self.statement_id else { return };
-        let mut at = 0;
-        let rows = series.rows();
-        if self.current_series.as_ref().is_some_and(|open| !open.header.is_same_series(series)) {
+        let (mut at, rows) = (part.rows.start, part.rows.end);
+        let is_continued =
+            |open: &OpenSeries| open.header.as_ref().is_some_and(|header| part.continues(header));
+        if self.current_series.as_ref().is_some_and(|open| !is_continued(open)) {
             self.close_series(false);
             if self.is_chunked() && series.split != ChunkSplit::Never {
                 self.end_result(series.split == ChunkSplit::Rows, None);
@@ -127,7 +130,7 @@ impl JsonEncoder {
             }
         }
         if self.current_series.is_none() {
-            self.open_series(series);
+            self.open_series(part);
         }
         let chunk_size = self.options.chunk_size.filter(|_| series.split == ChunkSplit::Rows);
         let chunk_rows = chunk_size.map_or(usize::MAX, |size| size.max(1));
@@ -137,7 +140,7 @@ impl JsonEncoder {
                 self.close_series(true);
                 self.end_result(true, None);
                 self.begin_result(id);
-                self.open_series(series);
+                self.open_series(part);
                 continue;
             }
             let row_count = (rows - at).min(chunk_rows - rows_written);
@@ -162,7 +165,8 @@ impl JsonEncoder {
         }
     }
 
-    fn open_series(&mut self, series: &Series) {
+    fn open_series(&mut self, part: &Part<'_>) {
+        let series = part.series;
         self.out.extend_from_slice(if self.series_written == 0 { b",\"series\":[{" } else { b",{" });
         self.series_written += 1;
         let mut first = true;
@@ -179,7 +183,7 @@ impl JsonEncoder {
         if !series.tags.is_empty() {
             comma(&mut self.out);
             self.out.extend_from_slice(b"\"tags\":{");
-            for (at, (key, value)) in series.tags.iter().enumerate() {
+            for (at, (key, value)) in part.tags().enumerate() {
                 if at > 0 {
                     self.out.push(b',');
                 }
@@ -197,7 +201,7 @@ impl JsonEncoder {
             }
             self.out.extend_from_slice(&self.columns.1);
         }
-        let header = Series { name: series.name.clone(), tags: series.tags.clone(), ..Series::default() };
+        let header = part.group.is_none().then(|| Box::new(part.header()));
         self.current_series = Some(OpenSeries { header, rows: 0, truncated: false });
     }
 

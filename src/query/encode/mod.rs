@@ -11,8 +11,10 @@ mod json_rows;
 pub(crate) mod msgpack;
 mod options;
 pub mod parallel;
+mod part;
 pub(crate) mod time;
 
+use self::part::Part;
 use crate::result::Series;
 
 pub use encoded_rows::EncodedRows;
@@ -40,6 +42,7 @@ pub fn error_body(format: Format, text: &str) -> Vec<u8> {
 /// Encodes one response.
 #[derive(Debug)]
 pub struct Encoder {
+    options: Options,
     writer: Writer,
     /// Rows that may still be written; `None` is no limit.
     rows_left: Option<usize>,
@@ -62,7 +65,7 @@ impl Encoder {
             Format::MessagePack => Writer::MessagePack(msgpack::MessagePackEncoder::new(options)),
         };
         let is_limited = options.row_max > 0 && options.chunk_size.is_none();
-        Self { writer, rows_left: is_limited.then_some(options.row_max), statement: (0, None) }
+        Self { options, writer, rows_left: is_limited.then_some(options.row_max), statement: (0, None) }
     }
 
     pub fn begin_statement(&mut self, id: u64) {
@@ -98,15 +101,33 @@ impl Encoder {
         if self.is_full() || series.rows() == 0 && series.columns.is_empty() {
             return;
         }
-        let Some(left) = &mut self.rows_left else { return self.writer.series(series, encoded) };
-        let is_truncated = series.rows() > *left;
-        if is_truncated {
-            self.writer.series(&series.first_rows(*left), encoded);
-            self.writer.mark_truncated();
-            *left = 0;
-        } else {
-            *left -= series.rows();
-            self.writer.series(series, encoded);
+        let Some(run) = &series.run else {
+            return self.write(Part { series, group: None, rows: 0..series.rows(), encoded });
+        };
+        let own = encoded.is_none().then(|| parallel::encode_rows(self.options, &series.values, series.zone));
+        for at in 0..run.len() {
+            self.write(Part {
+                series,
+                group: Some(run.values(at)),
+                rows: run.rows(at),
+                encoded: encoded.or(own.as_ref()),
+            });
+        }
+    }
+
+    fn write(&mut self, mut part: Part<'_>) {
+        match &mut self.rows_left {
+            None => self.writer.series(&part),
+            Some(0) => {}
+            Some(left) if part.rows.len() > *left => {
+                part.rows.end = part.rows.start + std::mem::take(left);
+                self.writer.series(&part);
+                self.writer.mark_truncated();
+            }
+            Some(left) => {
+                *left -= part.rows.len();
+                self.writer.series(&part);
+            }
         }
     }
 
@@ -169,11 +190,11 @@ impl Encoder {
 }
 
 impl Writer {
-    fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
+    fn series(&mut self, part: &Part<'_>) {
         match self {
-            Self::Json(encoder) => encoder.series(series, encoded),
-            Self::Csv(encoder) => encoder.series(series, encoded),
-            Self::MessagePack(encoder) => encoder.series(series, encoded),
+            Self::Json(encoder) => encoder.series(part),
+            Self::Csv(encoder) => encoder.series(part),
+            Self::MessagePack(encoder) => encoder.series(part),
         }
     }
 

@@ -9,7 +9,7 @@ use tidemark_calendar::time_zone::Zone;
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
-use super::encoded_rows::EncodedRows;
+use super::part::Part;
 use super::time::put_rfc3339;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
@@ -60,11 +60,12 @@ impl MessagePackEncoder {
         self.messages.push((level.to_string(), text.to_string()));
     }
 
-    pub(crate) fn series(&mut self, series: &Series, encoded: Option<&EncodedRows>) {
+    pub(crate) fn series(&mut self, part: &Part<'_>) {
+        let Part { series, encoded, .. } = *part;
         let chunk_size = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
-        for row in 0..series.rows().max(1) {
-            let is_same_series =
-                self.series.last().is_some_and(|pending| pending.header.is_same_series(series));
+        for row in part.rows.start..part.rows.end.max(1) {
+            let is_same_series = row > part.rows.start
+                || self.series.last().is_some_and(|pending| part.continues(&pending.header));
             let is_chunk_full = is_same_series
                 && series.split == ChunkSplit::Rows
                 && chunk_size.is_some_and(|size| {
@@ -78,16 +79,11 @@ impl MessagePackEncoder {
                     self.end_result(series.split == ChunkSplit::Rows, None);
                     self.end_document();
                 }
-                let header = Series {
-                    name: series.name.clone(),
-                    tags: series.tags.clone(),
-                    columns: series.columns.clone(),
-                    ..Series::default()
-                };
+                let header = part.header();
                 self.pending_bytes += header_bytes(&header);
                 self.series.push(PendingSeries { header, rows: 0, bytes: Vec::new(), partial: false });
             }
-            if row >= series.rows() {
+            if part.rows.is_empty() {
                 break;
             }
             if let Some(pending) = self.series.last_mut() {

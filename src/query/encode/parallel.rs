@@ -70,7 +70,7 @@ pub async fn run_worker(jobs: flume::Receiver<EncodeJob>) {
     }
 }
 
-fn encode_rows(options: Options, values: &[Cells], zone: Option<Zone>) -> EncodedRows {
+pub(super) fn encode_rows(options: Options, values: &[Cells], zone: Option<Zone>) -> EncodedRows {
     let rows = values.first().map_or(0, Cells::len);
     let bytes = Vec::with_capacity(rows * (24 + 8 * values.len()));
     let mut encoded = EncodedRows { bytes, ends: Vec::with_capacity(rows) };
@@ -185,5 +185,6 @@ fn series_bytes(series: &Series) -> Option<u64> {
         Cells::Mixed(_) => None,
     });
     let tags = series.tags.iter().map(|(key, value)| ITEM_BYTES + (key.len() + value.len()) as u64);
-    Some(ITEM_BYTES + series.name.len() as u64 + tags.sum::<u64>() + columns.sum::<Option<u64>>()?)
+    let names = series.name.len() + series.run.as_ref().map_or(0, |run| run.bytes());
+    Some(ITEM_BYTES + names as u64 + tags.sum::<u64>() + columns.sum::<Option<u64>>()?)
 }

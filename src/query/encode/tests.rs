@@ -2,7 +2,8 @@
 
 use futures_lite::future::block_on;
 use serde_json::{Value as Json, json};
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::scan::request::Groups;
 
 use super::parallel::{EncodeQueue, run_worker};
 use super::{Encoder, Epoch, Format, Options};
@@ -384,21 +385,27 @@ fn a_series_without_rows_shows_its_columns() {
 }
 
 #[test]
-fn first_rows_keeps_name_tags_and_columns() {
-    let original = series("a", &[1, 2, 3]);
-    let truncated = original.first_rows(2);
-    assert_eq!(
-        (truncated.rows(), &truncated.name, &truncated.tags, &truncated.columns),
-        (2, &original.name, &original.tags, &original.columns)
-    );
-    for (truncated, original) in truncated.values.iter().zip(&original.values) {
-        assert_eq!((truncated.get(0), truncated.get(1)), (original.get(0), original.get(1)));
+fn run_is_encoded_like_its_series() {
+    let all = [series("a", &[1, 2, 3]), series("b <", &[1]), series("c", &[4, 5])];
+    let mut run = Groups::default();
+    all.iter().zip([3, 4, 6]).for_each(|(series, end)| run.push([series.tags[0].1.as_slice()], end));
+    let joined = [Series { run: Some(run), ..series("c", &[1, 2, 3, 1, 4, 5]) }];
+    for format in FORMATS {
+        for (chunk_size, row_max) in (0..9).flat_map(|rows| [(None, rows), (Some(rows), 0)]) {
+            let options = Options { format, chunk_size, row_max, ..Options::default() };
+            let response = |chunks: &[Series]| {
+                encode(options, |encoder| {
+                    encoder.begin_statement(0);
+                    encoder.series(&series("0", &[1]));
+                    chunks.iter().for_each(|series| encoder.series(series));
+                    encoder.series(&series("d", &[1]));
+                    encoder.end_statement(None);
+                    encoder.finish();
+                })
+            };
+            assert_eq!(response(&joined), response(&all), "{options:?}");
+        }
     }
-    assert!(matches!(
-        &truncated.values[2],
-        Cells::Typed(Column { data: ColumnData::Integer(values), .. }) if values.len() == 2
-    ));
-    assert_eq!(mixed_series().first_rows(1).rows(), 1);
 }
 
 #[test]

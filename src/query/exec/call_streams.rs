@@ -48,6 +48,7 @@ pub(crate) struct CallStreams<'a, D: DataSource> {
     first_series: Bound<Rc<SeriesId>>,
     /// Empty until they are needed.
     streams: Vec<CallStream<'a, D>>,
+    allows_runs: bool,
 }
 
 /// The input of the calls that share a [`ReadMode`].
@@ -78,12 +79,14 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             all_calls,
             first_series,
             streams: Vec::new(),
+            allows_runs: false,
         }
     }
 
     /// Returns `series` again as rows, because its `partials` do not determine the result. Later series may
     /// come in either form.
     pub(crate) fn read_rows_of(&mut self, series: Rc<SeriesId>, partials: &MergedPartials) {
+        let series = partials.run.as_ref().map(|run| series.in_run(run, 0)).unwrap_or(series);
         let can_rescan = self.plan.only_scan().is_some() && self.plan.can_filter_tag_sets();
         if can_rescan && self.rescan_credit >= SERIES_PER_RESCAN && partials.has_values(RESCAN_VALUES_MIN) {
             self.rescan_credit -= SERIES_PER_RESCAN;
@@ -150,6 +153,12 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         }
         while let Some((calls, batch)) = self.next_rows().await? {
             if !self.is_finished(batch.series()) {
+                // No later series is skipped, and one stream has all rows of each.
+                if let [stream] = self.streams.as_mut_slice()
+                    && !std::mem::replace(&mut self.allows_runs, true)
+                {
+                    stream.sources.allow_runs();
+                }
                 return Ok(Some((calls, batch)));
             }
             self.context.yield_if_due().await?;

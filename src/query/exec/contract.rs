@@ -5,6 +5,7 @@
 //!    direction, unless the plan [ranks them](Plan::ranks_series).
 //! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`].
 //! 4. An aggregate has at most one row for each window.
+//! 5. A [run](RowBatch) holds all rows of its series, and at least one of each.
 //!
 //! Debug builds check the output of every plan and the input of every SELECT.
 
@@ -39,7 +40,18 @@ impl Contract {
     }
 
     fn check(&mut self, plan: &Plan, batch: &RowBatch, width: usize, order: RowOrder, is_unique: bool) {
-        let RowBatch { series, times, columns } = batch;
+        let RowBatch { series, run, times, columns } = batch;
+        if let Some(run) = run {
+            assert_eq!(run.ends().last(), Some(&times.len()), "malformed run");
+            for part in (0..).map_while(|at| batch.series_of_run(at)) {
+                assert!(
+                    self.last.as_ref().is_none_or(|(last, _)| *last != *part.series),
+                    "a run continues a series"
+                );
+                self.check(plan, &part, width, order, is_unique);
+            }
+            return;
+        }
         assert_eq!((series.tags.len(), columns.len()), (plan.dimensions.len(), width), "tags and columns");
         assert!(!times.is_empty() && columns.iter().all(|it| it.len() == times.len()), "malformed batch");
         let mut previous = None;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::convert_numbers;
-use tidemark_engine::scan::request::ScanGroup;
+use tidemark_engine::scan::request::{Groups, ScanGroup};
 
 use super::pushed::MergedPartials;
 use crate::bind::types::Type;
@@ -13,6 +13,11 @@ use crate::rows::{self, RowBatch, SeriesId};
 
 /// Estimated cost of converting one column of a scanned batch, in nanoseconds.
 pub(super) const INPUT_NS: u64 = 200;
+
+/// Returns the estimated cost of merging a run, in nanoseconds.
+pub(super) fn run_cost_ns(run: Option<&Groups>, columns: usize) -> u64 {
+    run.map_or(0, |run| 100 * run.len() + 4 * (1 + columns) * run.rows(run.len() - 1).end) as u64
+}
 
 /// A batch from a source: rows whose columns are the plan's inputs, or partial aggregates.
 pub(crate) enum InputBatch {
@@ -32,6 +37,14 @@ pub(crate) enum InputBatch {
 }
 
 impl InputBatch {
+    pub(super) fn is_run(&self) -> bool {
+        match self {
+            Self::Rows(batch) => batch.run.is_some(),
+            Self::Partials { partials, .. } => partials.run.is_some(),
+            Self::Truncated { .. } => false,
+        }
+    }
+
     #[inline]
     pub(crate) fn series(&self) -> &Rc<SeriesId> {
         match self {

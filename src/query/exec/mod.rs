@@ -1,4 +1,7 @@
-//! Executes a plan, turning the sources' rows or partial aggregates into result rows, one series at a time.
+//! Executes a plan, turning the sources' rows or partial aggregates into result rows.
+//!
+//! A long series is processed in several batches. Short series are processed together, as a
+//! [run](crate::rows::RowBatch), whose size `run_limit` bounds.
 //!
 //! Streams are pull-based and follow one [`contract`]. A [`SelectStream`] buffers one chunk per core and the
 //! state of the current series, which counts against the query's memory budget.
@@ -33,6 +36,7 @@ mod project;
 mod pushed;
 mod read_mode;
 mod row_stream;
+mod run_limit;
 mod scan;
 mod select_stream;
 pub(crate) mod selector_columns;

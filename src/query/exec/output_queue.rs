@@ -27,7 +27,18 @@ struct Pending {
 
 impl OutputQueue {
     /// Queues at least one row. The columns are the results of the calls, then the auxiliary columns.
-    pub(super) fn push(&mut self, batch: RowBatch) {
+    pub(super) fn push(&mut self, plan: &Plan, batch: RowBatch) {
+        if let Some(run) = &batch.run {
+            let tag_bytes = |at| run.values(at).iter().map(<[u8]>::len).sum();
+            // A run cannot be cut into chunks, but its series can.
+            if batch.times.len()
+                > chunk_rows_with_tags(plan, (0..run.len()).map(tag_bytes).max().unwrap_or(0))
+            {
+                return (0..)
+                    .map_while(|at| batch.series_of_run(at))
+                    .for_each(|series| self.push(plan, series));
+            }
+        }
         self.0.push_back(Pending { batch, next_row: 0, charge: None });
     }
 
@@ -47,9 +58,9 @@ impl OutputQueue {
             }
             batch = chunk;
         }
-        let RowBatch { series, times, columns } = batch;
-        let columns = project(plan, &series.tags, &times, columns);
+        let RowBatch { series, run, times, columns } = batch;
+        let columns = project(plan, &series.tags, run.as_ref(), &times, columns);
         context.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
-        Ok(Some(RowBatch { series, times, columns }))
+        Ok(Some(RowBatch { series, run, times, columns }))
     }
 }

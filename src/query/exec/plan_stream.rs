@@ -14,10 +14,16 @@ use crate::plan::operators::Operator;
 use crate::rows::RowBatch;
 use crate::source::DataSource;
 
+/// Estimated cost of copying a column of one series out of a run, in nanoseconds.
+const SPLIT_NS: u64 = 100;
+
 pub(crate) struct PlanStream<'a, D: DataSource> {
     plan: &'a Plan,
     stream: Stream<'a, D>,
     contract: Contract,
+    context: QueryContext,
+    /// The run that [`Self::next`] is splitting, and the index of its next series.
+    run: Option<(RowBatch, usize)>,
 }
 
 enum Stream<'a, D: DataSource> {
@@ -40,11 +46,29 @@ impl<'a, D: DataSource> PlanStream<'a, D> {
                 Stream::Arrange(Box::new(ArrangeStream::new(plan, steps, source, context.clone())))
             }
         };
-        Self { plan, stream, contract: Contract::default() }
+        Self { plan, stream, contract: Contract::default(), context: context.clone(), run: None }
     }
 
-    /// Returns the next batch, as [`SelectStream::next`] does.
+    /// Returns the next batch of a single series.
     pub(crate) async fn next(&mut self) -> Result<Option<RowBatch>> {
+        loop {
+            if let Some((run, at)) = &mut self.run {
+                self.context.consume_cpu_budget(SPLIT_NS * (4 + run.columns.len() as u64)).await?;
+                if let Some(batch) = run.series_of_run(*at) {
+                    *at += 1;
+                    return Ok(Some(batch));
+                }
+                self.run = None;
+            }
+            match self.next_run().await? {
+                Some(batch) if batch.run.is_some() => self.run = Some((batch, 0)),
+                next => return Ok(next),
+            }
+        }
+    }
+
+    /// Returns the next batch, which may be a run. Do not mix with [`Self::next`].
+    pub(crate) async fn next_run(&mut self) -> Result<Option<RowBatch>> {
         let batch = match &mut self.stream {
             Stream::Select(stream) => stream.next().await?,
             Stream::Combine(stream) => Box::pin(stream.next()).await?,

@@ -3,7 +3,10 @@
 //! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+use std::iter::repeat_n;
+
 use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn};
+use tidemark_engine::scan::request::Groups;
 
 use crate::plan::{Output, Plan};
 use crate::rows;
@@ -25,16 +28,19 @@ pub(crate) fn chunk_rows_with_tags(plan: &Plan, tag_bytes: usize) -> usize {
     chunk_rows(plan).min(CHUNK_TAG_BYTES.div_ceil(tag_bytes.max(1)))
 }
 
-/// Returns a column without nulls that holds `text(row)` for each of `length` rows.
-fn string_column<'a>(length: usize, text: impl Fn(usize) -> &'a [u8]) -> Column {
-    let mut values = StringColumn::default();
-    (0..length).for_each(|row| values.push(text(row)));
-    Column { data: ColumnData::String(values), present: None }
+fn string_column<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Column {
+    Column { data: ColumnData::String(StringColumn::from_iter(texts)), present: None }
 }
 
 /// Builds the output columns. `columns` holds one column per function call, followed by the auxiliary
-/// columns. `tags` holds the values of the GROUP BY tags.
-pub(crate) fn project(plan: &Plan, tags: &[Vec<u8>], times: &[i64], mut columns: Vec<Column>) -> Vec<Column> {
+/// columns. `tags` holds the values of the GROUP BY tags, unless the rows are a `run`.
+pub(crate) fn project(
+    plan: &Plan,
+    tags: &[Vec<u8>],
+    run: Option<&Groups>,
+    times: &[i64],
+    mut columns: Vec<Column>,
+) -> Vec<Column> {
     let call_count = plan.calls.len();
     let position = |output: &Output| match output {
         Output::Call(at) => Some(*at),
@@ -47,10 +53,16 @@ pub(crate) fn project(plan: &Plan, tags: &[Vec<u8>], times: &[i64], mut columns:
     let placeholder = || Column::empty(FieldType::Float);
     let compute = |output: &Output| match output {
         Output::Computed(expr) => expr.evaluate(times, &columns),
-        Output::Dimension(at) => string_column(times.len(), |_| &tags[*at]),
+        Output::Dimension(at) => match run {
+            Some(run) => string_column(
+                (0..run.len())
+                    .flat_map(|series| repeat_n(run.values(series).get(*at), run.rows(series).len())),
+            ),
+            None => string_column(repeat_n(tags[*at].as_slice(), times.len())),
+        },
         Output::Tag(at) => {
             let tags = &columns[call_count + *at];
-            string_column(tags.len(), |row| rows::text(tags, row).unwrap_or_default())
+            string_column((0..tags.len()).map(|row| rows::text(tags, row).unwrap_or_default()))
         }
         _ if position(output).is_some_and(|from| from < columns.len()) => placeholder(),
         Output::Absent | Output::Call(_) | Output::Aux(_) => rows::absent(None, times.len()),

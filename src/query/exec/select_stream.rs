@@ -1,6 +1,7 @@
 //! [`SelectStream`], which evaluates the calls of each series, applies fill and limits, and emits chunks.
 //!
-//! A call is a function call in the select list.
+//! A call is a function call in the select list. A [run](RowBatch) takes the same steps as one series, and
+//! each step keeps track of the rows at which its series begin.
 //!
 //! Input in the order [`RowOrder::BySeries`] is buffered until it is larger than a state for each of its
 //! windows. From then on, the calls fold it. If the series ends first, they get the rows merged by time.
@@ -10,6 +11,7 @@ use std::rc::Rc;
 
 use futures_lite::future::or;
 use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::scan::request::Groups;
 use tidemark_influxql::ast::Fill;
 
 use super::call_streams::CallStreams;
@@ -21,6 +23,7 @@ use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
 use crate::functions::fill::{StringCopies, carry_forward, fill_absent};
+use crate::functions::results::Results;
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
@@ -41,15 +44,16 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     aux_types: Vec<FieldType>,
     /// Empty lists whose capacity is reused from one series to the next.
     spare_calls: Vec<CallState<'a>>,
-    spare_results: Vec<Points>,
+    spare_results: Vec<Results>,
     output: OutputQueue,
     may_fold: bool,
     ended: bool,
 }
 
-/// The state of the current series.
+/// The state of the current series or run.
 struct SeriesState<'a> {
     series: Rc<SeriesId>,
+    run: Option<Groups>,
     /// True if the remaining input of the series is ignored.
     is_limit_reached: bool,
     calls: Vec<CallState<'a>>,
@@ -79,7 +83,7 @@ impl SeriesState<'_> {
         context.consume_cpu_budget(CALL_SETUP_NS * calls.len() as u64).await?;
         for &at in calls {
             if !self.calls[at].has_enough_results(plan) {
-                self.calls[at].push(plan, &batch.times, &batch.columns, context).await?;
+                self.calls[at].push(plan, batch, context).await?;
             }
         }
         let used_bytes = self.calls.iter().map(CallState::bytes).sum::<u64>() as i64;
@@ -180,6 +184,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 Some((calls, batch)) => {
                     self.process_batch(&calls, batch).await?;
                     self.skip_beyond_limit();
+                    if self.current_series.as_ref().is_some_and(|state| state.run.is_some()) {
+                        self.finish_series().await?;
+                    }
                 }
                 None => {
                     self.finish_series().await?;
@@ -191,7 +198,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Processes a batch for the calls listed in `call_indexes`.
     async fn process_batch(&mut self, call_indexes: &[usize], batch: InputBatch) -> Result<()> {
-        if self.current_series.as_ref().is_none_or(|state| state.series != *batch.series()) {
+        if batch.is_run() || self.current_series.as_ref().is_none_or(|state| state.series != *batch.series())
+        {
             self.finish_series().await?;
             self.begin_series(batch.series().clone());
             self.context.consume_cpu_budget(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
@@ -212,7 +220,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     }
                     self.context.consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows).await?;
                 }
-                self.context.count_points(windows)?;
+                count_points(partials.run.as_ref(), partials.windows.len(), &self.context)?;
+                state.run = partials.run;
             }
             InputBatch::Truncated { time, windows, .. } => {
                 if plan.calls.is_empty() || !plan.calls.iter().all(|call| call.node.ignores_later_windows()) {
@@ -225,19 +234,22 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
             }
             InputBatch::Rows(batch) => {
-                self.context.count_points(batch.times.len() as u64)?;
+                count_points(batch.run.as_ref(), batch.times.len(), &self.context)?;
                 if plan.calls.is_empty() {
+                    let splits = rows::splits(batch.run.as_ref()).to_vec();
+                    state.run = batch.run;
                     // The inputs are exactly the auxiliary columns.
-                    return self.emit(batch.times, batch.columns).await;
+                    return self.emit(batch.times, batch.columns, splits).await;
                 }
                 if state.buffered.is_some() {
                     return Box::pin(state.buffer(plan, call_indexes, batch, &self.context)).await;
                 }
                 state.push(plan, call_indexes, &batch, &self.context).await?;
-                if let [call] = state.calls.as_mut_slice()
+                state.run = batch.run;
+                if let ([call], None) = (state.calls.as_mut_slice(), &state.run)
                     && let Some(points) = call.take_ready()
                 {
-                    return self.emit(points.times, vec![points.values]).await;
+                    return self.emit(points.times, vec![points.values], Vec::new()).await;
                 }
             }
         }
@@ -265,6 +277,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         calls.extend(plan.calls.iter().map(|call| CallState::new(call, plan, &self.aux_types, self.seed)));
         self.current_series = Some(SeriesState {
             series,
+            run: None,
             is_limit_reached: false,
             calls,
             tracked_bytes: 0,
@@ -301,7 +314,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let mut result_bytes = 0;
         for call in &mut calls {
             let result = call.finish(rows_needed, &self.context).await;
-            let points = result.map_err(|error| window_limit_error(error, &self.context))?;
+            let results = result.map_err(|error| window_limit_error(error, &self.context))?;
+            let points = &results.points;
             if let Some((end, windows)) = state.truncation {
                 let last =
                     points.times.get(rows_needed as usize - 1).map(|at| self.plan.windows.start_of(*at));
@@ -313,7 +327,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             // the join keeps only one list of timestamps.
             result_bytes += rows::column_bytes(&points.values);
             self.context.check_memory(result_bytes.saturating_sub(tracked_bytes as u64))?;
-            call_results.push(points);
+            call_results.push(results);
             self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
         calls.clear();
@@ -321,53 +335,71 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.context.track_memory(-tracked_bytes)?;
         // As in InfluxDB, OFFSET and LIMIT count the results of each call separately.
         if call_results.len() > 1 {
-            for points in &mut call_results {
-                let [start, end] =
-                    [self.plan.offset, rows_needed].map(|row| row.min(points.times.len() as u64));
-                points.retain_range(start as usize..end as usize, &self.context).await?;
+            for results in &mut call_results {
+                results.retain_in_each(self.plan.offset..rows_needed, &self.context).await?;
             }
             (state.offset_left, state.limit_left) = (0, u64::MAX);
         }
         let mut aux = Vec::new();
         if call_results.len() == 1 && !self.plan.aux.is_empty() {
-            aux = std::mem::take(&mut call_results[0].aux);
+            aux = std::mem::take(&mut call_results[0].points.aux);
             if aux.len() < self.plan.aux.len() {
-                aux = self.plan.aux.iter().map(|_| rows::absent(None, call_results[0].times.len())).collect();
+                aux = self
+                    .plan
+                    .aux
+                    .iter()
+                    .map(|_| rows::absent(None, call_results[0].points.times.len()))
+                    .collect();
             }
         }
-        let (times, mut columns) = join(&mut call_results, self.plan, &self.context).await?;
+        let (times, mut columns, splits) = join(&mut call_results, self.plan, &self.context).await?;
         self.spare_results = call_results;
         columns.extend(aux);
-        self.emit(times, columns).await?;
+        self.emit(times, columns, splits).await?;
         self.current_series = None;
         Ok(())
     }
 
     /// Applies OFFSET and LIMIT to rows of the current series, fills their nulls and queues them.
-    async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
+    async fn emit(
+        &mut self,
+        mut times: Vec<i64>,
+        mut columns: Vec<Column>,
+        mut splits: Vec<usize>,
+    ) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
-        let skip = (times.len() as u64).min(state.offset_left);
-        let count = (times.len() as u64 - skip).min(state.limit_left);
-        state.offset_left -= skip;
-        state.limit_left -= count;
-        if count == 0 {
-            return Ok(());
+        // A run is emitted at once, so each of its series has the whole OFFSET and LIMIT left.
+        let kept = state.offset_left..state.offset_left.saturating_add(state.limit_left);
+        state.offset_left = state.offset_left.saturating_sub(times.len() as u64);
+        if kept.start > 0 || kept.end < times.len() as u64 {
+            let points = Points { times, values: columns.remove(0), aux: columns };
+            let mut results = Results { points, splits };
+            results.retain_in_each(kept, &self.context).await?;
+            (times, columns, splits) = (results.points.times, results.points.aux, results.splits);
+            columns.insert(0, results.points.values);
         }
-        if count < times.len() as u64 {
-            let mut points = Points { times, values: columns.remove(0), aux: columns };
-            points.retain_range(skip as usize..(skip + count) as usize, &self.context).await?;
-            (times, columns) = (points.times, points.aux);
-            columns.insert(0, points.values);
+        state.limit_left = state.limit_left.saturating_sub(times.len() as u64);
+        if times.is_empty() {
+            return Ok(());
         }
         // As in InfluxDB, the rows that OFFSET skips supply no previous values.
         fill_absent(&mut columns, self.plan.fill, &self.context).await?;
         let mut copies = StringCopies::default();
         for (column, previous) in columns.iter_mut().zip(&mut state.previous_values) {
-            carry_forward(column, previous, &mut copies, &self.context).await?;
+            carry_forward(column, &splits, previous, &mut copies, &self.context).await?;
         }
-        self.output.push(RowBatch { series: state.series.clone(), times, columns });
+        let mut batch = RowBatch::new(state.series.clone(), times, columns);
+        if let Some(run) = state.run.take() {
+            batch.set_run(run, &splits);
+        }
+        self.output.push(self.plan, batch);
         Ok(())
     }
+}
+
+/// Counts one series at a time, so that an error reports the same total however they were batched.
+fn count_points(run: Option<&Groups>, rows: usize, context: &QueryContext) -> Result<()> {
+    rows::ranges(rows::splits(run), rows).try_for_each(|rows| context.count_points(rows.len() as u64))
 }
 
 /// Returns the error of a query that needs more than the prefix of a subquery that fills `windows` windows.

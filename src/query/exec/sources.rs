@@ -15,9 +15,10 @@ use tidemark_engine::model::{Column, TagFilter};
 
 use super::contract::Contract;
 use super::go_heap;
-use super::input_batch::{INPUT_NS, InputBatch, series_id};
+use super::input_batch::{INPUT_NS, InputBatch, run_cost_ns, series_id};
 use super::merge::{MergedChunk, MergedScan};
 use super::read_mode::ReadMode;
+use super::run_limit::RunLimit;
 use super::scan::open_scan;
 use super::subquery::SubqueryReader;
 use crate::context::QueryContext;
@@ -73,7 +74,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                     SourceState::Subquery(Box::new(SubqueryReader::new(plan, subquery, stream)))
                 }
             };
-            streams.push(SourceStream { state, head: None, next_row: 0, ended: false });
+            streams.push(SourceStream { state, head: None, next_row: 0, run_limit: None, ended: false });
         }
         // Series are ordered by measurement name.
         streams.sort_by(|a, b| match (&a.state, &b.state) {
@@ -99,6 +100,17 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             });
             let filter = &mut scan.to_mut().series;
             *filter = Some(TagFilter::all(filter.take().into_iter().chain(tags)));
+        }
+    }
+
+    /// Lets the batches from now on be runs.
+    pub(crate) fn allow_runs(&mut self) {
+        for stream in self.streams.iter_mut().filter(|_| !self.interleaved) {
+            if let SourceState::Scan { scan, range, .. } = &stream.state
+                && *range == self.plan.read_range
+            {
+                stream.run_limit = RunLimit::new(self.plan, scan, self.context.limits());
+            }
         }
     }
 
@@ -221,6 +233,7 @@ struct SourceStream<'a, D: DataSource> {
     head: Option<InputBatch>,
     /// The next row of `head`, when sources are interleaved.
     next_row: usize,
+    run_limit: Option<RunLimit>,
     ended: bool,
 }
 
@@ -259,7 +272,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                     let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
                         let mut fetched = Vec::new();
-                        while let Some(chunk) = merged_scan.next().await? {
+                        while let Some(chunk) = merged_scan.next(None).await? {
                             fetched.push(chunk);
                         }
                         fetched.reverse();
@@ -267,7 +280,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                     }
                     let fetched = match reversed_chunks {
                         Some(reversed_chunks) => reversed_chunks.next(),
-                        None => merged_scan.next().await?,
+                        None => merged_scan.next(self.run_limit).await?,
                     };
                     let Some(fetched) = fetched else {
                         context.record_scan_peak(merged_scan.peak_bytes());
@@ -275,7 +288,8 @@ impl<D: DataSource> SourceStream<'_, D> {
                         *merged = None;
                         break;
                     };
-                    context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
+                    let run_ns = run_cost_ns(fetched.run.as_ref(), fetched.columns.len());
+                    context.consume_cpu_budget(run_ns + INPUT_NS * plan.inputs.len() as u64).await?;
                     let mut batch = scan_chunk_to_input(scan, plan, fetched);
                     if *range != plan.read_range {
                         batch.retain_range(rows::in_range(&batch.times, *range, plan.ascending));
@@ -295,9 +309,9 @@ impl<D: DataSource> SourceStream<'_, D> {
 
 /// Rearranges the columns of a scan into the plan's inputs. An input that the measurement lacks is null.
 fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> RowBatch {
-    let MergedChunk { group, times, columns } = merged;
+    let MergedChunk { group, run, times, columns } = merged;
     if scan.positions.iter().all(Option::is_some) {
-        return RowBatch { series: series_id(scan, group), times, columns };
+        return RowBatch { series: series_id(scan, group), run, times, columns };
     }
     let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
     let columns = scan
@@ -310,5 +324,5 @@ fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk)
                 .unwrap_or_else(|| rows::absent(input.kind.field_type(), times.len()))
         })
         .collect();
-    RowBatch { series: series_id(scan, group), times, columns }
+    RowBatch { series: series_id(scan, group), run, times, columns }
 }

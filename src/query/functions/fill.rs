@@ -2,12 +2,15 @@
 //!
 //! A series with at least one point in the time range gets a row for every window.
 
+use std::ops::Range;
+
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_influxql::ast::Fill;
 
 use crate::context::{FILLED_WINDOW_BYTES, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
+use crate::functions::results::Results;
 use crate::functions::steps::{PASS_NS, in_steps, steps};
 use crate::rows;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
@@ -41,15 +44,17 @@ const ROW_NS: u64 = 30;
 
 /// Produces the filled windows of one series on demand, so that a query with a LIMIT generates only the
 /// windows it reads.
-pub(crate) struct WindowFiller {
-    points: Points,
+pub(crate) struct WindowFiller<'a> {
+    points: &'a Points,
+    /// The points of the series.
+    rows: Range<usize>,
     fill: Fill,
     windows: Windows,
     ascending: bool,
     /// Maximum number of windows to add; 0 means unlimited.
     buckets_max: u64,
     /// False if `points` need no filling.
-    has_gaps: bool,
+    pub has_gaps: bool,
     /// The start of the next window, and the time zone's UTC offset at that time.
     next_start: i64,
     utc_offset: i64,
@@ -61,9 +66,9 @@ pub(crate) struct WindowFiller {
     windows_added: u64,
 }
 
-impl WindowFiller {
+impl<'a> WindowFiller<'a> {
     /// Returns a filler that adds no windows.
-    pub(crate) fn unfilled(points: Points) -> Self {
+    pub(crate) fn unfilled((points, rows): (&'a Points, Range<usize>)) -> Self {
         let windows = Windows { interval: None, zone: None, start: MIN_TIME, end: MAX_TIME };
         Self {
             points,
@@ -75,7 +80,8 @@ impl WindowFiller {
             next_start: 0,
             utc_offset: 0,
             last_window_start: 0,
-            row: 0,
+            row: rows.start,
+            rows,
             windows_added: 0,
         }
     }
@@ -83,15 +89,15 @@ impl WindowFiller {
     /// Creates a filler. Fails if both the number of windows in the range and `rows_needed` exceed
     /// `buckets_max`. `rows_needed` is the number of rows that the consumer will read.
     pub(crate) fn new(
-        points: Points,
+        (points, rows): (&'a Points, Range<usize>),
         fill: Fill,
         windows: Windows,
         ascending: bool,
         buckets_max: u64,
         rows_needed: u64,
     ) -> Result<Self> {
-        let mut filler = Self { fill, windows, ascending, buckets_max, ..Self::unfilled(points) };
-        let times = &filler.points.times;
+        let mut filler = Self { fill, windows, ascending, buckets_max, ..Self::unfilled((points, rows)) };
+        let times = &points.times[filler.rows.clone()];
         let (Some(_), Some(&first)) = (windows.interval, times.first()) else { return Ok(filler) };
         if fill == Fill::None {
             return Ok(filler);
@@ -122,7 +128,7 @@ impl WindowFiller {
     /// Creates a filler for a consumer that ignores nulls. Windows that the fill would leave null are not
     /// generated, because a run of them may span years.
     pub(crate) fn without_nulls(
-        points: Points,
+        (points, rows): (&'a Points, Range<usize>),
         mut fill: Fill,
         mut windows: Windows,
         ascending: bool,
@@ -131,7 +137,8 @@ impl WindowFiller {
     ) -> Result<Self> {
         // A row of a subquery can precede the range, which must only shrink.
         let within = |time: Option<&i64>| time.map(|time| windows.start.max(windows.end.min(*time)));
-        if let (Some(first), Some(last)) = (within(points.times.first()), within(points.times.last())) {
+        let times = &points.times[rows.clone()];
+        if let (Some(first), Some(last)) = (within(times.first()), within(times.last())) {
             let (from, to) = match ascending {
                 true => (&mut windows.start, &mut windows.end),
                 false => (&mut windows.end, &mut windows.start),
@@ -143,22 +150,25 @@ impl WindowFiller {
                 Fill::None | Fill::Integer(_) | Fill::Number(_) => {}
             }
         }
-        Self::new(points, fill, windows, ascending, buckets_max, rows_needed)
+        Self::new((points, rows), fill, windows, ascending, buckets_max, rows_needed)
     }
 
-    /// Returns up to `count` more rows, or all points at once if they need no filling. Returns no rows once
-    /// the series is exhausted.
-    pub(crate) async fn next(&mut self, count: u64, context: &QueryContext) -> Result<Points> {
+    /// Appends up to `count` more rows to `out`, or all points at once if they need no filling. Appends no
+    /// rows once the series is exhausted.
+    pub(crate) async fn append_to(
+        &mut self,
+        out: &mut Points,
+        count: u64,
+        context: &QueryContext,
+    ) -> Result<()> {
+        let (points, start) = (self.points, out.times.len());
         if !self.has_gaps {
-            return Ok(self.points.drain());
+            return out.append_in_steps(points, std::mem::take(&mut self.rows), context).await;
         }
-        let points = &self.points;
-        let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
-        let mut out = Points::empty(points.values.field_type(), &aux);
         let mut copies = StringCopies::default();
         for rows in 1..=count {
             if rows % YIELD_CHECK_ROWS == 0 {
-                context.make_room(rows * (FILLED_WINDOW_BYTES / 2) * (1 + aux.len() as u64))?;
+                context.make_room(rows * (FILLED_WINDOW_BYTES / 2) * (1 + points.aux.len() as u64))?;
                 out.reserve_step(context).await?;
                 context.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
             }
@@ -167,7 +177,7 @@ impl WindowFiller {
             // A row of a subquery can precede the range. It neither adds nor replaces a window.
             let is_due =
                 |time| if self.ascending { time <= expected } else { time >= expected || expected < end };
-            match points.times.get(self.row) {
+            match points.times[..self.rows.end].get(self.row) {
                 None if !inside => break,
                 Some(&time) if is_due(time) => {
                     out.push_row(time, &points.values, &points.aux, self.row);
@@ -191,18 +201,19 @@ impl WindowFiller {
             }
             self.windows.step(&mut self.next_start, &mut self.utc_offset, self.ascending);
         }
-        Ok(out)
+        context.consume_cpu_budget((out.times.len() - start) as u64 % YIELD_CHECK_ROWS * ROW_NS).await
     }
 
     /// Returns the value of the next window, which has no point.
     fn missing_value(&self) -> Option<Value> {
-        let Points { times, values, .. } = &self.points;
+        let (times, values) = (&self.points.times[..self.rows.end], &self.points.values);
+        let before = (self.rows.start..self.row).next_back();
         match self.fill {
             Fill::Null | Fill::None | Fill::Carry { .. } => None,
             Fill::Integer(_) | Fill::Number(_) => fill_value_or_zero(self.fill, values.field_type()),
-            Fill::Previous => values.get(self.row.checked_sub(1)?),
+            Fill::Previous => values.get(before?),
             Fill::Linear => {
-                let before = self.row.checked_sub(1)?;
+                let before = before?;
                 let right = (self.windows.position(*times.get(self.row)?), &values.get(self.row)?);
                 interpolate(
                     self.windows.position(self.next_start),
@@ -212,6 +223,32 @@ impl WindowFiller {
             }
         }
     }
+}
+
+/// Fills each series with the filler that `new_filler` returns for its points, up to `rows_needed` rows.
+pub(crate) async fn fill_each(
+    results: Results,
+    rows_needed: u64,
+    context: &QueryContext,
+    new_filler: impl for<'a> Fn((&'a Points, Range<usize>)) -> Result<WindowFiller<'a>>,
+) -> Result<Results> {
+    let (points, mut dense, mut has_gaps) = (&results.points, (0, None, None), false);
+    for rows in results.ranges() {
+        // Nothing else decides whether a series has gaps, and most series are like the one before them.
+        let times = &points.times[rows.clone()];
+        let shape = (times.len(), times.first(), times.last());
+        has_gaps = has_gaps || (shape != dense && new_filler((points, rows))?.has_gaps);
+        dense = shape;
+    }
+    if !has_gaps {
+        return Ok(results);
+    }
+    let mut filled = Results::from(points.with_same_types(0));
+    for (series, rows) in results.ranges().enumerate() {
+        filled.splits.extend((series > 0).then_some(filled.points.times.len()));
+        new_filler((points, rows))?.append_to(&mut filled.points, rows_needed, context).await?;
+    }
+    Ok(filled)
 }
 
 /// Returns the value at position `at` on the line through two `(position, value)` points, truncating
@@ -251,9 +288,11 @@ impl StringCopies {
     }
 }
 
-/// Replaces each null with the last value before it. `previous` carries that value between batches.
+/// Replaces each null with the last value before it. `previous` carries that value between batches. A new
+/// series begins at each of `splits`.
 pub(crate) async fn carry_forward(
     column: &mut Column,
+    splits: &[usize],
     previous: &mut Option<Value>,
     copies: &mut StringCopies,
     context: &QueryContext,
@@ -265,8 +304,12 @@ pub(crate) async fn carry_forward(
         return Ok(());
     }
     let mut filled = rows::with_capacity(column, column.len());
+    let mut splits = splits.iter().peekable();
     for step in steps(0..column.len()) {
         for row in step.clone() {
+            while splits.next_if_eq(&&row).is_some() {
+                *previous = None;
+            }
             match column.get(row) {
                 Some(value) => *previous = Some(value),
                 None => copies.add(previous.as_ref(), context).await?,
@@ -308,9 +351,11 @@ mod tests {
     use crate::window::Interval;
 
     /// Returns the times and values of a filler's rows, except the nulls.
-    fn values(filler: Result<WindowFiller>) -> Vec<(i64, Value)> {
+    fn values(filler: Result<WindowFiller<'_>>) -> Vec<(i64, Value)> {
         let context = QueryContext::new(Limits::default());
-        let rows = block_on(filler.expect("too many windows").next(u64::MAX, &context)).expect("fill failed");
+        let mut rows = Points::empty(FieldType::Integer, &[]);
+        block_on(filler.expect("too many windows").append_to(&mut rows, u64::MAX, &context))
+            .expect("fill failed");
         rows.times.iter().enumerate().filter_map(|(row, time)| Some((*time, rows.values.get(row)?))).collect()
     }
 
@@ -324,11 +369,9 @@ mod tests {
                 let mut times = [20, 90, 100, 110, 120, 130].into_iter().zip(0..).collect::<Vec<(i64, u8)>>();
                 times.retain(|(_, bit)| set >> bit & 1 == 1);
                 times.sort_by_key(|(time, _)| if ascending { *time } else { -time });
-                let points = || {
-                    let mut points = Points::empty(FieldType::Integer, &[]);
-                    times.iter().for_each(|(time, _)| points.push(*time, Some(Value::Integer(*time))));
-                    points
-                };
+                let mut points = Points::empty(FieldType::Integer, &[]);
+                times.iter().for_each(|(time, _)| points.push(*time, Some(Value::Integer(*time))));
+                let points = || (&points, 0..times.len());
                 let case = format!("{fill:?}, ascending: {ascending}, {times:?}");
                 let all = values(WindowFiller::new(points(), fill, windows, ascending, 4, u64::MAX));
                 let is_input = |time: &i64| times.iter().any(|it| it.0 == *time);

@@ -23,6 +23,7 @@ pub(crate) mod hll;
 pub(crate) mod holt_winters;
 pub(crate) mod order;
 pub(crate) mod reduce;
+pub(crate) mod results;
 pub(crate) mod schedule;
 pub(crate) mod statistics;
 pub(crate) mod steps;
@@ -114,24 +115,31 @@ impl Points {
     #[inline]
     pub(crate) async fn reserve_step(&mut self, context: &QueryContext) -> Result<()> {
         if self.times.len() > REALLOCATED_POINTS_MAX && self.times.len() + STEP_ROWS > self.times.capacity() {
-            Box::pin(self.reallocate(0..self.times.len(), 2 * self.times.len(), context)).await?;
+            Box::pin(self.double_capacity(context)).await?;
         }
         Ok(())
     }
 
-    /// Replaces `self` with a copy of `points` that has the given capacity.
-    async fn reallocate(
+    async fn double_capacity(&mut self, context: &QueryContext) -> Result<()> {
+        let mut copy = self.with_same_types(2 * self.times.len());
+        copy.append_in_steps(self, 0..self.times.len(), context).await?;
+        *self = copy;
+        Ok(())
+    }
+
+    /// Appends a range of the points of `from`.
+    pub(crate) async fn append_in_steps(
         &mut self,
+        from: &Self,
         points: Range<usize>,
-        capacity: usize,
         context: &QueryContext,
     ) -> Result<()> {
-        let mut copy = self.with_same_types(capacity);
         for step in steps(points) {
-            copy.append(&self.times, &self.values, &self.aux, step.clone());
-            context.consume_cpu_budget(PASS_NS * (step.len() * (1 + self.aux.len())) as u64).await?;
+            self.append(&from.times, &from.values, &from.aux, step.clone());
+            context
+                .consume_cpu_budget((PICK_NS + PASS_NS * step.len() as u64) * (1 + self.aux.len() as u64))
+                .await?;
         }
-        *self = copy;
         Ok(())
     }
 
@@ -142,15 +150,6 @@ impl Points {
             values: rows::with_capacity(&self.values, capacity),
             aux: self.aux.iter().map(|column| rows::with_capacity(column, capacity)).collect(),
         }
-    }
-
-    /// Retains only the points whose indexes are in `points`.
-    #[inline]
-    pub(crate) async fn retain_range(&mut self, points: Range<usize>, context: &QueryContext) -> Result<()> {
-        if points != (0..self.times.len()) {
-            Box::pin(self.reallocate(points.clone(), points.len(), context)).await?;
-        }
-        Ok(())
     }
 
     /// Takes all points, leaving `self` empty.

@@ -70,7 +70,7 @@ impl Reduce {
 /// Estimated fixed cost of a run of rows in one window, in nanoseconds.
 const RUN_NS: u64 = 50;
 
-/// Evaluates one aggregate or selector over one series.
+/// Evaluates one aggregate or selector over one series after the other.
 #[derive(Debug, Clone)]
 pub(crate) struct Reducer {
     function: Reduce,
@@ -86,6 +86,7 @@ pub(crate) struct Reducer {
     /// The windows of a fold by their start, and their total size.
     open: BTreeMap<i64, State>,
     open_bytes: u64,
+    seed: u64,
     rng_state: u64,
     pub out: Points,
 }
@@ -133,6 +134,7 @@ impl Reducer {
             fold_ascending: None,
             open: BTreeMap::new(),
             open_bytes: 0,
+            seed,
             rng_state: seed | 1,
         }
     }
@@ -205,13 +207,16 @@ impl Reducer {
         self.window.map_or(self.open_bytes, |_| self.state.bytes()) + self.out.bytes()
     }
 
-    /// Appends the remaining results to `out`. Call it at the end of the series.
+    /// Appends the remaining results to `out`. Call it at the end of each series.
     pub(crate) async fn close_window(&mut self, context: &QueryContext) -> Result<()> {
         loop {
             self.emit_window(context).await?;
             let next =
                 if self.fold_ascending == Some(true) { self.open.pop_first() } else { self.open.pop_last() };
-            let Some((start, state)) = next else { return Ok(()) };
+            let Some((start, state)) = next else {
+                self.rng_state = self.seed | 1;
+                return Ok(());
+            };
             (self.window, self.state) = (Some((start, start)), state);
             context.consume_cpu_budget(4 * RUN_NS).await?;
         }

@@ -1,6 +1,7 @@
 //! Point-by-point transformations, such as differences, rates and running sums.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use tidemark_engine::model::kernel::sum_to_float;
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
@@ -124,6 +125,8 @@ pub(crate) struct Transformer {
     window: (i64, i64),
     /// The latest time in `integral`'s input. A window that starts there is omitted if it has no area.
     newest: i64,
+    /// A copy of the transformation's indicator, with the state of the current series.
+    indicator: Option<TechnicalIndicator>,
     pub out: Points,
 }
 
@@ -151,6 +154,7 @@ impl Transformer {
             integer_sum: 0,
             window: (start, 0),
             newest: i64::MIN,
+            indicator: None,
             out,
         }
     }
@@ -160,16 +164,21 @@ impl Transformer {
     }
 
     /// Consumes points in order, skipping nulls.
-    pub(crate) fn push(&mut self, times: &[i64], values: &Column) {
+    pub(crate) fn push(&mut self, times: &[i64], values: &Column, rows: Range<usize>) {
         if let Some(present) = &values.present {
-            let present: Vec<usize> = present.ones().collect();
+            let present: Vec<usize> = rows.filter(|row| present.get(*row)).collect();
             let times: Vec<i64> = present.iter().map(|row| times[*row]).collect();
-            return self.push(&times, &Column { present: None, ..rows::take(values, &present) });
+            return self.push(
+                &times,
+                &Column { present: None, ..rows::take(values, &present) },
+                0..times.len(),
+            );
         }
+        let times = &times[rows.clone()];
         match &values.data {
-            ColumnData::Float(values) => self.push_numbers(times, values),
-            ColumnData::Integer(values) => self.push_numbers(times, values),
-            ColumnData::Unsigned(values) => self.push_numbers(times, values),
+            ColumnData::Float(values) => self.push_numbers(times, &values[rows]),
+            ColumnData::Integer(values) => self.push_numbers(times, &values[rows]),
+            ColumnData::Unsigned(values) => self.push_numbers(times, &values[rows]),
             // Only `elapsed` accepts these, and it ignores the values.
             ColumnData::Boolean(_) | ColumnData::String(_) => self.push_numbers(times, times),
         }
@@ -188,7 +197,7 @@ impl Transformer {
 
     fn apply<T: Number>(&mut self, times: &[i64], values: &[T]) {
         let points = times.iter().copied().zip(values.iter().copied());
-        let Self { out, buffer, ascending, integer_sum, .. } = self;
+        let Self { out, buffer, ascending, integer_sum, indicator, .. } = self;
         let mut previous = self.previous.map(|(time, bits)| (time, T::from_bits(bits)));
         let mut sum = T::from_bits(self.sum);
         // Returns the previous point. Only the first point at each timestamp is used.
@@ -237,7 +246,8 @@ impl Transformer {
             Transform::Elapsed { unit } => emit(out, points, |time, value| {
                 Some(time.wrapping_sub(previous.replace((time, value))?.0) / unit.max(1))
             }),
-            Transform::Technical(ref mut technical) => {
+            Transform::Technical(ref initial) => {
+                let technical = indicator.get_or_insert_with(|| initial.clone());
                 emit(out, points, |_, value| technical.next(value.to_float()))
             }
             Transform::CountSketch => unreachable!("the caller counts sketches"),
@@ -293,11 +303,14 @@ impl Transformer {
         (self.previous, self.sum) = (last.map(|(time, value)| (time, value.to_bits())), sum.to_bits());
     }
 
-    /// Emits the last window of an integral at the end of the series.
+    /// Ends a series, and emits the last window of an integral. Another series may follow.
     pub(crate) fn finish(&mut self) {
         if matches!(self.transform, Transform::Integral { .. }) && self.previous.is_some() {
             self.emit_area(f64::from_bits(self.sum));
         }
+        (self.early, self.previous, self.indicator) = (None, None, None);
+        (self.sum, self.integer_sum, self.newest) = (0, 0, i64::MIN);
+        self.buffer.clear();
     }
 
     fn emit_area(&mut self, area: f64) {

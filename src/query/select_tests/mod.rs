@@ -12,6 +12,7 @@ mod limits;
 mod names;
 mod percentile;
 mod pushdown;
+mod runs;
 mod subqueries;
 mod ties;
 mod yielding;

@@ -37,8 +37,8 @@ pub(crate) struct MemorySource {
     /// Makes the source act like a cluster with nodes of an older release.
     pub lacks_extended_scans: bool,
     pub lacks_exact_sums: bool,
-    /// Makes every chunk hold one tag set.
-    pub separates_tag_sets: bool,
+    /// The most tag sets in a chunk, if there is a limit.
+    pub chunk_tag_sets_max: Option<usize>,
     /// If there are any, each series moves to the other core from one shard group to the next.
     pub shard_groups: Vec<TimeRange>,
     /// The requests of all scans so far.
@@ -400,7 +400,11 @@ impl MemorySource {
         if request.descending {
             chunks.sort_by(|a, b| b.groups().values(0).cmp(&a.groups().values(0)));
         }
-        chunks.dedup_by(|next, chunk| !self.separates_tag_sets && chunk.has_room() && chunk.try_append(next));
+        chunks.dedup_by(|next, chunk| {
+            Some(chunk.groups().len()) != self.chunk_tag_sets_max
+                && chunk.has_room()
+                && chunk.try_append(next)
+        });
         Ok(chunks.into())
     }
 }

@@ -202,6 +202,10 @@ impl ResultSink for EncodeSink {
         self.has_series = false;
     }
 
+    fn accepts_runs(&self) -> bool {
+        true
+    }
+
     fn rewind(&mut self) -> bool {
         self.discard_queue();
         // Only MessagePack can hold much of the earlier results, and a statement must not wait with those.

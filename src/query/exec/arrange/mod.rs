@@ -63,7 +63,7 @@ impl<'a> ArrangeStream<'a> {
             }
         }
         Ok(next?.map(|batch| RowBatch {
-            columns: project(self.plan, &batch.series.tags, &batch.times, batch.columns),
+            columns: project(self.plan, &batch.series.tags, None, &batch.times, batch.columns),
             ..batch
         }))
     }

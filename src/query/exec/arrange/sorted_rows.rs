@@ -113,6 +113,6 @@ impl SortedRows {
         }
         let nulls = || Column::absent(FieldType::Float, times.len());
         let columns = columns.into_iter().map(|column| column.unwrap_or_else(nulls)).collect();
-        Ok((!times.is_empty()).then(|| RowBatch { series: self.series.clone(), times, columns }))
+        Ok((!times.is_empty()).then(|| RowBatch::new(self.series.clone(), times, columns)))
     }
 }

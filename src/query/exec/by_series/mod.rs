@@ -127,7 +127,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
                 let columns = vec![from_bits(values, self.scan.columns[0].field_type())];
                 let series = series.clone();
                 self.memory.shrink((times.len() * ROW_BYTES / 2) as u64);
-                return Ok(Pushed::Batch(InputBatch::Rows(RowBatch { series, times, columns })));
+                return Ok(Pushed::Batch(InputBatch::Rows(RowBatch::new(series, times, columns))));
             }
             let mut loaded = LoadedSeries::default();
             let result = Box::pin(self.load_tag_set(&mut loaded)).await;

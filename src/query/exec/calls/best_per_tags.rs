@@ -63,13 +63,14 @@ impl<'a> BestPerTags<'a> {
 
     /// Passes the best points of all tag combinations to `selector`, in time order.
     pub(super) async fn finish(
-        self,
+        &mut self,
         selector: &mut Reducer,
         ascending: bool,
         context: &QueryContext,
     ) -> Result<()> {
-        let mut best = self.template.out;
-        for mut reducer in self.reducers.into_values() {
+        let mut best = self.template.out.with_same_types(0);
+        self.bytes = 0;
+        for mut reducer in std::mem::take(&mut self.reducers).into_values() {
             reducer.close_window(context).await?;
             let points = reducer.out;
             for rows in steps(0..points.times.len()) {

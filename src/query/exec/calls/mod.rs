@@ -1,4 +1,4 @@
-//! Evaluates the function calls of a SELECT for one series, from rows or partial aggregates.
+//! Evaluates the function calls of a SELECT for one series or a run, from rows or partial aggregates.
 //!
 //! A partial aggregate is one core's result for a window, such as its sum and count for a mean. Auxiliary
 //! columns are the fields and tags that are selected outside any function call, such as `host` in
@@ -19,20 +19,23 @@ use self::partials::from_partials;
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
-use crate::functions::fill::WindowFiller;
+use crate::functions::fill::{WindowFiller, fill_each};
 use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::Reducer;
+use crate::functions::results::Results;
 use crate::functions::steps::{in_steps, steps};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at, hll};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
-use crate::rows;
+use crate::rows::{self, RowBatch};
 
-/// The state of one call for one series.
+/// The state of one call for one series or a run.
 pub(crate) struct CallState<'a> {
     call: &'a CallPlan,
     ascending: bool,
     stage: Stage<'a>,
+    /// Where the results of each series but the first begin in those of `stage`.
+    splits: Vec<usize>,
 }
 
 /// The computation behind a call.
@@ -45,11 +48,32 @@ enum Stage<'a> {
     },
     /// A function of consecutive points, such as `derivative`.
     Transform(Transformer),
-    HoltWinters(HoltWinters),
+    HoltWinters(HoltWinters, Points),
     /// An inner call, and the outer function that consumes its results.
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
     /// Results that the cores computed as partial aggregates.
     Precomputed(Points),
+}
+
+impl Stage<'_> {
+    /// Completes the results of the current series, and returns those of all series so far.
+    async fn end_series(&mut self, ascending: bool, context: &QueryContext) -> Result<&mut Points> {
+        match self {
+            Self::Reduce { reducer, best_per_tags } => {
+                if let Some(best) = best_per_tags {
+                    Box::pin(best.finish(reducer, ascending, context)).await?;
+                }
+                reducer.close_window(context).await?;
+                Ok(&mut reducer.out)
+            }
+            Self::Transform(transformer) => {
+                transformer.finish();
+                Ok(&mut transformer.out)
+            }
+            Self::Precomputed(points) | Self::HoltWinters(_, points) => Ok(points),
+            Self::Nested(..) => unreachable!("a nested call ends its stages itself"),
+        }
+    }
 }
 
 impl<'a> CallState<'a> {
@@ -69,7 +93,9 @@ impl<'a> CallState<'a> {
             CallNode::Transform { transform, windows, first_window, .. } => Stage::Transform(
                 Transformer::new(transform.clone(), *windows, *first_window, plan.ascending, input),
             ),
-            CallNode::HoltWinters { params, .. } => Stage::HoltWinters(*params),
+            CallNode::HoltWinters { params, .. } => {
+                Stage::HoltWinters(*params, Points::empty(FieldType::Float, &[]))
+            }
         };
         let stage = match call.node.input() {
             CallInput::Column(_) => stage,
@@ -77,42 +103,43 @@ impl<'a> CallState<'a> {
                 Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
             }
         };
-        Self { call, ascending: plan.ascending, stage }
+        Self { call, ascending: plan.ascending, stage, splits: Vec::new() }
     }
 
-    /// Consumes rows of the series in order. `columns` holds the plan's inputs.
-    pub(crate) async fn push(
-        &mut self,
-        plan: &Plan,
-        times: &[i64],
-        columns: &[Column],
-        context: &QueryContext,
-    ) -> Result<()> {
-        let (mut call, mut stage) = (self.call, &mut self.stage);
+    /// Consumes the next rows of the series, or a whole run. The columns are the plan's inputs.
+    pub(crate) async fn push(&mut self, plan: &Plan, batch: &RowBatch, context: &QueryContext) -> Result<()> {
+        let (mut call, mut stage, mut splits) = (self.call, &mut self.stage, &mut self.splits);
         while let Stage::Nested(inner, _) = stage {
-            (call, stage) = (inner.call, &mut inner.stage);
+            (call, stage, splits) = (inner.call, &mut inner.stage, &mut inner.splits);
         }
         let CallInput::Column(column) = call.node.input() else { return Ok(()) };
+        let RowBatch { times, columns, .. } = batch;
+        let (values, aux) = (&columns[*column], Vec::from_iter(plan.aux.iter().map(|at| &columns[*at])));
         // Rows outside this call's time range occur only if another call, such as `derivative`, needs an
         // extra window.
-        let rows = match call.node.read_range() {
-            range if range == plan.read_range || plan.has_subquery_copies() => 0..times.len(),
-            range => rows::in_range(times, range, self.ascending),
-        };
-        match stage {
-            Stage::Reduce { reducer, best_per_tags } => {
-                let aux: Vec<&Column> = plan.aux.iter().map(|at| &columns[*at]).collect();
-                let values = &columns[*column];
-                match best_per_tags {
-                    Some(best) => Box::pin(best.push(times, values, &aux, columns, rows, context)).await,
-                    None => reducer.push(times, values, &aux, rows, context).await,
+        let range = Some(call.node.read_range())
+            .filter(|range| *range != plan.read_range && !plan.has_subquery_copies());
+        for (series, mut rows) in batch.ranges().enumerate() {
+            if series > 0 {
+                splits.push(stage.end_series(self.ascending, context).await?.times.len());
+                context.consume_cpu_budget(SERIES_NS).await?;
+            }
+            if let Some(range) = range {
+                let inside = rows::in_range(&times[rows.clone()], range, self.ascending);
+                rows = rows.start + inside.start..rows.start + inside.end;
+            }
+            match stage {
+                Stage::Reduce { best_per_tags: Some(best), .. } => {
+                    Box::pin(best.push(times, values, &aux, columns, rows, context)).await?
                 }
+                Stage::Reduce { reducer, .. } => reducer.push(times, values, &aux, rows, context).await?,
+                Stage::Transform(transformer) => {
+                    transform_rows(transformer, times, values, rows, context).await?
+                }
+                _ => {}
             }
-            Stage::Transform(transformer) => {
-                transform_rows(transformer, times, &columns[*column], rows, context).await
-            }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     /// Returns the aggregate or selector that reads the rows, if one does.
@@ -155,7 +182,7 @@ impl<'a> CallState<'a> {
             Stage::Reduce { reducer, .. } => reducer.bytes(),
             Stage::Transform(transformer) => transformer.out.bytes(),
             Stage::Nested(inner, _) => inner.bytes(),
-            Stage::HoltWinters(_) => 0,
+            Stage::HoltWinters(..) => 0,
             Stage::Precomputed(points) => points.bytes(),
         }
     }
@@ -173,72 +200,69 @@ impl<'a> CallState<'a> {
             let Stage::Nested(inner, _) = &mut state.stage else { return Ok(false) };
             state = inner;
         }
-        let Some(points) = from_partials(state.call, plan, partials, context).await? else {
+        let Some(Results { points, splits }) = from_partials(state.call, plan, partials, context).await?
+        else {
             return Ok(false);
         };
-        state.stage = Stage::Precomputed(points);
+        (state.stage, state.splits) = (Stage::Precomputed(points), splits);
         Ok(true)
     }
 
     /// Finishes the series and returns its results. Fills empty windows, up to `rows_needed` rows. Fails if
     /// the fill exceeds the query's limit on windows.
-    pub(crate) async fn finish(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Points> {
-        let points = self.finish_unfilled(rows_needed, context).await?;
+    pub(crate) async fn finish(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Results> {
+        let results = self.finish_unfilled(rows_needed, context).await?;
         match &self.call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } if windows.interval.is_some() => {
                 let windows_max = context.limits().windows_max();
-                let mut filler =
-                    WindowFiller::new(points, *fill, *windows, self.ascending, windows_max, rows_needed)?;
-                filler.next(rows_needed, context).await
+                let filled = fill_each(results, rows_needed, context, |points| {
+                    WindowFiller::new(points, *fill, *windows, self.ascending, windows_max, rows_needed)
+                });
+                filled.await
             }
-            _ => Ok(points),
+            _ => Ok(results),
         }
     }
 
-    /// Finishes the series of a call that is the argument of another call. Returns a filler that produces the
-    /// results on demand. The outer call expects to read `rows_needed` of them.
-    async fn finish_argument(&mut self, rows_needed: u64, context: &QueryContext) -> Result<WindowFiller> {
-        let (call, ascending) = (self.call, self.ascending);
-        let points = self.finish_unfilled(u64::MAX, context).await?;
-        match &call.node {
+    /// Returns a filler for one series of a call that is the argument of another call. The outer call expects
+    /// to read `rows_needed` rows.
+    fn argument_filler<'p>(
+        &self,
+        points: (&'p Points, Range<usize>),
+        rows_needed: u64,
+        context: &QueryContext,
+    ) -> Result<WindowFiller<'p>> {
+        match &self.call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
                 let windows_max = context.limits().windows_max();
-                WindowFiller::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
+                WindowFiller::without_nulls(points, *fill, *windows, self.ascending, windows_max, rows_needed)
             }
             _ => Ok(WindowFiller::unfilled(points)),
         }
     }
 
     /// Returns the call's results before its fill.
-    async fn finish_unfilled(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Points> {
-        let (call, ascending) = (self.call, self.ascending);
-        let points = match &mut self.stage {
-            Stage::Precomputed(points) => points.drain(),
-            Stage::Reduce { reducer, best_per_tags } => {
-                if let Some(best) = best_per_tags.take() {
-                    Box::pin(best.finish(reducer, ascending, context)).await?;
-                }
-                reducer.close_window(context).await?;
-                reducer.out.drain()
-            }
-            Stage::Transform(transformer) => {
-                transformer.finish();
-                transformer.out.drain()
-            }
-            Stage::HoltWinters(_) => Points::empty(FieldType::Float, &[]),
+    async fn finish_unfilled(&mut self, rows_needed: u64, context: &QueryContext) -> Result<Results> {
+        let results = match &mut self.stage {
             Stage::Nested(inner, outer) => match &mut **outer {
                 Stage::Transform(transformer) => {
                     Box::pin(transform_call(inner, transformer, rows_needed, context)).await?
                 }
                 outer => Box::pin(reduce_call(inner, outer, context)).await?,
             },
+            stage => {
+                let points = stage.end_series(self.ascending, context).await?.drain();
+                Results { points, splits: std::mem::take(&mut self.splits) }
+            }
         };
         // Free the buffers before the next call needs memory to finish.
-        self.stage = Stage::Precomputed(Points::empty(call.output, &[]));
-        Ok(points)
+        self.stage = Stage::Precomputed(Points::empty(self.call.output, &[]));
+        Ok(results)
     }
 }
 
+/// Estimated cost of ending one series of a run, in nanoseconds.
+const SERIES_NS: u64 = 100;
 /// The number of points that are processed between checks whether the query must yield the core.
 const POINTS_PER_YIELD: usize = 1024;
 /// Estimated cost of one point in a function, in nanoseconds.
@@ -257,11 +281,7 @@ async fn transform_rows(
     }
     for step in steps(rows) {
         transformer.out.reserve_step(context).await?;
-        if step.len() == times.len() {
-            transformer.push(times, values);
-        } else {
-            transformer.push(&times[step.clone()], &values.slice(step.start, step.end));
-        }
+        transformer.push(times, values, step.clone());
         context.consume_cpu_budget(step.len() as u64 * POINT_NS).await?;
     }
     Ok(())
@@ -272,33 +292,34 @@ async fn reduce_call(
     argument: &mut CallState<'_>,
     outer: &mut Stage<'_>,
     context: &QueryContext,
-) -> Result<Points> {
-    let mut filler = argument.finish_argument(u64::MAX, context).await?;
-    let points = filler.next(u64::MAX, context).await?;
-    match outer {
-        Stage::HoltWinters(options) => {
-            let point = |row: usize| Some((points.times[row], float_at(&points.values, row)?));
-            let mut input = (Vec::new(), Vec::new());
-            in_steps(points.times.len(), POINT_NS, context, |rows| input.extend(rows.filter_map(point)))
-                .await?;
-            let (times, values) = input;
-            let mut out = Points::empty(FieldType::Float, &[]);
-            for (time, value) in forecast(*options, &times, &values, context).await? {
-                out.push(time, Some(Value::Float(value)));
-                context.consume_cpu_budget(POINT_NS).await?;
+) -> Result<Results> {
+    let input = argument.finish_unfilled(u64::MAX, context).await?;
+    let input =
+        fill_each(input, u64::MAX, context, |points| argument.argument_filler(points, u64::MAX, context))
+            .await?;
+    let (Points { times, values, .. }, mut splits) = (&input.points, Vec::new());
+    for (series, rows) in input.ranges().enumerate() {
+        if series > 0 {
+            splits.push(outer.end_series(argument.ascending, context).await?.times.len());
+        }
+        match outer {
+            Stage::HoltWinters(options, out) => {
+                let point = |at: usize| Some((times[rows.start + at], float_at(values, rows.start + at)?));
+                let mut known = (Vec::new(), Vec::new());
+                in_steps(rows.len(), POINT_NS, context, |step| known.extend(step.filter_map(point))).await?;
+                for (time, value) in forecast(*options, &known.0, &known.1, context).await? {
+                    out.push(time, Some(Value::Float(value)));
+                    context.consume_cpu_budget(POINT_NS).await?;
+                }
             }
-            Ok(out)
+            Stage::Reduce { reducer, .. } => reducer.push(times, values, &[], rows, context).await?,
+            _ => {}
         }
-        Stage::Reduce { reducer, .. } => {
-            reducer.push(&points.times, &points.values, &[], 0..points.times.len(), context).await?;
-            reducer.close_window(context).await?;
-            Ok(reducer.out.drain())
-        }
-        _ => Ok(points),
     }
+    Ok(Results { points: outer.end_series(argument.ascending, context).await?.drain(), splits })
 }
 
-/// Passes the results of `argument` through `outermost`, and stops when `outermost` has produced
+/// Passes the results of `argument` through `outermost`, and ends a series when it has produced
 /// `rows_needed` rows. Directly nested transformations, as in `cumulative_sum(difference(mean(v)))`, run
 /// batch by batch, so the innermost call fills only the windows that are needed.
 async fn transform_call(
@@ -306,9 +327,9 @@ async fn transform_call(
     outermost: &mut Transformer,
     rows_needed: u64,
     context: &QueryContext,
-) -> Result<Points> {
-    // The transformations between `argument` and `outermost`, innermost first.
-    let mut pipeline = Vec::new();
+) -> Result<Results> {
+    // Innermost first.
+    let mut pipeline = vec![outermost];
     while matches!(&argument.stage, Stage::Nested(_, outer) if matches!(**outer, Stage::Transform(_))) {
         let Stage::Nested(inner, outer) = &mut argument.stage else { unreachable!("the stage is nested") };
         if let Stage::Transform(transformer) = &mut **outer {
@@ -316,23 +337,44 @@ async fn transform_call(
         }
         argument = inner;
     }
-    let mut filler = argument.finish_argument(rows_needed, context).await?;
-    while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
-        let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), context).await?;
-        let is_end = points.times.is_empty();
-        for transformer in &mut pipeline {
-            transform_rows(transformer, &points.times, &points.values, 0..points.times.len(), context)
-                .await?;
-            if is_end {
-                transformer.finish();
-            }
-            points = transformer.out.drain();
+    let input = argument.finish_unfilled(u64::MAX, context).await?;
+    let (last, mut splits) = (pipeline.len() - 1, Vec::new());
+    for (series, rows) in input.ranges().enumerate() {
+        let start = pipeline[last].out.times.len();
+        splits.extend((series > 0).then_some(start));
+        let mut filler = argument.argument_filler((&input.points, rows.clone()), rows_needed, context)?;
+        if !filler.has_gaps {
+            transform_in_turn(&mut pipeline, &input.points, rows, true, context).await?;
         }
-        transform_rows(outermost, &points.times, &points.values, 0..points.times.len(), context).await?;
-        if is_end {
-            outermost.finish();
-            break;
+        let mut is_end = !filler.has_gaps;
+        while !is_end {
+            let rows_left = rows_needed.saturating_sub((pipeline[last].out.times.len() - start) as u64);
+            let mut points = input.points.with_same_types(0);
+            filler.append_to(&mut points, rows_left.min(POINTS_PER_YIELD as u64), context).await?;
+            is_end = points.times.is_empty();
+            transform_in_turn(&mut pipeline, &points, 0..points.times.len(), is_end, context).await?;
         }
     }
-    Ok(outermost.out.drain())
+    Ok(Results { points: pipeline[last].out.drain(), splits })
+}
+
+/// Passes `rows` to the first transformation, and the results of each to the next.
+async fn transform_in_turn(
+    pipeline: &mut [&mut Transformer],
+    points: &Points,
+    rows: Range<usize>,
+    ends_series: bool,
+    context: &QueryContext,
+) -> Result<()> {
+    transform_rows(pipeline[0], &points.times, &points.values, rows, context).await?;
+    for next in 1..=pipeline.len() {
+        if ends_series {
+            pipeline[next - 1].finish();
+        }
+        if next < pipeline.len() {
+            let Points { times, values, .. } = pipeline[next - 1].out.drain();
+            transform_rows(pipeline[next], &times, &values, 0..times.len(), context).await?;
+        }
+    }
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Turns partial aggregates into a function's results. A partial aggregate is what the cores compute for a
 //! window, such as the sum and the count for a mean.
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
+use tidemark_engine::model::{Bitmap, Column, ColumnData};
 use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
 use super::summaries::{from_moments, from_segments, from_sketches, from_values};
@@ -9,8 +9,8 @@ use crate::context::QueryContext;
 use crate::error::Result;
 use crate::exec::pushed::MergedPartials;
 use crate::functions::reduce::{Reduce, spread};
+use crate::functions::results::Results;
 use crate::functions::{Points, float_at};
-use crate::plan::partials::PartialAggregates;
 use crate::plan::pushdown::{Pushdown, Reduction};
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
@@ -22,7 +22,7 @@ pub(super) async fn from_partials(
     plan: &Plan,
     partials: &MergedPartials,
     context: &QueryContext,
-) -> Result<Option<Points>> {
+) -> Result<Option<Results>> {
     let Some(Pushdown { reduction: Reduction::Partials(requested), .. }) = &plan.pushdown else {
         return Ok(None);
     };
@@ -34,14 +34,16 @@ pub(super) async fn from_partials(
         (_, Some(column)) => (column, true),
         (_, None) => return Ok(None),
     };
-    let MergedPartials { windows, columns, moments, values, sketches, .. } = partials;
+    let MergedPartials { windows, moments, values, sketches, .. } = partials;
     if *function == Reduce::Segment {
-        return from_segments(partials, context).await;
+        return Ok(from_segments(partials, context).await?.map(Results::from));
     }
     if needs_values {
         let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
         let input = plan.input_type(column);
-        return from_values(function, input, windows, values.map_or(&[], Vec::as_slice), context).await;
+        let points =
+            from_values(function, input, windows, values.map_or(&[], Vec::as_slice), context).await?;
+        return Ok(points.map(Results::from));
     }
     let points = if *function == Reduce::Stddev {
         let moments = requested.position(column, PartialKind::Moments).and_then(|at| moments.get(at));
@@ -51,89 +53,74 @@ pub(super) async fn from_partials(
         let sketches = requested.position(column, kind).and_then(|at| sketches.get(at));
         from_sketches(*aggregate, windows, sketches.map_or(&[], Vec::as_slice), context).await?
     } else {
-        from_columns(function, call.output, column, *uses_window_time, requested, windows, columns)
+        let find = |kind| requested.position(column, kind).and_then(|at| partials.columns.get(at));
+        let (values, times) =
+            from_columns(function, find).unwrap_or_else(|| (Column::absent(call.output, windows.len()), &[]));
+        let times = match *uses_window_time || times.is_empty() {
+            true => windows.iter().map(|start| result_time(*start)).collect(),
+            false => times.to_vec(),
+        };
+        return Ok(Some(without_nulls(times, values, rows::splits(partials.run.as_ref()))));
     };
-    Ok(Some(points))
+    Ok(Some(points.into()))
 }
 
-/// Computes the results of `function` on the input `column` from the cores' partial aggregates. `output` is
-/// the result type. `requested` describes the columns of `partials`, and `windows` holds the start time of
-/// each row of `partials`. If `uses_window_time` is false, a selector's result keeps the timestamp of the
-/// selected point.
-fn from_columns(
+/// Returns the result of `function` for each row of the partial aggregates that `find` returns, or null if it
+/// has none. For a selector, also returns the timestamps of the selected points.
+fn from_columns<'a>(
     function: &Reduce,
-    output: FieldType,
-    column: usize,
-    uses_window_time: bool,
-    requested: &PartialAggregates,
-    windows: &[i64],
-    partials: &[PartialColumn],
-) -> Points {
-    let find = |kind: PartialKind| requested.position(column, kind).and_then(|index| partials.get(index));
-    let mut out = Points::empty(output, &[]);
-    match function {
+    find: impl Fn(PartialKind) -> Option<&'a PartialColumn>,
+) -> Option<(Column, &'a [i64])> {
+    let selected = |kind| find(kind).map(|partial| (partial.values.clone(), partial.times.as_slice()));
+    let values = match function {
         Reduce::Mean => {
-            let (Some(sums), Some(counts)) = (find(PartialKind::Sum), find(PartialKind::Count)) else {
-                return out;
-            };
-            let mut means = Vec::with_capacity(windows.len());
-            out.times.reserve(windows.len());
-            for (row, start) in windows.iter().enumerate() {
-                if let (Some(sum), Some(count)) = (sums.float_sum(row), float_at(&counts.values, row))
-                    && count > 0.0
-                {
-                    out.times.push(result_time(*start));
-                    means.push(sum / count);
-                }
-            }
-            out.values = Column { data: ColumnData::Float(means), present: None };
+            let (sums, counts) = (find(PartialKind::Sum)?, &find(PartialKind::Count)?.values);
+            let count = |row| float_at(counts, row).filter(|count| *count > 0.0);
+            column_of(counts.len(), ColumnData::Float, |row| Some(sums.float_sum(row)? / count(row)?))
         }
         Reduce::FloatSum => {
-            let Some(sums) = find(PartialKind::Sum) else { return out };
-            for (row, start) in windows.iter().enumerate() {
-                if let Some(sum) = sums.float_sum(row) {
-                    out.push(result_time(*start), Some(Value::Float(sum)));
-                }
-            }
+            let sums = find(PartialKind::Sum)?;
+            column_of(sums.values.len(), ColumnData::Float, |row| sums.float_sum(row))
         }
         Reduce::Spread => {
-            let (Some(minimums), Some(maximums)) = (find(PartialKind::Min), find(PartialKind::Max)) else {
-                return out;
-            };
-            for (row, start) in windows.iter().enumerate() {
-                if let (Some(min), Some(max)) = (minimums.values.get(row), maximums.values.get(row)) {
-                    out.push(result_time(*start), spread(&min, &max));
-                }
-            }
+            let (minimums, maximums) = (&find(PartialKind::Min)?.values, &find(PartialKind::Max)?.values);
+            let mut spreads = rows::with_capacity(minimums, minimums.len());
+            let spread = |row| spread(&minimums.get(row)?, &maximums.get(row)?);
+            (0..minimums.len()).for_each(|row| spreads.push(spread(row).as_ref()));
+            spreads
         }
-        _ => {
-            let kind = match function {
-                Reduce::Count => PartialKind::Count,
-                Reduce::Sum => PartialKind::Sum,
-                Reduce::Min => PartialKind::Min,
-                Reduce::Max => PartialKind::Max,
-                Reduce::First => PartialKind::First,
-                _ => PartialKind::Last,
-            };
-            let Some(partial) = find(kind) else { return out };
-            let is_zero_count = |row: usize| match &partial.values.data {
-                ColumnData::Integer(counts) => kind == PartialKind::Count && counts[row] == 0,
-                _ => false,
-            };
-            let time = |row: usize| match partial.times.get(row) {
-                Some(time) if !uses_window_time => *time,
-                _ => result_time(windows[row]),
-            };
-            let has_result = |row: usize| partial.values.is_present(row) && !is_zero_count(row);
-            if (0..windows.len()).all(has_result) {
-                out.times = (0..windows.len()).map(time).collect();
-                out.values.data = partial.values.data.clone();
-                return out;
-            }
-            let rows: Vec<usize> = (0..windows.len()).filter(|row| has_result(*row)).collect();
-            out.times = rows.iter().copied().map(time).collect();
-            out.values = rows::take(&partial.values, &rows);
+        Reduce::Count => {
+            let ColumnData::Integer(counts) = &find(PartialKind::Count)?.values.data else { return None };
+            column_of(counts.len(), ColumnData::Integer, |row| Some(counts[row]).filter(|count| *count != 0))
         }
+        Reduce::Sum => find(PartialKind::Sum)?.values.clone(),
+        Reduce::Min => return selected(PartialKind::Min),
+        Reduce::Max => return selected(PartialKind::Max),
+        Reduce::First => return selected(PartialKind::First),
+        _ => return selected(PartialKind::Last),
+    };
+    Some((values, &[]))
+}
+
+fn column_of<T: Default>(
+    rows: usize,
+    data: fn(Vec<T>) -> ColumnData,
+    value: impl Fn(usize) -> Option<T>,
+) -> Column {
+    let mut present = None;
+    let mut null = |row| {
+        present.get_or_insert_with(|| Bitmap::filled(rows, true)).set(row, false);
+        T::default()
+    };
+    Column { data: data((0..rows).map(|row| value(row).unwrap_or_else(|| null(row))).collect()), present }
+}
+
+fn without_nulls(mut times: Vec<i64>, mut values: Column, splits: &[usize]) -> Results {
+    let mut splits = splits.to_vec();
+    if let Some(present) = values.present.take() {
+        let kept: Vec<usize> = present.ones().collect();
+        (times, values) = (kept.iter().map(|row| times[*row]).collect(), rows::take(&values, &kept));
+        splits.iter_mut().for_each(|split| *split = kept.partition_point(|row| row < split));
     }
-    out
+    Results { points: Points { times, values, aux: Vec::new() }, splits }
 }

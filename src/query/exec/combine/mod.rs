@@ -118,21 +118,22 @@ impl<'a> CombineStream<'a> {
         Ok(())
     }
 
-    async fn emit(&mut self, group: &Rc<SeriesId>, key: &[i64], mut calls: Vec<Points>) -> Result<()> {
+    async fn emit(&mut self, group: &Rc<SeriesId>, key: &[i64], calls: Vec<Points>) -> Result<()> {
         let (plan, context) = (self.plan, &self.context);
         context.consume_cpu_budget(CALL_NS * calls.len() as u64).await?;
-        let (times, mut columns) = join(&mut calls, plan, context).await?;
+        let mut calls = calls.into_iter().map(Into::into).collect();
+        let (times, mut columns, _) = join(&mut calls, plan, context).await?;
         fill_absent(&mut columns, plan.fill, context).await?;
         let mut copies = StringCopies::default();
         for column in columns.iter_mut().filter(|_| plan.fill == Fill::Previous) {
-            carry_forward(column, &mut None, &mut copies, context).await?;
+            carry_forward(column, &[], &mut None, &mut copies, context).await?;
         }
         columns.extend(
             key.iter()
                 .map(|part| Column { data: ColumnData::Integer(vec![*part; times.len()]), present: None }),
         );
         if !times.is_empty() {
-            self.output.push(RowBatch { series: group.clone(), times, columns });
+            self.output.push(self.plan, RowBatch::new(group.clone(), times, columns));
         }
         Ok(())
     }

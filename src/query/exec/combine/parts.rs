@@ -13,7 +13,7 @@ use crate::exec::row_stream::Cursor;
 use crate::exec::select_stream::window_limit_error;
 use crate::functions::Points;
 use crate::functions::counter::{Counter, CounterFunction, Hold};
-use crate::functions::fill::{StringCopies, WindowFiller};
+use crate::functions::fill::{StringCopies, WindowFiller, fill_each};
 use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::schedule::SelectedTime;
 use crate::functions::steps::collect;
@@ -222,9 +222,9 @@ impl PartReader<'_> {
 
     async fn fill(&self, points: Points, fill: Fill) -> Result<Points> {
         let (plan, limits) = (self.plan, self.context.limits());
-        let filler =
-            WindowFiller::new(points, fill, plan.windows, plan.ascending, limits.windows_max(), u64::MAX);
-        let filled = async { filler?.next(u64::MAX, self.context).await };
-        filled.await.map_err(|error| window_limit_error(error, self.context))
+        let filled = fill_each(points.into(), u64::MAX, self.context, |points| {
+            WindowFiller::new(points, fill, plan.windows, plan.ascending, limits.windows_max(), u64::MAX)
+        });
+        filled.await.map(|filled| filled.points).map_err(|error| window_limit_error(error, self.context))
     }
 }

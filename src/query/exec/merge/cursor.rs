@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
-use tidemark_engine::scan::request::{GroupValues, ScanChunk, ScanGroup};
+use tidemark_engine::scan::request::{GroupValues, PartialColumn, ScanChunk, ScanGroup};
 
 use super::MergedChunk;
 use crate::error::Result;
@@ -104,12 +104,12 @@ impl<S> StreamCursor<S> {
         if rows.len() == self.times().len()
             && let Some(ScanChunk::Rows { times, columns, .. }) = self.chunk.take()
         {
-            return Some(MergedChunk { group, times, columns });
+            return Some(MergedChunk { group, run: None, times, columns });
         }
         let columns = self.columns().iter().map(|column| column.slice(rows.start, rows.end)).collect();
         let times = self.times().get(rows)?.to_vec();
         self.skip_group();
-        Some(MergedChunk { group, times, columns })
+        Some(MergedChunk { group, run: None, times, columns })
     }
 
     /// Returns the timestamps or window starts of the whole chunk.
@@ -125,6 +125,14 @@ impl<S> StreamCursor<S> {
     pub(super) fn columns(&self) -> &[Column] {
         match &self.chunk {
             Some(ScanChunk::Rows { columns, .. }) => columns,
+            _ => &[],
+        }
+    }
+
+    #[inline]
+    pub(super) fn partials(&self) -> &[PartialColumn] {
+        match &self.chunk {
+            Some(ScanChunk::Partials { partials, .. }) => partials,
             _ => &[],
         }
     }

@@ -7,14 +7,17 @@
 //! [`super::tie_order`].
 
 mod cursor;
+mod run;
 
+use std::cmp::Ordering;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
 use tidemark_engine::scan::gather::{RowRef, gather};
-use tidemark_engine::scan::request::{GroupValues, ScanChunk, ScanGroup};
+use tidemark_engine::scan::request::{GroupValues, Groups, ScanChunk, ScanGroup};
 
 use self::cursor::StreamCursor;
+use super::run_limit::RunLimit;
 use super::series_limit::TagSets;
 use super::tie_order::{MergeStep, TieMerger, TieOrder};
 use crate::context::QueryContext;
@@ -29,12 +32,17 @@ pub(crate) struct MergedScan<S> {
     tie_order: Option<TieOrder>,
     /// The tag set that is being merged in tie order.
     tie_merger: Option<(ScanGroup, TieMerger)>,
+    /// The group that [`Self::next`] returned last. More of its rows may follow, so it cannot join a run.
+    open_group: Option<ScanGroup>,
 }
 
 /// A chunk of merged output.
 #[derive(Debug)]
 pub(crate) struct MergedChunk {
+    /// The group of the last row.
     pub group: ScanGroup,
+    /// The groups of a run.
+    pub run: Option<Groups>,
     pub times: Vec<i64>,
     pub columns: Vec<Column>,
 }
@@ -56,6 +64,7 @@ impl<S: ChunkStream> MergedScan<S> {
             descending,
             tie_order: None,
             tie_merger: None,
+            open_group: None,
         }
     }
 
@@ -69,8 +78,9 @@ impl<S: ChunkStream> MergedScan<S> {
         self.cursors.iter().map(|cursor| cursor.stream.peak_bytes()).sum()
     }
 
-    /// Returns the next chunk. Groups are ordered, as are the rows within a group.
-    pub(crate) async fn next(&mut self) -> Result<Option<MergedChunk>> {
+    /// Returns the next chunk. Groups are ordered, as are the rows within a group. With a `limit`, the chunk
+    /// may be a run.
+    pub(crate) async fn next(&mut self, limit: Option<RunLimit>) -> Result<Option<MergedChunk>> {
         if self.tie_merger.is_some()
             && let Some(rows) = self.next_rows_in_tie_order().await?
         {
@@ -79,6 +89,14 @@ impl<S: ChunkStream> MergedScan<S> {
         // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
         let Some(first) = self.first_cursor(reverses_ties).await? else { return Ok(None) };
+        if self.tie_order.is_none()
+            && !self.open_group.as_ref().is_some_and(|open| self.cursors[first].is_in(open))
+        {
+            if let Some(run) = limit.and_then(|limit| self.take_row_run(limit)) {
+                return Ok(Some(run));
+            }
+            self.open_group = self.cursors[first].owned_group();
+        }
         let group = self.cursors[first].group();
         if self.tie_order.is_none() && self.cursors[first + 1..].iter().all(|other| other.group() != group) {
             return Ok(self.cursors[first].take_rows());
@@ -99,7 +117,7 @@ impl<S: ChunkStream> MergedScan<S> {
             cursor.load_chunk(reverses_ties).await?;
         }
         let groups = self.cursors.iter().enumerate().filter_map(|(at, cursor)| Some((at, cursor.group()?)));
-        let first = groups.min_by(|(_, a), (_, b)| if self.descending { b.cmp(a) } else { a.cmp(b) });
+        let first = groups.min_by(|(_, a), (_, b)| self.directed(a.cmp(b)));
         Ok(first.map(|(at, _)| at))
     }
 
@@ -123,7 +141,9 @@ impl<S: ChunkStream> MergedScan<S> {
             }
         }
         match tie_merger.take_rows() {
-            Some((times, columns)) => Ok(Some(MergedChunk { group: group.clone(), times, columns })),
+            Some((times, columns)) => {
+                Ok(Some(MergedChunk { group: group.clone(), run: None, times, columns }))
+            }
             None => {
                 let Some((group, tie_merger)) = self.tie_merger.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
@@ -166,6 +186,28 @@ impl<S: ChunkStream> MergedScan<S> {
         Ok(Some((group, chunks)))
     }
 
+    #[inline]
+    fn directed(&self, order: Ordering) -> Ordering {
+        if self.descending { order.reverse() } else { order }
+    }
+
+    /// Compares rows by time and series key, in the query's direction.
+    #[inline]
+    fn compare_rows(&self, a: RowRef, b: RowRef) -> Ordering {
+        let time = |(cursor, row): RowRef| self.cursors[cursor as usize].times()[row as usize];
+        let key = |(cursor, row): RowRef| self.cursors[cursor as usize].series_key(row as usize);
+        self.directed(time(a).cmp(&time(b)).then_with(|| key(a).cmp(key(b))))
+    }
+
+    fn gather_times(&self, order: &[RowRef]) -> Vec<i64> {
+        let times: Vec<&[i64]> = self.cursors.iter().map(StreamCursor::times).collect();
+        order.iter().map(|(cursor, row)| times[*cursor as usize][*row as usize]).collect()
+    }
+
+    fn gather_columns(&self, order: &[RowRef]) -> Vec<Column> {
+        gather(&self.cursors.iter().map(StreamCursor::columns).collect::<Vec<_>>(), order)
+    }
+
     /// Merges the rows of a group until one core's chunk is exhausted. `group_cursors` holds the indexes of
     /// the cursors that are positioned in the group.
     fn merge_group_rows(&mut self, group: ScanGroup, group_cursors: &[usize]) -> MergedChunk {
@@ -180,7 +222,8 @@ impl<S: ChunkStream> MergedScan<S> {
             let mut second: Option<usize> = None;
             for &index in group_cursors {
                 let before = |other: usize| {
-                    precedes(&self.cursors, (index, at[index]), (other, at[other]), descending)
+                    self.compare_rows((index as u32, at[index] as u32), (other as u32, at[other] as u32))
+                        .is_lt()
                 };
                 if first.is_none_or(before) {
                     second = first;
@@ -206,25 +249,13 @@ impl<S: ChunkStream> MergedScan<S> {
                 break;
             }
         }
-        let times =
-            order.iter().map(|(cursor, row)| self.cursors[*cursor as usize].times()[*row as usize]).collect();
-        let chunks: Vec<&[Column]> = self.cursors.iter().map(StreamCursor::columns).collect();
-        let columns = gather(&chunks, &order);
+        let (times, columns) = (self.gather_times(&order), self.gather_columns(&order));
         for (cursor, at) in self.cursors.iter_mut().zip(at) {
             cursor.at = at;
             if cursor.rows().is_empty() {
                 cursor.skip_group();
             }
         }
-        MergedChunk { group, times, columns }
+        MergedChunk { group, run: None, times, columns }
     }
-}
-
-/// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Each is a
-/// pair of cursor index and row index.
-fn precedes<S>(cursors: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
-    let (left, right) = (&cursors[a.0], &cursors[b.0]);
-    let by_time = left.times()[a.1].cmp(&right.times()[b.1]);
-    let order = by_time.then_with(|| left.series_key(a.1).cmp(right.series_key(b.1)));
-    if descending { order.is_gt() } else { order.is_lt() }
 }

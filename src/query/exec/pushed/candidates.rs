@@ -53,7 +53,7 @@ pub(super) async fn to_batches(
     let mut batches: Vec<RowBatch> = Vec::with_capacity(chunks.len());
     for chunk in chunks {
         let ScanChunk::Rows { times, columns, .. } = chunk else { continue };
-        let mut batch = RowBatch { series: series.clone(), times, columns };
+        let mut batch = RowBatch::new(series.clone(), times, columns);
         if let Some(previous) = batches.last_mut() {
             let moved = batch.times.iter().take_while(|time| previous.times.last() == Some(time)).count();
             previous.times.extend_from_slice(&batch.times[..moved]);

@@ -28,6 +28,11 @@ pub(crate) struct FirstLastResolver {
 }
 
 impl FirstLastResolver {
+    /// Returns whether it is known that [`Self::resolve`] changes nothing.
+    pub(crate) fn ignores_ties(&self) -> bool {
+        self.too_many_series == Some(true)
+    }
+
     /// Replaces tied results of a tag set with the rows that InfluxDB would select.
     pub(crate) async fn resolve<D: DataSource>(
         &mut self,
@@ -75,7 +80,7 @@ async fn read_first_last<D: DataSource>(
     let mode = ReadMode::FirstLast { column: call.column, descending: call.kind == PartialKind::Last };
     let Some(scan) = mode.narrowed(plan, scan) else { return Ok(results) };
     let mut first_rows = open_scan(&scan, plan, storage, context, mode).await?;
-    while let Some(MergedChunk { group, times, columns }) = first_rows.next().await? {
+    while let Some(MergedChunk { group, times, columns, .. }) = first_rows.next(None).await? {
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };
         let second_row_wins = times.get(1) == Some(first) && rows::compare(column, 1, column, 0).is_gt();
         let at = usize::from(second_row_wins);

@@ -14,8 +14,9 @@ use self::candidates::TieBreaker;
 use self::first_last::FirstLastResolver;
 use self::leading_windows::LeadingWindows;
 pub(crate) use self::partials::MergedPartials;
-use super::input_batch::{INPUT_NS, InputBatch, series_id};
-use super::merge::MergedScan;
+use super::input_batch::{INPUT_NS, InputBatch, run_cost_ns, series_id};
+use super::merge::{MergedChunk, MergedScan};
+use super::run_limit::RunLimit;
 use super::scan::{scan_request, start_scan};
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
@@ -55,6 +56,40 @@ struct RunningScan<'a, D: DataSource> {
     leading_windows: Option<LeadingWindows>,
     first_last: FirstLastResolver,
     ties: TieBreaker,
+    run_limit: Option<RunLimit>,
+}
+
+impl<D: DataSource> RunningScan<'_, D> {
+    /// Returns `None` if the next tag set must be merged on its own.
+    async fn next_run(
+        &mut self,
+        plan: &Plan,
+        reduction: &Reduction,
+        limit: RunLimit,
+        context: &QueryContext,
+    ) -> Result<Option<Pushed>> {
+        let Reduction::Partials(requested) = reduction else {
+            let next = self.merged.next_candidate_run(limit).await?;
+            let Some(MergedChunk { group, run, times, columns }) = next else { return Ok(None) };
+            context.consume_cpu_budget(run_cost_ns(run.as_ref(), columns.len())).await?;
+            let batch = RowBatch { series: series_id(self.scan, group), run, times, columns };
+            return Ok(Some(Pushed::Batch(InputBatch::Rows(batch))));
+        };
+        let (calls, has_windows) = (requested.calls.as_slice(), plan.windows.interval.is_some());
+        if (has_windows && plan.windows.is_irregular()) || calls.iter().any(|call| call.kind.has_summary()) {
+            return Ok(None);
+        }
+        let untied = if has_windows || self.first_last.ignores_ties() { &[] } else { calls };
+        let Some(run) = self.merged.next_partial_run(limit, has_windows, untied).await? else {
+            return Ok(None);
+        };
+        context.consume_cpu_budget(run_cost_ns(Some(&run.0), calls.len())).await?;
+        let series = series_id(self.scan, run.0.group(run.0.len() - 1));
+        Ok(Some(match MergedPartials::merge_run(plan, calls, run).await {
+            Some(partials) => Pushed::Batch(InputBatch::Partials { series, partials }),
+            None => Pushed::NeedsRows,
+        }))
+    }
 }
 
 impl<'a, D: DataSource> PushedSource<'a, D> {
@@ -120,6 +155,12 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
                 .await?;
                 continue;
             };
+            if let Some(limit) = running.run_limit
+                && let Some(run) =
+                    running.next_run(self.plan, &self.pushdown.reduction, limit, &self.context).await?
+            {
+                return Ok(run);
+            }
             let (scan, leading_windows) = (running.scan, running.leading_windows.take());
             let next = match running.merged.next_group(&self.context).await? {
                 Some((group, chunks)) => self.merge(group, chunks).await?,
@@ -155,8 +196,9 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         request.derivations.clone_from(&pushdown.derivations);
         let reader = if plan.reads_subquery() { plan.pushed_scans().0 } else { plan };
         let merged = Box::pin(start_scan(scan, reader, storage, &self.context, &request)).await?;
+        let run_limit = RunLimit::new(plan, scan, self.context.limits());
         let (first_last, ties) = Default::default();
-        self.running = Some(RunningScan { scan, merged, leading_windows, first_last, ties });
+        self.running = Some(RunningScan { scan, merged, leading_windows, first_last, ties, run_limit });
         Ok(())
     }
 

@@ -1,9 +1,9 @@
-//! Merges the partial aggregates that the cores have computed for one tag set.
+//! Merges the partial aggregates that the cores have computed for the same tag sets.
 
 use std::collections::BTreeMap;
 
 use tidemark_engine::scan::merge_partials;
-use tidemark_engine::scan::request::{PartialCall, PartialColumn, PartialKind, ScanChunk};
+use tidemark_engine::scan::request::{Groups, PartialCall, PartialColumn, PartialKind, ScanChunk};
 use tidemark_engine::scan::summary::{Moments, Segment, Sketch, Summary, ValueCounts, WindowSummary};
 use tidemark_engine::task::YieldBudget;
 
@@ -14,9 +14,11 @@ use crate::plan::Plan;
 /// Estimated cost of finding a window, in nanoseconds.
 const WINDOW_NS: u64 = 100;
 
-/// The partial aggregates of a tag set, with one row per non-empty window.
+/// The partial aggregates of a tag set or of a run of them, with one row per non-empty window.
 #[derive(Default)]
 pub(crate) struct MergedPartials {
+    /// The tag sets of a run.
+    pub run: Option<Groups>,
     /// The start times, in the query's direction.
     pub windows: Vec<i64>,
     /// One column per requested partial aggregate.
@@ -57,7 +59,7 @@ impl MergedPartials {
             Some(part) if parts.is_empty() => part,
             last => {
                 parts.extend(last);
-                merge_parts(plan, calls, &parts).await
+                merge_parts(!plan.ascending, calls, &parts).await
             }
         };
         let mut merged = Self { windows, columns, ..Self::default() };
@@ -73,7 +75,7 @@ impl MergedPartials {
                 }
                 let parts = [(starts.clone(), merged.columns)];
                 subdivision = Some((merged.windows, starts));
-                (merged.windows, merged.columns) = merge_parts(plan, calls, &parts).await;
+                (merged.windows, merged.columns) = merge_parts(!plan.ascending, calls, &parts).await;
             }
         }
         if !summaries.is_empty() {
@@ -97,6 +99,34 @@ impl MergedPartials {
             context.consume_cpu_budget(cost_ns).await?;
         }
         Ok(Some(merged))
+    }
+
+    /// Combines the rows of a run that belong to the same tag set and window, which must be adjacent. Returns
+    /// `None` if a node sent a window without values.
+    pub(super) async fn merge_run(
+        plan: &Plan,
+        calls: &[PartialCall],
+        (mut run, mut windows, mut columns): (Groups, Vec<i64>, Vec<PartialColumn>),
+    ) -> Option<Self> {
+        if plan.windows.interval.is_none() {
+            windows.fill(plan.read_range.0);
+        }
+        if (0..run.len()).any(|at| windows[run.rows(at)].windows(2).any(|pair| pair[0] == pair[1])) {
+            // The merge identifies a window by its start, so give it numbers that differ between tag sets.
+            let (all, mut numbers) = (std::mem::take(&mut windows), Vec::new());
+            for end in run.ends_mut() {
+                for rows in all[numbers.len()..*end].chunk_by(PartialEq::eq) {
+                    numbers.resize(numbers.len() + rows.len(), windows.len() as i64);
+                    windows.push(rows[0]);
+                }
+                *end = windows.len();
+            }
+            (numbers, columns) = merge_parts(false, calls, &[(numbers, columns)]).await;
+            if numbers.len() != windows.len() {
+                return None;
+            }
+        }
+        Some(Self { run: Some(run), windows, columns, ..Self::default() })
     }
 
     /// Returns whether the summaries stand for at least `count` values.
@@ -136,14 +166,14 @@ impl MergedPartials {
 }
 
 async fn merge_parts(
-    plan: &Plan,
+    descending: bool,
     calls: &[PartialCall],
     parts: &[(Vec<i64>, Vec<PartialColumn>)],
 ) -> (Vec<i64>, Vec<PartialColumn>) {
     let kinds: Vec<PartialKind> = calls.iter().map(|call| call.kind).collect();
     let parts: Vec<_> =
         parts.iter().map(|(windows, columns)| (windows.as_slice(), columns.as_slice())).collect();
-    Box::pin(merge_partials(&kinds, !plan.ascending, &parts, &YieldBudget::new())).await
+    Box::pin(merge_partials(&kinds, descending, &parts, &YieldBudget::new())).await
 }
 
 fn find_window(plan: &Plan, windows: &[i64], start: i64) -> Option<usize> {

@@ -98,7 +98,7 @@ impl SeriesMerge {
     ) -> Result<Option<RowBatch>> {
         let Some((_, first)) = self.batches.first() else { return Ok(None) };
         let columns = first.iter().map(|column| Column::empty(column.field_type())).collect();
-        let mut out = RowBatch { series: series.clone(), times: Vec::new(), columns };
+        let mut out = RowBatch::new(series.clone(), Vec::new(), columns);
         while out.times.len() < STEP_ROWS
             && out.columns.iter().map(column_bytes).sum::<u64>() < BATCH_BYTES
             && let Some((key, rank, batch, row)) = self.heads.pop()
