@@ -87,6 +87,9 @@ impl RowWriter {
     #[inline(always)]
     fn write_time(&mut self, out: &mut Vec<u8>, time: i64, zone: Option<Zone>) {
         match self.epoch {
+            // A division by a variable takes as long as writing the digits.
+            Some(Epoch { unit_ns: ..=1 }) => put_integer(out, time),
+            Some(Epoch { unit_ns: 1_000_000 }) => put_integer(out, time / 1_000_000),
             Some(epoch) => put_integer(out, time / epoch.unit_ns),
             None => {
                 out.push(b'"');

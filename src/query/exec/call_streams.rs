@@ -17,7 +17,7 @@ use super::sources::SourceMerger;
 use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::plan::{Plan, PlannedSource};
-use crate::rows::SeriesId;
+use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 
 /// A shorter series is not worth a rescan, because starting a scan costs as much as thousands of rows.
@@ -113,6 +113,14 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     pub(crate) fn skip_source(&mut self) {
         self.pushed.iter_mut().for_each(PushedSource::skip_source);
         self.streams.iter_mut().for_each(|stream| stream.sources.skip_source());
+    }
+
+    /// Returns more rows for the series and calls of the last batch, in any time order, if some are ready.
+    pub(crate) fn take_unordered(&mut self) -> Option<RowBatch> {
+        let [stream] = self.streams.as_mut_slice() else { return None };
+        // A call with a shorter range finds it by binary search.
+        let reads_all = self.plan.calls.iter().all(|call| call.node.read_range() == self.plan.read_range);
+        if reads_all { stream.sources.take_unordered() } else { None }
     }
 
     /// Closes all sources, yielding between them. No rows follow.

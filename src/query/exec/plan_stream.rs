@@ -82,6 +82,14 @@ impl<D: DataSource> RowStream for PlanStream<'_, D> {
     fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(self.next())
     }
+
+    fn take_ready(&mut self, tags: &[Vec<u8>]) -> Option<RowBatch> {
+        let (batch, next) = self.run.as_mut()?;
+        let run = batch.run.as_ref()?;
+        let last = (*next..run.len()).take_while(|at| run.values(*at).starts_with(tags)).last()?;
+        let rows = run.rows(std::mem::replace(next, last + 1)).start..run.rows(last).end;
+        Some(RowBatch { series: batch.series.in_run(run, last), ..batch.slice(rows) })
+    }
 }
 
 impl Plan {

@@ -9,6 +9,11 @@ use crate::rows::{RowBatch, SeriesId};
 pub(crate) trait RowStream {
     /// Returns the next batch. Boxing keeps the large future out of the caller's.
     fn next_boxed(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>>;
+
+    /// Returns the next series that are already computed and whose tags begin with `tags`, as one batch.
+    fn take_ready(&mut self, _tags: &[Vec<u8>]) -> Option<RowBatch> {
+        None
+    }
 }
 
 /// Reads a plan's rows one series at a time.

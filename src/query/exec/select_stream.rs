@@ -245,6 +245,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     return Box::pin(state.buffer(plan, call_indexes, batch, &self.context)).await;
                 }
                 state.push(plan, call_indexes, &batch, &self.context).await?;
+                if self.may_fold
+                    && let Some(more) = self.streams.take_unordered()
+                {
+                    self.context.count_points(more.times.len() as u64)?;
+                    state.push(plan, call_indexes, &more, &self.context).await?;
+                }
                 state.run = batch.run;
                 if let ([call], None) = (state.calls.as_mut_slice(), &state.run)
                     && let Some(points) = call.take_ready()

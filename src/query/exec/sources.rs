@@ -114,6 +114,14 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
         }
     }
 
+    /// See [`SubqueryReader::take_unordered`].
+    pub(crate) fn take_unordered(&mut self) -> Option<RowBatch> {
+        match &mut self.streams.front_mut()?.state {
+            SourceState::Subquery(reader) if !self.interleaved => reader.take_unordered(),
+            _ => None,
+        }
+    }
+
     /// Returns whether several sources may return rows of the same series.
     pub(crate) fn is_interleaved(&self) -> bool {
         self.interleaved

@@ -45,6 +45,13 @@ impl Buffer {
         }
     }
 
+    /// Returns whether `min` or `max` prefers the first buffered row, which won the last compaction.
+    #[inline]
+    pub(super) fn has_better(&self, function: &Reduce, values: &Column, row: usize) -> bool {
+        let order = rows::compare(&self.rows.values, 0, values, row);
+        if matches!(function, Reduce::Min) { order.is_lt() } else { order.is_gt() }
+    }
+
     pub(super) fn needs_compaction(&self, function: &Reduce, folds: bool) -> bool {
         let rows_max = if folds { FOLDED_ROWS } else { SELECTOR_ROWS };
         self.rows.times.len() > rows_max.max(2 * self.kept)

@@ -152,6 +152,15 @@ pub(crate) struct Frequencies {
 impl Frequencies {
     pub(crate) async fn of(parts: &[ValueCounts], context: &QueryContext) -> Result<Self> {
         let (mut frequencies, entries) = (Self::default(), entries(parts));
+        // A core has usually counted the values of a short series.
+        if let [ValueCounts { singles, counted }] = parts
+            && singles.is_empty()
+            && entries <= STEP_ENTRIES
+            && counted.is_sorted_by(|a, b| a.0 < b.0)
+        {
+            counted.iter().for_each(|(key, count)| frequencies.add(*key, *count));
+            return context.consume_cpu_budget(ENTRY_NS * entries as u64).await.map(|()| frequencies);
+        }
         let mut counts = HashMap::with_capacity(entries.min(2 * STEP_ENTRIES));
         if entries <= STEP_ENTRIES {
             return frequencies.add_parts(parts, &mut counts, context).await.map(|()| frequencies);

@@ -171,6 +171,12 @@ impl Reducer {
                 continue;
             }
             let state = if folds {
+                if matches!(self.function, Reduce::Min | Reduce::Max)
+                    && let Some(State::Rows(buffer)) = self.open.get(&window.0)
+                    && run.clone().all(|row| buffer.has_better(&self.function, values, row))
+                {
+                    continue;
+                }
                 let entry = self.open.entry(window.0).and_modify(|state| self.open_bytes -= state.bytes());
                 entry.or_insert_with(|| self.state.clone())
             } else {

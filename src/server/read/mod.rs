@@ -306,7 +306,11 @@ impl FanOut {
             replies.push(reply?);
         }
         let Some(cache_key) = cache_key else { return Ok(replies) };
-        let merged = merge_schema_replies(replies, &YieldBudget::new()).await;
+        let mut merged = merge_schema_replies(replies, &YieldBudget::new()).await;
+        // Each core applies the limit, so the reply would outgrow the cache on a node with many cores.
+        if let (Some(SchemaQueryReply::Series(keys)), 1..) = (&mut merged, request.limit) {
+            keys.truncate(request.limit as usize);
+        }
         if let Some(reply) = &merged {
             self.cache.borrow_mut().insert(cache_key, schema_version, CachedValue::Reply(reply.clone()));
         }

@@ -9,6 +9,7 @@
 mod interleave;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashSet;
@@ -156,11 +157,11 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
     async fn load_tag_set(&mut self, loaded: &mut LoadedSeries) -> Result<Option<ScanGroup>> {
         let Some(first) = self.merged.peek_group().await? else { return Ok(None) };
         let values: Vec<_> = first.iter().take(self.plan.dimensions.len()).map(<[u8]>::to_vec).collect();
+        let group = ScanGroup { values };
         while !loaded.has_short_series()
-            && self.merged.peek_group().await?.is_some_and(|group| group.starts_with(&values))
-            && let Some((_, chunks)) = self.merged.next_group(&self.context).await?
+            && let Some(blocks) = self.merged.read_unmerged(&group, split_by_series).await?
         {
-            for (key, block) in chunks.into_iter().flat_map(split_by_series) {
+            for (key, block) in blocks {
                 let bytes = (BLOCK_BYTES + key.len() + ROW_BYTES * block.times.len()) as i64;
                 loaded.bytes += bytes;
                 self.context.track_memory(bytes)?;
@@ -168,7 +169,7 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
                 loaded.add(key, block);
             }
         }
-        Ok(Some(ScanGroup { values }))
+        Ok(Some(group))
     }
 }
 
@@ -209,26 +210,26 @@ impl LoadedSeries {
     }
 }
 
-/// Returns the key and the rows of each series of a chunk. A scan of one field returns no nulls.
-fn split_by_series(chunk: ScanChunk) -> Vec<(Vec<u8>, Block)> {
-    let ScanChunk::Rows { times, mut columns, series, series_keys, .. } = chunk else { return Vec::new() };
-    let values: Vec<u64> = match columns.pop().map(|column| column.data) {
-        Some(ColumnData::Float(values)) => values.into_iter().map(f64::to_bits).collect(),
-        Some(ColumnData::Integer(values)) => values.into_iter().map(i64::cast_unsigned).collect(),
-        Some(ColumnData::Unsigned(values)) => values,
+/// Returns the key and the rows of each series in a part of a chunk. A scan of one field returns no nulls.
+fn split_by_series(chunk: &ScanChunk, rows: Range<usize>) -> Vec<(Vec<u8>, Block)> {
+    let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return Vec::new() };
+    let (times, series) = (&times[rows.clone()], &series[rows.clone()]);
+    let values: Vec<u64> = match columns.last().map(|column| &column.data) {
+        Some(ColumnData::Float(values)) => values[rows].iter().map(|value| value.to_bits()).collect(),
+        Some(ColumnData::Integer(values)) => values[rows].iter().map(|value| value.cast_unsigned()).collect(),
+        Some(ColumnData::Unsigned(values)) => values[rows].to_vec(),
         _ => return Vec::new(),
     };
-    let mut blocks: Vec<_> = series_keys.iter().map(|key| (key.to_vec(), Block::default())).collect();
-    if let [(_, block)] = blocks.as_mut_slice() {
-        *block = Block { times, values };
-        // A few rows must not hold on to the buffers of a whole storage block.
-        block.times.shrink_to(2 * series.len());
-        block.values.shrink_to(2 * series.len());
-        return blocks;
+    let key = |index: u32| series_keys.get(index as usize).to_vec();
+    let (first, last) =
+        series.iter().fold((u32::MAX, u32::MIN), |(min, max), at| (min.min(*at), max.max(*at)));
+    if first == last {
+        return vec![(key(first), Block { times: times.to_vec(), values })];
     }
-    for ((index, time), value) in series.into_iter().zip(times).zip(values) {
-        let (_, block) = &mut blocks[index as usize];
-        block.times.push(time);
+    let mut blocks: Vec<_> = (first..=last).map(|index| (key(index), Block::default())).collect();
+    for ((index, time), value) in series.iter().zip(times).zip(values) {
+        let (_, block) = &mut blocks[(index - first) as usize];
+        block.times.push(*time);
         block.values.push(value);
     }
     blocks.retain(|(_, block)| !block.times.is_empty());

@@ -10,6 +10,7 @@ mod cursor;
 mod run;
 
 use std::cmp::Ordering;
+use std::ops::Range;
 use std::rc::Rc;
 
 use tidemark_engine::model::Column;
@@ -124,6 +125,20 @@ impl<S: ChunkStream> MergedScan<S> {
     /// Returns the group that [`next_group`](Self::next_group) will return.
     pub(crate) async fn peek_group(&mut self) -> Result<Option<GroupValues<'_>>> {
         Ok(self.first_cursor(false).await?.and_then(|first| self.cursors[first].group()))
+    }
+
+    /// Passes one core's next rows of the earliest group to `read`, if its tags begin with `tags`. Do not mix
+    /// with [`next`](Self::next).
+    pub(crate) async fn read_unmerged<T>(
+        &mut self,
+        tags: &ScanGroup,
+        read: impl FnOnce(&ScanChunk, Range<usize>) -> T,
+    ) -> Result<Option<T>> {
+        let first = self.first_cursor(false).await?.map(|first| &mut self.cursors[first]);
+        let Some(cursor) = first.filter(|cursor| cursor.is_in(tags)) else { return Ok(None) };
+        let result = cursor.chunk.as_ref().map(|chunk| read(chunk, cursor.rows()));
+        cursor.skip_group();
+        Ok(result)
     }
 
     /// Returns the next rows of the current tag set, or `None` at its end.

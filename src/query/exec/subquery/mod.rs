@@ -16,7 +16,7 @@ use super::input_batch::{InputBatch, cast};
 use super::row_stream::RowStream;
 use crate::context::QueryContext;
 use crate::error::Result;
-use crate::plan::{Plan, SubquerySource};
+use crate::plan::{Plan, RowOrder, SubquerySource};
 use crate::rows::{self, RowBatch, SeriesId};
 
 pub(super) struct SubqueryReader<'a> {
@@ -77,6 +77,16 @@ impl<'a> SubqueryReader<'a> {
             self.truncation = truncation(subquery, series, first.remove().close(context).await);
         }
         Ok(self.truncation.take())
+    }
+
+    /// Returns more rows of the last batch's outer series, if they are ready. They span several inner series,
+    /// so they are not in time order.
+    pub(super) fn take_unordered(&mut self) -> Option<RowBatch> {
+        if self.subquery.order != RowOrder::BySeries || self.subquery.prefix.is_some() {
+            return None;
+        }
+        let batch = self.stream.take_ready(&self.inner.as_ref()?.tags[..self.outer.dimensions.len()])?;
+        Some(self.to_input(batch))
     }
 
     /// Frees the buffered rows in steps.
