@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use tidemark_engine::cache::{Cache, ReadSelection, RowBuffer};
+use tidemark_engine::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
 use tidemark_engine::index::active::{ActiveIndex, sorted_positions};
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, Value, series_key};
@@ -55,16 +55,12 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
         .collect()
 }
 
-/// Reads every series incrementally through a cursor, as a cache snapshot does.
+/// Reads every series incrementally, as a cache snapshot does.
 fn read_all(index: &ActiveIndex, cache: &Cache) {
-    let mut rows = RowBuffer::default();
+    let (mut reader, mut rows) = (SeriesReader::default(), Default::default());
     for position in 0..index.len() as u32 {
-        let Some(mut cursor) = cache.begin_reading(index, position, ReadSelection::ALL, &mut rows) else {
-            continue;
-        };
-        while !cursor.is_at_end() {
-            cache.read_step(index, &mut cursor, ReadSelection::ALL, &mut rows);
-        }
+        reader.begin(&[cache], position, ReadSelection::ALL);
+        while reader.step(index, &[cache], &mut rows) != ReadProgress::Done {}
         black_box(rows.len());
     }
 }

@@ -23,7 +23,7 @@ impl Cache {
         }
         let (mut old_layouts, mut retained, mut is_changed) = (Vec::new(), Vec::new(), false);
         let mut new_layouts = HashMap::new();
-        self.for_each_row(self.lists[position], None, |old, timestamp, values| {
+        self.for_each_row(self.lists[position], |old, timestamp, values| {
             old_layouts.push(old);
             let layout = Rc::clone(&index.layouts()[old as usize]);
             let new = *new_layouts.entry(old).or_insert_with(|| index.layout_without(&layout, fields));

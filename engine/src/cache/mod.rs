@@ -19,7 +19,8 @@
 //!                u32     bytes used; the top bit marks a long chunk
 //!                rows
 //! long chunk     (640 B or more) has these additional header fields before the rows:
-//!                u32     address of the previous chunk, then 4 bytes of padding
+//!                u32     address of the previous chunk
+//!                u32     1 if the timestamps of this chunk are not strictly increasing
 //!                i64     maximum timestamp of all previous chunks
 //!                i64 × 2 minimum and maximum timestamp of this chunk
 //! row            varint  layout + 1
@@ -36,15 +37,15 @@
 //! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
 //! prefetched for a group of rows at a time.
 
+mod chunks;
+mod decode;
 mod drop_fields;
 mod encoding;
-mod late;
+mod limit;
 mod lists;
-mod newest;
-mod out_of_order;
+mod plan;
 mod read;
 mod row_stats;
-mod transposed;
 
 use std::ops::AddAssign;
 
@@ -58,10 +59,8 @@ use crate::prefetch::prefetch;
 use encoding::{RowHeader, extend_tail_span, write_span};
 use lists::RowLists;
 
-pub(crate) use newest::{NewestRows, newest};
-pub use read::{ReadSelection, RowCursor};
+pub use read::{ReadProgress, ReadSelection, SeriesReader};
 pub(crate) use row_stats::{RowStats, max_rows_per_part};
-pub use transposed::RowBuffer;
 
 const PAGE_BITS: u32 = 16;
 const PAGE_BYTES: usize = 1 << PAGE_BITS;
@@ -613,7 +612,7 @@ impl Cache {
         let list = self.lists[position];
         let mut retained: Vec<(RowLayoutPosition, i64, Vec<u8>)> = Vec::new();
         let mut layouts: Vec<RowLayoutPosition> = Vec::with_capacity(count);
-        self.for_each_row(list, None, |layout, timestamp, values| {
+        self.for_each_row(list, |layout, timestamp, values| {
             layouts.push(layout);
             let is_older = || {
                 let version = || self.version_of(&index.layouts()[layout as usize], values);
@@ -675,5 +674,7 @@ impl Cache {
     }
 }
 
+#[cfg(test)]
+mod read_tests;
 #[cfg(test)]
 mod tests;

@@ -5,10 +5,9 @@
 //! memory when decoded into columns.
 
 use super::Cache;
-use super::read::RowCursor;
-use crate::index::active::{RowLayoutPosition, SeriesIndex};
+use super::chunks::ListCursor;
+use crate::index::active::RowLayoutPosition;
 use crate::limits::{CELLS_MAX, rows_max};
-use crate::model::TimeRange;
 
 /// The timestamps and distinct row layouts of a series' rows.
 #[derive(Debug, Default)]
@@ -41,23 +40,8 @@ pub(crate) fn max_rows_per_part(distinct_fields: usize, max_fields_per_row: usiz
 }
 
 impl Cache {
-    /// Returns a cursor for [`row_stats_step`](Self::row_stats_step), or `None` if the series has no rows.
-    pub(crate) fn begin_row_stats(&self, position: SeriesIndex) -> Option<RowCursor> {
-        let list = self.lists.get(position).filter(|list| list.rows() > 0)?;
-        Some(self.cursor(*list))
-    }
-
-    /// Adds the next chunk's rows within `time` to `stats`. Returns whether more rows may remain.
-    pub(crate) fn row_stats_step(
-        &self,
-        cursor: &mut RowCursor,
-        time: TimeRange,
-        stats: &mut RowStats,
-    ) -> bool {
-        self.read_chunk(cursor, Some(time), |layout, timestamp, _| {
-            if time.contains(timestamp) {
-                stats.record(layout, timestamp);
-            }
-        })
+    /// Adds the rows of the cursor's next chunk to `stats`, and returns the estimated cost in nanoseconds.
+    pub(crate) fn row_stats_step(&self, cursor: &mut ListCursor, stats: &mut RowStats) -> u64 {
+        self.visit_chunk(cursor, |time, row| stats.record(row.layout, time))
     }
 }

@@ -55,42 +55,10 @@ fn point() -> impl Strategy<Value = Point> {
     (0u8..4, prop_oneof![0i64..40, any::<i64>()], fields)
 }
 
-/// Checks incremental, time-range and newest-row reads against `expected_rows`.
-fn check_partial_reads(
-    cache: &Cache,
-    index: &ActiveIndex,
-    position: SeriesIndex,
-    expected_rows: &BTreeMap<i64, BTreeMap<u8, Value>>,
-) -> Result<(), TestCaseError> {
-    let mut buffer = RowBuffer::default();
-    if let Some(mut cursor) = cache.begin_reading(index, position, ReadSelection::ALL, &mut buffer) {
-        while !cursor.is_at_end() {
-            cache.read_step(index, &mut cursor, ReadSelection::ALL, &mut buffer);
-        }
+impl Cache {
+    pub(crate) fn is_out_of_order(&self, position: SeriesIndex) -> bool {
+        self.lists[position].is_out_of_order()
     }
-    prop_assert_eq!(&buffer.times, &expected_rows.keys().copied().collect::<Vec<_>>());
-    for (field, column) in buffer.fields.iter().zip(&buffer.columns) {
-        let expected: Vec<_> =
-            expected_rows.values().map(|row| row.get(&(field.name[0] - b'a')).cloned()).collect();
-        prop_assert_eq!((0..column.len()).map(|row| column.get(row)).collect::<Vec<_>>(), expected);
-    }
-    let span = TimeRange::new(10, 30);
-    let part = cache.read(index, position, ReadSelection::new(span, None)).unwrap_or_default();
-    prop_assert_eq!(part.times, expected_rows.range(10..30).map(|row| *row.0).collect::<Vec<_>>());
-    let all_fields: Vec<Vec<u8>> = (b'a'..=b'e').map(|name| vec![name]).collect();
-    let all_times = TimeRange { start: i64::MIN, end: i64::MAX };
-    for (within, row_limit) in [(all_times, usize::MAX), (all_times, 1), (span, usize::MAX), (span, 1)] {
-        let newest = newest(&[cache], index, position, within, &all_fields, row_limit);
-        let Some(NewestRows { rows, older, .. }) = newest else { continue };
-        let expected_times: Vec<i64> =
-            expected_rows.range(within.start..within.end).map(|row| *row.0).collect();
-        let (before, last) = expected_times.split_at(expected_times.len() - rows.len());
-        prop_assert_eq!(&rows.times, last);
-        prop_assert!(!last.is_empty());
-        prop_assert!(older.time_max < last[0]);
-        prop_assert!(before.iter().all(|time| (older.time_min..=older.time_max).contains(time)));
-    }
-    Ok(())
 }
 
 proptest! {
@@ -135,12 +103,7 @@ proptest! {
                 .find(key.hash(), &key.0)
                 .and_then(|at| cache.read(&index, at, ReadSelection::ALL))
                 .unwrap_or_default();
-            let mut expected_rows = model.remove(&series).unwrap_or_default();
-            if let Some(position) = index.find(key.hash(), &key.0) {
-                check_partial_reads(&cache, &index, position, &expected_rows)?;
-            }
-            // A half-open range cannot include `i64::MAX`.
-            expected_rows.remove(&i64::MAX);
+            let expected_rows = model.remove(&series).unwrap_or_default();
             prop_assert_eq!(rows.times.clone(), expected_rows.keys().copied().collect::<Vec<_>>());
             for (at, row) in expected_rows.values().enumerate() {
                 for (field, column) in rows.fields.iter().zip(&rows.columns) {
@@ -163,11 +126,13 @@ proptest! {
         cache.insert(&mut index, &batch(&points));
         let list = cache.lists[0];
         let mut address = list.tail;
-        while let Some((mut cursor, head)) = cache.long_chunk(list, address) {
+        while let Some((previous, _)) = cache.earlier_chunks(address) {
             let (mut min, mut max) = (i64::MAX, i64::MIN);
-            cache.read_chunk(&mut cursor, None, |_, time, _| (min, max) = (min.min(time), max.max(time)));
-            prop_assert_eq!(head.span.or_else(|| cache.tail_span(&list)), Some((min, max)));
-            address = head.previous_chunk;
+            let mut cursor = cache.cursor_at(list, address, (i64::MIN, i64::MAX));
+            cache.visit_chunk(&mut cursor, |time, _| (min, max) = (min.min(time), max.max(time)));
+            let tail_span = cache.tail_span(&list).filter(|_| address == list.tail);
+            prop_assert_eq!(tail_span.unwrap_or(encoding::read_span(cache.chunk(address))), (min, max));
+            address = previous;
         }
     }
 }
@@ -186,24 +151,15 @@ fn unsorted_rows_get_versions_only_on_overwrite() {
                 batch.set_version((hlc_timestamp, 1));
                 cache.insert(&mut index, &batch);
             }
-            let mut buffer = RowBuffer::default();
-            let mut cursor =
-                cache.begin_reading(&index, 0, ReadSelection::ALL, &mut buffer).expect("series has no rows");
-            while !cursor.is_at_end() {
-                cache.read_step(&index, &mut cursor, ReadSelection::ALL, &mut buffer);
-            }
-            for rows in
-                [buffer.into_rows(), cache.read(&index, 0, ReadSelection::ALL).expect("series has no rows")]
-            {
-                let at = rows.times.binary_search(&time).expect("written timestamp is missing");
-                let winner = Value::Integer(if overwrites { 9 } else { 5 });
-                assert_eq!(
-                    (rows.columns[0].get(at), rows.has_versions()),
-                    (Some(winner), overwrites),
-                    "series of {count} rows"
-                );
-                assert_eq!(rows.len() as i64, count + i64::from(!overwrites));
-            }
+            let rows = cache.read(&index, 0, ReadSelection::ALL).expect("series has no rows");
+            let at = rows.times.binary_search(&time).expect("written timestamp is missing");
+            let winner = Value::Integer(if overwrites { 9 } else { 5 });
+            assert_eq!(
+                (rows.columns[0].get(at), rows.has_versions()),
+                (Some(winner), overwrites),
+                "series of {count} rows"
+            );
+            assert_eq!(rows.len() as i64, count + i64::from(!overwrites));
         }
     }
 }

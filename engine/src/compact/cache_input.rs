@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
+use crate::cache::{Cache, ReadSelection, SeriesReader};
 use crate::compact::snapshot::{prefetch_series, read_chunk};
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::model::{Rows, Version};
@@ -20,11 +20,13 @@ pub(super) struct CacheInput {
     sorted_series: Rc<Vec<SeriesIndex>>,
     /// Index in `sorted_series` of the series after the current one.
     at: usize,
-    /// The current series' key and read position. `cursor` is `None` if there is no current series.
+    /// The current series' key, if `has_series` is set.
     key: Vec<u8>,
-    cursor: Option<RowCursor>,
-    /// Rows that have been read but not yet returned.
-    rows: RowBuffer,
+    has_series: bool,
+    reader: SeriesReader,
+    /// The next chunk to return, and whether it is the last of its series.
+    rows: Rows,
+    is_last: bool,
     /// True once the last rows of the current series have been returned.
     is_exhausted: bool,
 }
@@ -37,15 +39,17 @@ impl CacheInput {
         yield_budget: &YieldBudget,
     ) -> Self {
         let sorted = sorted_positions(&index, yield_budget).await;
-        let (key, rows) = Default::default();
+        let (key, reader, rows) = Default::default();
         let mut input = Self {
             index,
             sealed,
             sorted_series: sorted,
             at: 0,
             key,
-            cursor: None,
+            has_series: false,
+            reader,
             rows,
+            is_last: false,
             is_exhausted: false,
         };
         input.advance(yield_budget).await;
@@ -54,70 +58,54 @@ impl CacheInput {
 
     /// Advances to the next series that has rows.
     pub(crate) async fn advance(&mut self, yield_budget: &YieldBudget) {
-        (self.cursor, self.is_exhausted) = (None, false);
+        (self.has_series, self.is_exhausted) = (false, false);
         while let Some(&position) = self.sorted_series.get(self.at) {
             prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted_series[self.at..]);
             self.at += 1;
-            self.cursor = self.begin_series(position);
-            if self.cursor.is_some() {
+            self.has_series = self.sealed.borrow().row_count(position) > 0;
+            if self.has_series {
+                self.reader.begin(&[&self.sealed.borrow()], position, ALL_WITH_VERSIONS);
+                self.index.borrow().key(position).clone_into(&mut self.key);
                 return self.read_next_chunk(yield_budget).await;
             }
             yield_budget.consume(8).await;
         }
     }
 
-    /// Starts reading a series. Returns `None` if it has no rows.
-    fn begin_series(&mut self, position: SeriesIndex) -> Option<RowCursor> {
-        let index = self.index.borrow();
-        let cursor =
-            self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;
-        self.key.clear();
-        self.key.extend_from_slice(index.key(position));
-        Some(cursor)
-    }
-
     async fn read_next_chunk(&mut self, yield_budget: &YieldBudget) {
-        if let Some(cursor) = &mut self.cursor {
-            read_chunk(&self.index, &self.sealed, cursor, ALL_WITH_VERSIONS, &mut self.rows, yield_budget)
-                .await;
-        }
+        self.is_last =
+            read_chunk(&self.index, &self.sealed, &mut self.reader, &mut self.rows, yield_budget).await;
     }
 
     /// Returns the key of the current series.
     pub(crate) fn key(&self) -> Option<&Vec<u8>> {
-        self.cursor.is_some().then_some(&self.key)
+        self.has_series.then_some(&self.key)
     }
 
     /// Returns all rows of the current series if they fit in a single chunk.
     pub(crate) fn all_rows(&self) -> Option<&Rows> {
-        let is_fully_read = self.cursor.as_ref().is_some_and(RowCursor::is_at_end);
-        (is_fully_read && !self.is_exhausted && !self.rows.has_part()).then_some(&*self.rows)
+        (self.has_series && self.is_last && !self.is_exhausted).then_some(&self.rows)
     }
 
     /// Returns the timestamp of the current series' next row.
     pub(crate) fn next_time(&self) -> Option<i64> {
-        self.rows.first_time().filter(|_| self.cursor.is_some() && !self.is_exhausted)
+        self.rows.times.first().copied().filter(|_| self.has_series && !self.is_exhausted)
     }
 
     /// Returns the next chunk of the current series, sorted by time and deduplicated.
     pub(crate) async fn take_rows(&mut self, yield_budget: &YieldBudget) -> Rows {
-        match self.rows.take_part() {
-            Some(chunk) => {
-                if !self.rows.has_part() {
-                    self.read_next_chunk(yield_budget).await;
-                }
-                chunk
-            }
-            None => {
-                self.is_exhausted = true;
-                self.rows.clone()
-            }
+        if self.is_last {
+            self.is_exhausted = true;
+            return self.rows.clone();
         }
+        let chunk = std::mem::take(&mut self.rows);
+        self.read_next_chunk(yield_budget).await;
+        chunk
     }
 
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.rows.bytes()
+        (self.rows.bytes() + self.reader.bytes()) as u64
     }
 
     /// Returns whether rows may carry versions.

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use smallvec::SmallVec;
 
-use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
+use crate::cache::{Cache, ReadProgress, ReadSelection, SeriesReader};
 use crate::codec::CompressionTier;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -45,25 +45,28 @@ pub(crate) async fn write_snapshot<D: Disk>(
         ..ReadSelection::ALL
     };
     let obsolete_versions = versions.map(|_| obsolete_versions);
-    let (mut rows, mut charge) = (RowBuffer::default(), MemoryCharge::new(pool));
+    let (mut reader, mut rows, mut charge) =
+        (SeriesReader::default(), Rows::default(), MemoryCharge::new(pool));
     for (at, &position) in sorted.iter().enumerate() {
         if at % CHARGE_INTERVAL_SERIES == 0 {
             charge.set(writer.memory_bytes() as u64);
         }
         prefetch_series(&index.borrow(), &sealed.borrow(), &sorted[at..]);
-        let cursor = sealed.borrow().begin_reading(&index.borrow(), position, selection, &mut rows);
-        let Some(mut cursor) = cursor else {
+        if sealed.borrow().row_count(position) == 0 {
             yield_budget.consume(8).await;
             continue;
-        };
+        }
+        reader.begin(&[&sealed.borrow()], position, selection);
         writer.begin_series(index.borrow().key(position))?;
         loop {
-            read_chunk(index, sealed, &mut cursor, selection, &mut rows, yield_budget).await;
-            let is_last = cursor.is_at_end();
-            if !is_last || rows.has_part() {
-                charge.set(writer.memory_bytes() as u64 + rows.bytes());
+            let is_last = read_chunk(index, sealed, &mut reader, &mut rows, yield_budget).await;
+            if !is_last {
+                charge.set((writer.memory_bytes() + reader.bytes() + rows.bytes()) as u64);
             }
-            if let Err(error) = write_chunks(&mut writer, &mut rows, is_last, obsolete_versions).await {
+            if let Some(obsolete_versions) = obsolete_versions {
+                rows.strip_versions(obsolete_versions);
+            }
+            if let Err(error) = write_rows(&mut writer, &rows).await {
                 writer.abandon().await?;
                 return Err(error);
             }
@@ -77,35 +80,12 @@ pub(crate) async fn write_snapshot<D: Disk>(
     writer.finish(version_min, version_max).await
 }
 
-/// Writes the complete chunks in `rows` and, if `is_last` is set, the remaining rows too. Strips the versions
-/// in `obsolete_versions`, if given.
-async fn write_chunks<D: Disk>(
-    writer: &mut TsmWriter<D>,
-    rows: &mut RowBuffer,
-    is_last: bool,
-    obsolete_versions: Option<&Range<Version>>,
-) -> Result<()> {
-    while let Some(mut chunk) = rows.take_part() {
-        if let Some(obsolete_versions) = obsolete_versions {
-            chunk.strip_versions(obsolete_versions);
-        }
-        write_rows(writer, &chunk).await?;
-    }
-    if !is_last {
-        return Ok(());
-    }
-    if let Some(obsolete_versions) = obsolete_versions {
-        rows.strip_versions(obsolete_versions);
-    }
-    write_rows(writer, rows).await
-}
-
 /// The prefetch distance, in series.
 const PREFETCH_DISTANCE: usize = 8;
 
 /// Prefetches upcoming series into the CPU cache, because key order is unrelated to memory order. `sorted`
 /// starts with the series that is read next.
-pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesIndex]) {
+pub(crate) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesIndex]) {
     if let Some(&position) = sorted.get(2 * PREFETCH_DISTANCE) {
         index.prefetch_entry(position);
         sealed.prefetch_list(position);
@@ -116,21 +96,21 @@ pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[Ser
     }
 }
 
-/// Reads until a chunk is complete or the series ends, yielding periodically.
-pub(crate) async fn read_chunk(
+/// Replaces `rows` with the next chunk of the reader's series, yielding periodically. Returns whether it is
+/// the last.
+pub(super) async fn read_chunk(
     index: &RefCell<ActiveIndex>,
     cache: &RefCell<Cache>,
-    cursor: &mut RowCursor,
-    selection: ReadSelection<'_>,
-    rows: &mut RowBuffer,
+    reader: &mut SeriesReader,
+    rows: &mut Rows,
     yield_budget: &YieldBudget,
-) {
+) -> bool {
     loop {
-        yield_budget.consume(100 + cursor.take_spent_ns()).await;
-        if cursor.is_at_end() || rows.has_part() {
-            return;
+        let progress = reader.step(&index.borrow(), &[&cache.borrow()], rows);
+        yield_budget.consume(reader.take_spent_ns()).await;
+        if progress != ReadProgress::Pending {
+            return progress == ReadProgress::Done;
         }
-        cache.borrow().read_step(&index.borrow(), cursor, selection, rows);
     }
 }
 

@@ -8,7 +8,8 @@
 //! removed. When most series have become idle, the shard builds a new index from the remaining ones. Existing
 //! readers keep using the old index.
 //!
-//! Memory per series: 16 B (key location and hash) + 10 to 20 B (hash table) + 4 B (sorted order) + the key.
+//! Memory per series: 16 B (key location and hash) + 10 to 20 B (hash table) + 4 B (sorted order) + 8 B
+//! (tag hashes) + the key.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,6 +17,7 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use super::slots::Slots;
+use super::tag_hashes::{TAG_HASH_BYTES_PER_SERIES, TagHashes};
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
 use crate::model::batch::shared_prefix;
 use crate::model::{Batch, Field, FieldSet, FieldType, RowLayoutRef, SeriesTable};
@@ -76,6 +78,7 @@ pub struct ActiveIndex {
     key_bytes: u64,
     /// All positions below `sorted.len()`, ordered by key.
     sorted: Rc<Vec<SeriesIndex>>,
+    pub(super) tag_hashes: TagHashes,
     layouts: Vec<Rc<RowLayout>>,
     /// Maps the result of `layout_key` to the layout's index in `layouts`.
     layout_positions: HashMap<Vec<u8>, RowLayoutPosition>,
@@ -110,7 +113,7 @@ fn key_equals(key: &[u8], prefix: Option<&[u8]>, suffix: &[u8]) -> bool {
 
 /// Compares two slices, avoiding a `memcmp` call for the typical lengths of key fragments.
 #[inline(always)]
-fn are_equal(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn are_equal(a: &[u8], b: &[u8]) -> bool {
     match a.len() {
         length if length != b.len() => false,
         8..16 => are_ends_equal::<8>(a, b),
@@ -175,6 +178,7 @@ impl ActiveIndex {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
             + self.slots.bytes()
             + self.key_bytes
+            + (self.len() * TAG_HASH_BYTES_PER_SERIES) as u64
             + self.layout_bytes
             + (self.layout_positions.allocation_size() + self.layouts_by_measurement.allocation_size()) as u64
             + ((self.series_seen.capacity() + self.layouts_seen.capacity()) * 8) as u64
@@ -519,6 +523,7 @@ pub async fn sorted_positions(
     merged_positions
 }
 
+/// Merges two lists that are in key order. If `right` is much shorter, most keys of `left` are not compared.
 async fn merge_positions(
     index: &RefCell<ActiveIndex>,
     left: &[SeriesIndex],
@@ -527,21 +532,25 @@ async fn merge_positions(
 ) -> Vec<SeriesIndex> {
     let mut out = Vec::with_capacity(left.len() + right.len());
     let (mut l, mut r) = (0, 0);
+    let stride = (left.len() / right.len().max(1)).clamp(1, SORT_RUN_MAX);
     while l < left.len() && r < right.len() {
+        let mut comparisons = 0;
         {
             let index = index.borrow();
             let until = out.len() + SORT_RUN_MAX;
             while l < left.len() && r < right.len() && out.len() < until {
-                if index.key(left[l]) < index.key(right[r]) {
-                    out.push(left[l]);
-                    l += 1;
-                } else {
+                let (next, key) = (&left[l..left.len().min(l + stride)], index.key(right[r]));
+                let smaller = next.partition_point(|&at| index.key(at) < key);
+                out.extend(next[..smaller].iter().copied());
+                l += smaller;
+                if smaller < next.len() {
                     out.push(right[r]);
                     r += 1;
                 }
+                comparisons += 1 + stride.ilog2();
             }
         }
-        yield_budget.consume(64 * SORT_RUN_MAX as u64).await;
+        yield_budget.consume(SORT_RUN_MAX as u64 + 64 * u64::from(comparisons)).await;
     }
     out.extend_from_slice(&left[l..]);
     out.extend_from_slice(&right[r..]);

@@ -14,4 +14,5 @@ mod group_types;
 mod slots;
 pub(crate) mod tag_filter;
 mod tag_filter_binary;
+pub(crate) mod tag_hashes;
 pub(crate) mod type_authority;

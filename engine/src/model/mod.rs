@@ -16,7 +16,6 @@ pub(crate) mod id;
 mod id_set;
 mod imports;
 pub mod kernel;
-mod late_runs;
 mod mixed_types;
 pub mod replica_state;
 mod row_order;

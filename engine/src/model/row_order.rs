@@ -74,7 +74,7 @@ fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, scratch: &
 /// Returns the number of leading elements of `ordered` that satisfy `is_not_after`, like
 /// `slice::partition_point`. Searches exponentially from the end, so it is fastest when the result is near
 /// the end.
-pub(super) fn partition_point_from_end<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
+fn partition_point_from_end<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
     let (mut high, mut step) = (ordered.len(), 1);
     while let Some(at) = high.checked_sub(step)
         && !is_not_after(ordered[at])

@@ -436,14 +436,9 @@ mod tests {
                     prop_assert_eq!(read(&rows), model.clone());
                 }
             }
-            let mut in_steps = rows.clone();
             rows.sort_and_deduplicate();
             prop_assert!(rows.is_in_order());
             prop_assert_eq!(read(&rows), model.clone());
-            if in_steps.sort_appended(1).is_some() {
-                in_steps.deduplicate_from(0);
-                prop_assert_eq!(read(&in_steps), model.clone());
-            }
 
             let mut older = rows.clone();
             let range = TimeRange::new(deleted.0, deleted.1);

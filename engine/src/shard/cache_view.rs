@@ -7,20 +7,19 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::rc::Rc;
 
-use crate::cache::{Cache, NewestRows, ReadSelection, RowBuffer, RowStats, max_rows_per_part, newest};
-use crate::compact::ordering::sort_rows;
-use crate::compact::snapshot::read_chunk;
+use crate::cache::{Cache, ReadProgress, ReadSelection, RowStats, SeriesReader, max_rows_per_part};
+use crate::compact::snapshot::prefetch_series;
 use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
-use crate::limits::rows_max;
+use crate::index::tag_filter::TagMatcher;
+use crate::index::tag_hashes::retain_candidates;
 use crate::model::{FieldSet, FieldType, Rows, TimeRange, Version, series_key};
 use crate::pool::Pool;
 use crate::task::{YieldBudget, sorted};
 
-/// The field count that is assumed when a read selects all fields. It is deliberately high.
-const ASSUMED_FIELD_COUNT: usize = 1024;
+/// Maximum steps of a read that does not yield, which then takes about one time slice of a query.
+const UNINTERRUPTED_STEPS_MAX: usize = 3;
 
-/// Approximate cost in nanoseconds of inspecting one cached row, and one field of a row layout.
-const ROW_COST_NS: u64 = 8;
+/// Approximate cost in nanoseconds of inspecting one field of a row layout.
 const FIELD_COST_NS: u64 = 100;
 
 /// A scan's view of the rows of a shard that have not been written to files yet.
@@ -97,6 +96,23 @@ impl CacheView {
         positions
     }
 
+    /// Returns the series of a measurement that may match, in key order. The caller must test their keys.
+    pub(crate) async fn candidate_series(
+        &self,
+        measurement: &[u8],
+        matcher: &TagMatcher,
+        yield_budget: &YieldBudget,
+    ) -> Vec<SeriesIndex> {
+        let mut positions = self.measurement_series(&self.sorted_series(yield_budget).await, measurement);
+        retain_candidates(&self.index, &mut positions, matcher, yield_budget).await;
+        positions
+    }
+
+    /// Prefetches series that will be read soon. Call this once per series, with those that remain.
+    pub(crate) fn prefetch(&self, remaining: &[SeriesIndex]) {
+        self.caches().for_each(|cache| prefetch_series(&self.index.borrow(), &cache.borrow(), remaining));
+    }
+
     /// Calls `read` with the canonical key of a series.
     pub fn with_key<T>(&self, position: SeriesIndex, read: impl FnOnce(&[u8]) -> T) -> T {
         read(self.index.borrow().key(position))
@@ -109,53 +125,72 @@ impl CacheView {
     }
 
     /// Returns the selected rows of a series, sorted and deduplicated, or `None` if there are none. Yields
-    /// periodically if many rows are out of order.
+    /// periodically, and ignores changes that are made meanwhile.
     pub async fn read(
         &self,
         position: SeriesIndex,
         selection: ReadSelection<'_>,
         yield_budget: &YieldBudget,
     ) -> Option<Rows> {
-        let selection = ReadSelection {
-            with_versions: selection.with_versions || self.has_version_overlap(),
-            ..selection
-        };
-        let caches = || self.caches();
-        let field_count = selection.fields.map_or(ASSUMED_FIELD_COUNT, <[Vec<u8>]>::len);
-        if self.row_count(position) <= rows_max(field_count)
-            && !caches().any(|cache| cache.borrow().needs_incremental_sort(position))
-        {
-            return self.read_sync(position, selection);
-        }
-        // Start reading every generation before the first yield. Otherwise a concurrent delete could affect
-        // one generation but not the other.
-        let begin = |cache: &Rc<RefCell<Cache>>| {
-            let mut rows = RowBuffer::default();
-            let cursor = cache.borrow().begin_reading(&self.index.borrow(), position, selection, &mut rows);
-            cursor.map(|cursor| (cache.clone(), cursor, rows))
-        };
-        let readers: Vec<_> = caches().filter_map(begin).collect();
-        let mut merged = Rows::default();
-        for (cache, mut cursor, mut rows) in readers {
-            let mut generation_rows = Rows::default();
-            loop {
-                read_chunk(&self.index, &cache, &mut cursor, selection, &mut rows, yield_budget).await;
-                if cursor.is_at_end() {
-                    break;
-                }
-                while let Some(chunk) = rows.take_part() {
-                    append_rows(&mut generation_rows, chunk);
-                }
+        let (mut reader, mut part, mut rows) =
+            (Box::<SeriesReader>::default(), Rows::default(), Rows::default());
+        self.with_generations(|_, caches| reader.begin(caches, position, selection));
+        loop {
+            let progress = self.with_generations(|index, caches| reader.step(index, caches, &mut part));
+            yield_budget.consume(reader.take_spent_ns()).await;
+            match progress {
+                ReadProgress::Pending => {}
+                _ if rows.is_empty() => rows = std::mem::take(&mut part),
+                _ => rows.append(&part),
             }
-            append_rows(&mut generation_rows, rows.into_rows());
-            if merged.is_empty() {
-                merged = generation_rows;
-            } else {
-                append_newer(&mut merged, generation_rows, selection);
+            if progress == ReadProgress::Done {
+                return (!rows.is_empty()).then_some(rows);
             }
         }
-        let merged = sort_rows(merged, yield_budget).await;
-        (!merged.is_empty()).then_some(merged)
+    }
+
+    /// Replaces `out` with the selected rows of a series, sorted and deduplicated. Returns false, and leaves
+    /// `out` empty, if they are too many to read without yielding. The fields of an empty `out` are
+    /// arbitrary.
+    pub(crate) fn try_read(
+        &self,
+        reader: &mut SeriesReader,
+        position: SeriesIndex,
+        selection: ReadSelection<'_>,
+        out: &mut Rows,
+    ) -> bool {
+        let progress = self.with_generations(|index, caches| {
+            reader.begin(caches, position, selection);
+            let mut steps = (0..UNINTERRUPTED_STEPS_MAX).map(|_| reader.step(index, caches, out));
+            steps.find(|progress| *progress != ReadProgress::Pending)
+        });
+        let is_done = progress == Some(ReadProgress::Done);
+        if !is_done {
+            reader.clear_rows();
+            *out = Rows::default();
+        }
+        is_done
+    }
+
+    /// Returns the start of `time`, or its end if `descending`, that has about `rows` rows of a series. It
+    /// can have more, and it can have fewer if timestamps repeat.
+    pub(crate) fn limit_range(
+        &self,
+        reader: &mut SeriesReader,
+        position: SeriesIndex,
+        time: TimeRange,
+        rows: usize,
+        descending: bool,
+    ) -> TimeRange {
+        self.with_generations(|_, caches| reader.limit_range(caches, position, time, rows, descending))
+    }
+
+    fn with_generations<T>(&self, read: impl FnOnce(&ActiveIndex, &[&Cache]) -> T) -> T {
+        let (index, hot) = (self.index.borrow(), self.hot.borrow());
+        match &self.sealed {
+            None => read(&index, &[&hot]),
+            Some(sealed) => read(&index, &[&sealed.borrow(), &hot]),
+        }
     }
 
     /// Returns the generations, oldest first.
@@ -174,11 +209,10 @@ impl CacheView {
     ) -> Vec<(i64, i64, usize)> {
         let mut stats = RowStats::default();
         for cache in self.caches() {
-            let Some(mut cursor) = cache.borrow().begin_row_stats(position) else { continue };
-            let mut before = stats.times.len();
-            while cache.borrow().row_stats_step(&mut cursor, time, &mut stats) {
-                yield_budget.consume(100 + ROW_COST_NS * (stats.times.len() - before) as u64).await;
-                before = stats.times.len();
+            let mut cursor = cache.borrow().cursor(position, Some(time));
+            while !cursor.is_at_end() {
+                let cost_ns = cache.borrow().row_stats_step(&mut cursor, &mut stats);
+                yield_budget.consume(cost_ns).await;
             }
         }
         let (requested_fields, mut fields, mut max_fields_per_row) =
@@ -198,50 +232,6 @@ impl CacheView {
         let times = sorted(stats.times, yield_budget).await;
         let chunks = times.chunks(max_rows_per_part(fields.len(), max_fields_per_row));
         chunks.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
-    }
-
-    /// Returns whether the sealed generation may have higher versions than the hot one. This happens when
-    /// replicated writes arrive out of order, and a hot row then does not necessarily replace a sealed row.
-    pub(super) fn has_version_overlap(&self) -> bool {
-        let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().tracked_version_range();
-        let sealed = self.sealed.as_ref().and_then(versions);
-        sealed.zip(versions(&self.hot)).is_some_and(|(sealed, hot)| sealed.1 > hot.0)
-    }
-
-    /// Returns the selected rows of a series, sorted and deduplicated, without yielding.
-    pub(super) fn read_sync(&self, position: SeriesIndex, selection: ReadSelection<'_>) -> Option<Rows> {
-        let index = self.index.borrow();
-        let hot = self.hot.borrow().read(&index, position, selection);
-        let Some(sealed) = &self.sealed else { return hot };
-        match (sealed.borrow().read(&index, position, selection), hot) {
-            (Some(mut rows), Some(hot)) => {
-                append_newer(&mut rows, hot, selection);
-                rows.sort_and_deduplicate();
-                Some(rows)
-            }
-            (sealed, hot) => sealed.or(hot),
-        }
-    }
-
-    /// Applies [`Cache::limit_end_time`] to both generations and returns the earlier result.
-    pub(crate) fn limit_end_time(&self, position: SeriesIndex, time: TimeRange, rows: usize) -> Option<i64> {
-        let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().limit_end_time(position, time, rows);
-        self.caches().filter_map(time_in).min()
-    }
-
-    /// Applies [`newest`] to both generations.
-    pub(crate) fn newest(
-        &self,
-        position: SeriesIndex,
-        time: TimeRange,
-        requested_fields: &[Vec<u8>],
-        rows: usize,
-    ) -> Option<NewestRows> {
-        let (index, hot) = (self.index.borrow(), self.hot.borrow());
-        match &self.sealed {
-            None => newest(&[&hot], &index, position, time, requested_fields, rows),
-            Some(sealed) => newest(&[&sealed.borrow(), &hot], &index, position, time, requested_fields, rows),
-        }
     }
 
     /// Returns the sorted names and types of a measurement's fields that occur in cached rows.
@@ -315,27 +305,4 @@ impl CacheView {
         }
         size
     }
-}
-
-/// Appends `later` to `merged`, without copying if `merged` is empty.
-fn append_rows(merged: &mut Rows, later: Rows) {
-    if merged.is_empty() {
-        *merged = later;
-    } else {
-        merged.append(&later);
-    }
-}
-
-/// Appends rows of the hot generation to those of the sealed one.
-///
-/// If versions were not requested, all hot rows are newer than the sealed ones. Versions are then stripped
-/// from both inputs, because a generation with out-of-order rows returns versions even if they were not
-/// requested.
-fn append_newer(rows: &mut Rows, mut newer: Rows, selection: ReadSelection<'_>) {
-    if !selection.with_versions {
-        [&mut *rows, &mut newer]
-            .into_iter()
-            .for_each(|rows| rows.strip_versions(&((0, 0)..(u64::MAX, u64::MAX))));
-    }
-    rows.append(&newer);
 }

@@ -128,6 +128,7 @@ impl ResolvedBatch {
 
 #[cfg(all(test, feature = "sim"))]
 mod tests {
+    use futures_lite::future::block_on;
     use proptest::prelude::*;
 
     use super::super::Shard;
@@ -135,6 +136,7 @@ mod tests {
     use crate::disk::sim::SimDisk;
     use crate::model::batch::put_value;
     use crate::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId, ShardRef, Value};
+    use crate::task::YieldBudget;
 
     fn shard() -> Shard<SimDisk> {
         Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) })
@@ -170,7 +172,7 @@ mod tests {
         shard.seal(None);
         assert_eq!([2, 3, 5, 4, 9, 8, 7, 6].map(write), [ROWS; 8]);
         let cache = shard.cache();
-        assert!(!cache.hot.borrow().needs_incremental_sort(0));
+        assert!(!cache.hot.borrow().is_out_of_order(0));
         assert_eq!(cache.row_count(0) as i64, 10 * ROWS);
     }
 
@@ -237,7 +239,9 @@ mod tests {
             }
             let (unbuffered, buffered) = (unbuffered.cache(), buffered.cache());
             for position in 0..4 {
-                let read = |cache: &super::super::CacheView| cache.read_sync(position, ReadSelection::ALL);
+                let read = |cache: &super::super::CacheView| {
+                    block_on(cache.read(position, ReadSelection::ALL, &YieldBudget::new()))
+                };
                 prop_assert!(read(&buffered) == read(&unbuffered), "series {position}");
             }
         }

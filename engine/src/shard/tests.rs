@@ -41,7 +41,8 @@ fn yielding_read_ignores_concurrent_changes() {
     let subrange = TimeRange::new(1_000, 58_000);
     for (time, fields) in [(TimeRange::ALL, None), (subrange, None), (subrange, Some([b"b".to_vec()]))] {
         let fields = fields.as_ref().map(|fields| fields.as_slice());
-        let expected = view.read_sync(0, ReadSelection::new(time, fields)).expect("read returned no rows");
+        let expected = block_on(view.read(0, ReadSelection::new(time, fields), &YieldBudget::new()))
+            .expect("read returned no rows");
         let yield_budget = YieldBudget::new();
         let mut reading = Box::pin(view.read(0, ReadSelection::new(time, fields), &yield_budget));
         let (mut polls, mut read) = (0, None);
@@ -55,13 +56,7 @@ fn yielding_read_ignores_concurrent_changes() {
             }
         }
         assert!(polls > 10, "only {polls} polls");
-        let mut read = read.flatten().expect("read returned no rows");
-        // The field order depends on the read path.
-        if read.fields != expected.fields {
-            read.fields.reverse();
-            read.columns.reverse();
-        }
-        assert!(read == expected);
+        assert!(read.flatten() == Some(expected));
     }
 }
 

@@ -2,12 +2,20 @@
 
 use std::rc::Rc;
 
-use super::{Block, BlockData, BlockList, BlockListing, LimitHint, SeriesInSource, Sources};
-use crate::cache::{NewestRows, ReadSelection};
+use super::{Block, BlockData, BlockListing, LimitHint, SeriesInSource, Sources};
+use crate::cache::ReadSelection;
 use crate::disk::Disk;
-use crate::limits::rows_max;
-use crate::model::TimeRange;
+use crate::limits::{BLOCK_ROWS_MAX, rows_max};
+use crate::model::{Rows, TimeRange};
 use crate::shard::CacheView;
+
+/// Number of rows to copy first for a descending scan without a small limit, which often needs no others.
+const NEWEST_ROWS: usize = 4;
+/// Minimum number of rows to copy first for an ascending scan, which often needs more than its limit.
+const OLDEST_ROWS_MIN: usize = 16;
+
+/// Approximate cost in nanoseconds of listing a series, apart from reading its rows.
+const LIST_NS: u64 = 300;
 
 impl<D: Disk> Sources<D> {
     /// Returns the options for reading `fields` within `time` from the cache. Row versions are included if
@@ -28,68 +36,44 @@ impl<D: Disk> Sources<D> {
         time: TimeRange,
         hint: Option<LimitHint>,
     ) -> BlockListing {
-        let is_too_large = |rows: usize| rows > rows_max(fields.len());
+        let time = time.intersect(&cache.time_range());
+        let mut rows = Rows::default();
+        let (first, is_read, cost_ns) = {
+            let reader = &mut *self.cache_reader.borrow_mut();
+            let first = hint.map_or(time, |LimitHint { rows, descending }| {
+                let rows = match descending {
+                    true if rows > BLOCK_ROWS_MAX => NEWEST_ROWS,
+                    true => rows,
+                    false => rows.max(OLDEST_ROWS_MIN),
+                };
+                cache.limit_range(reader, position, time, rows, descending)
+            });
+            let is_read = cache.try_read(reader, position, self.cache_selection(first, fields), &mut rows);
+            (first, is_read, reader.take_spent_ns())
+        };
+        self.yield_budget.consume(LIST_NS + cost_ns).await;
         let lazy_block = |(time_min, time_max, rows)| {
             let data = BlockData::CachedLazy { position };
             Block { time_min, time_max, rows, source, data }
         };
-        let (newest, oldest_rows_cutoff) = match hint {
-            // `CacheView::newest` ignores row versions, so it cannot be used when versions determine which of
-            // two writes to the same timestamp wins.
-            Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
-            Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
-            Some(LimitHint { rows, .. }) if !is_too_large(rows) => {
-                (None, cache.limit_end_time(position, time, rows))
-            }
-            _ => (None, None),
-        };
-        let last = time.end.min(cache.time_range().end).saturating_sub(1);
-        let row_count = cache.row_count(position);
-        let (rows, rest) = match (newest, oldest_rows_cutoff) {
-            (Some(NewestRows { rows, older: unlisted, rows_scanned }), _) => {
-                self.yield_budget.consume(8 * rows_scanned as u64).await;
-                (Some(rows), Some((unlisted.time_min, unlisted.time_max, unlisted.rows)))
-            }
-            (_, Some(until)) if until < last => {
-                let time = TimeRange::new(time.start, until + 1);
-                let selection = self.cache_selection(time, fields);
-                (
-                    cache.read(position, selection, &self.yield_budget).await,
-                    Some((until + 1, last, row_count)),
-                )
-            }
-            _ if is_too_large(row_count) => {
-                let spans = cache.spans(position, time, fields, &self.yield_budget).await;
-                return BlockListing {
-                    blocks: spans.into_iter().map(lazy_block).collect(),
-                    ..BlockListing::default()
-                };
-            }
-            _ => (cache.read(position, self.cache_selection(time, fields), &self.yield_budget).await, None),
-        };
-        let cells = rows.as_ref().map_or(0, |rows| rows.len() * (rows.fields.len() + 1));
-        self.yield_budget.consume(500 + 20 * cells as u64).await;
-        let (blocks, unlisted) = match rest {
-            // The remaining rows are too many for one block. Leave them unlisted; they are split into blocks
-            // when the cursor reaches them.
-            Some((time_min, time_max, rows)) if is_too_large(rows) => {
-                (BlockList::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
-            }
-            rest => (rest.into_iter().map(lazy_block).collect(), None),
-        };
-        let mut listing = BlockListing { blocks, unlisted, tombstones: Vec::new() };
-        listing.blocks.extend(rows.and_then(|rows| {
-            Some(Block {
-                time_min: *rows.times.first()?,
-                time_max: *rows.times.last()?,
-                rows: rows.len(),
-                source,
-                data: BlockData::Cached(Rc::new(rows)),
-            })
-        }));
-        // There are at most two blocks.
-        if !listing.blocks.is_sorted_by_key(|block| block.time_min) {
-            listing.blocks.reverse();
+        let (row_count, mut listing) = (cache.row_count(position), BlockListing::default());
+        let fits_in_block = row_count <= rows_max(fields.len());
+        if !is_read && fits_in_block {
+            let selection = self.cache_selection(first, fields);
+            rows = cache.read(position, selection, &self.yield_budget).await.unwrap_or_default();
+        } else if !is_read {
+            let spans = Box::pin(cache.spans(position, first, fields, &self.yield_budget)).await;
+            listing.blocks.extend(spans.into_iter().map(lazy_block));
+        }
+        if let (Some(&time_min), Some(&time_max)) = (rows.times.first(), rows.times.last()) {
+            let (rows, data) = (rows.len(), BlockData::Cached(Rc::new(rows)));
+            listing.blocks.push(Block { time_min, time_max, rows, source, data });
+        }
+        let rest = [TimeRange::new(time.start, first.start), TimeRange::new(first.end, time.end)];
+        listing.unlisted = rest.into_iter().find(|rest| !rest.is_empty());
+        if let Some(rest) = listing.unlisted.take_if(|_| fits_in_block) {
+            let at = if rest.start < first.start { 0 } else { listing.blocks.len() };
+            listing.blocks.insert(at, lazy_block((rest.start, rest.end - 1, row_count)));
         }
         listing
     }

@@ -22,6 +22,7 @@ use self::series::{MirrorFile, SeriesInput};
 use super::request::ScanCost;
 use super::select::matching_positions;
 use crate::account::Charge;
+use crate::cache::SeriesReader;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
@@ -238,6 +239,8 @@ pub(crate) struct Sources<D: Disk> {
     charge: Charge,
     /// Never borrowed across an await.
     chunk_table: RefCell<ChunkTable>,
+    /// Never borrowed across an await.
+    cache_reader: RefCell<SeriesReader>,
     pub yield_budget: YieldBudget,
 }
 
@@ -295,8 +298,8 @@ impl<D: Disk> Sources<D> {
             self.yield_budget.consume(INPUT_NS + scanned.len() as u64).await;
             let (file, columns) = match &self.sources[at] {
                 Source::Cache(cache) => {
-                    let sorted = cache.sorted_series(&self.yield_budget).await;
-                    let positions = cache.measurement_series(&sorted, &self.measurement);
+                    let positions =
+                        cache.candidate_series(&self.measurement, &matcher, &self.yield_budget).await;
                     inputs[at] = SeriesInput::Cache { positions, next: 0 };
                     continue;
                 }

@@ -127,6 +127,7 @@ impl<D: Disk> Sources<D> {
             reserved_bytes: 0,
             charge: budget.charge(),
             chunk_table: RefCell::default(),
+            cache_reader: RefCell::default(),
             yield_budget: YieldBudget::new(),
         };
         // The previous file's measurement, and what the scan keeps of it.

@@ -173,6 +173,7 @@ impl<D: Disk> SeriesStream<D> {
         match (&sources.sources[source as usize], &mut *input) {
             (Source::Cache(cache), SeriesInput::Cache { positions, next }) => {
                 while let Some(&position) = positions.get(*next) {
+                    cache.prefetch(&positions[*next..]);
                     *next += 1;
                     self.match_cost.charge(&sources.yield_budget, 300).await;
                     if cache.row_count(position) == 0 {

@@ -14,7 +14,6 @@ use proptest::prelude::*;
 use super::request::*;
 use super::source::{FileSource, TombstoneLookup};
 use super::*;
-use crate::cache::ReadSelection;
 use crate::codec::CompressionTier;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
@@ -25,7 +24,6 @@ use crate::model::{
     Window, series_key,
 };
 use crate::shard::Shard;
-use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
 /// One written row: a series index, a timestamp, and for each field that is present, a number from which
@@ -585,62 +583,4 @@ fn rows_without_a_field_of_the_requested_type_are_dropped() {
     request.columns = vec![field("f", FieldType::String), ScanColumn::Tag { name: b"host".to_vec() }];
     let chunks = block_on(async { run(build_shards(&plain_writes(20)).await, request).await });
     assert_eq!(chunks, Ok(Vec::new()));
-}
-
-#[test]
-fn newest_cached_rows_are_read_without_copying_the_series() {
-    block_on(async {
-        let mut checked_count = 0;
-        for cache in build_shards(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted_series(&YieldBudget::new()).await.iter() {
-                let rows = cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await;
-                let rows = rows.expect("series is missing from the cache");
-                let fields: Vec<Vec<u8>> = rows.fields.iter().map(|field| field.name.clone()).collect();
-                let Some(newest) = cache.newest(position, TimeRange::ALL, &fields, usize::MAX) else {
-                    assert!(rows.len() <= 16);
-                    continue;
-                };
-                let split = rows.len() - newest.rows.len();
-                assert_eq!(newest.rows, rows.slice(split, rows.len()));
-                assert!(newest.rows.len() <= 4, "only a few rows are copied");
-                let older = newest.older;
-                assert!(older.time_min <= rows.times[0] && rows.times[split - 1] <= older.time_max);
-                assert!(older.time_max < rows.times[split]);
-                checked_count += 1;
-            }
-        }
-        assert!(checked_count > 0);
-    });
-}
-
-#[test]
-fn oldest_cached_rows_are_read_without_copying_the_series() {
-    block_on(async {
-        let (yield_budget, mut checked_count) = (YieldBudget::new(), 0);
-        for cache in build_shards(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted_series(&yield_budget).await.iter() {
-                let all_rows = cache
-                    .read(position, ReadSelection::ALL, &yield_budget)
-                    .await
-                    .expect("series is missing from the cache");
-                for start in [0, all_rows.len() / 2] {
-                    let time = TimeRange::new(all_rows.times[start], i64::MAX);
-                    let Some(until) = cache.limit_end_time(position, time, 3) else {
-                        assert!(all_rows.len() < 80);
-                        continue;
-                    };
-                    let first = cache
-                        .read(
-                            position,
-                            ReadSelection::new(TimeRange::new(time.start, until + 1), None),
-                            &yield_budget,
-                        )
-                        .await;
-                    assert_eq!(first, Some(all_rows.slice(start, start + 16)));
-                    checked_count += 1;
-                }
-            }
-        }
-        assert!(checked_count > 0);
-    });
 }
