@@ -42,6 +42,13 @@ pub enum Varies {
     Always,
 }
 
+/// The part of the data that queries with a time range read.
+#[derive(clap::ValueEnum, Clone, Copy)]
+pub enum Part {
+    Oldest,
+    Newest,
+}
+
 /// One query on one field type. The statements contain placeholders; see [`expand`].
 pub struct Template {
     pub name: String,
@@ -54,8 +61,8 @@ pub struct Template {
 
 impl Template {
     /// Returns the name and the expanded statements, as `bench/duck.py` reads them.
-    pub fn to_json(&self, workload: &Workload) -> Value {
-        let expand = |text: &String| expand(text, workload);
+    pub fn to_json(&self, workload: &Workload, part: Part) -> Value {
+        let expand = |text: &String| expand(text, workload, part);
         json!({
             "name": self.name, "influxql": expand(&self.influxql), "sql": self.sql.as_ref().map(expand),
             "candidates": self.candidates.as_ref().map(expand),
@@ -108,26 +115,32 @@ fn parse_paragraph(paragraph: &str) -> Vec<Template> {
 }
 
 /// Replaces the placeholders of a statement with their values for `workload`.
-pub fn expand(text: &str, workload: &Workload) -> String {
-    placeholders(workload).iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
+pub fn expand(text: &str, workload: &Workload, part: Part) -> String {
+    placeholders(workload, part).iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
 }
 
 /// Returns each placeholder with its value. Times and durations are in nanoseconds.
 ///
 /// Ranges are fractions of the data, so that a query reads a similar number of rows for many hosts and for
-/// few. They begin at the first point, because InfluxQL's transformations also read earlier windows.
-fn placeholders(workload: &Workload) -> [(&'static str, String); 8] {
+/// few. `{lookback}` is `{long}` with the window before it, which InfluxQL's transformations also read.
+fn placeholders(workload: &Workload, part: Part) -> [(&'static str, String); 9] {
     let start = workload.start * SECOND_NS;
     let span = workload.span() * SECOND_NS;
     // For three days, these are 12 hours, 72 minutes and one hour.
     let (long, short, window) = (span / 6, span / 60, span / 72);
-    let range = |length| format!("time >= {start} AND time < {}", start + length);
+    let first = |length: i64| match part {
+        Part::Oldest => start,
+        Part::Newest => start + span - length,
+    };
+    let between = |from: i64, to: i64| format!("time >= {from} AND time < {to}");
+    let range = |length| between(first(length), first(length) + length);
     [
         ("{all}", range(span)),
         ("{long}", range(long)),
         ("{short}", range(short)),
-        ("{start}", start.to_string()),
-        ("{long_end}", (start + long).to_string()),
+        ("{lookback}", between(first(long) - window, first(long) + long)),
+        ("{start}", first(long).to_string()),
+        ("{long_end}", (first(long) + long).to_string()),
         ("{hour}", (3_600 * SECOND_NS).to_string()),
         ("{window}", window.to_string()),
         ("{bucket}", format!("time - time % {window}")),
@@ -168,12 +181,22 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_placeholders_are_known() {
-        let workload =
-            Workload { kind: Kind::CpuOnly, hosts: 3, steps: 360, interval: 10, start: 0, seed: 1 };
+        let workload = Workload {
+            kind: Kind::CpuOnly,
+            hosts: 3,
+            steps: 360,
+            interval: 10,
+            jitter_ms: 0,
+            start: 0,
+            seed: 1,
+        };
         let mut names = BTreeSet::new();
         for Template { name, influxql, sql, candidates, .. } in templates() {
             for text in [Some(influxql), sql, candidates].iter().flatten() {
-                assert!(!expand(text, &workload).contains('{'), "{name} has an unknown placeholder");
+                assert!(
+                    !expand(text, &workload, Part::Newest).contains('{'),
+                    "{name} has an unknown placeholder"
+                );
             }
             assert!(names.insert(name.clone()), "{name} is defined twice");
         }

@@ -48,6 +48,9 @@ pub struct Options {
     /// Target points per second across all connections; 0 means unlimited.
     #[arg(long, default_value_t = 0)]
     rate: u64,
+    /// Writes the workload in this many equal parts, and lets Tidemark save each but the last in a file.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    bursts: u32,
     /// Keeps existing data instead of dropping the database.
     #[arg(long)]
     keep: bool,
@@ -73,6 +76,9 @@ enum Transport {
     Http,
     Tcp,
 }
+
+/// Tidemark saves an idle shard's cache after five seconds, and compacts its files after ten.
+const BURST_PAUSE: Duration = Duration::from_secs(8);
 
 /// The statistics of one connection.
 struct ConnectionStats {
@@ -114,7 +120,13 @@ pub fn run(options: &Options) -> Result<(), String> {
     let cpu = || server.iter().chain(&other_servers).map(Process::cpu_seconds).sum::<f64>();
     let threads_before = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     let (cpu_before, started) = (cpu(), Instant::now());
-    let stats = send_all(options, &bodies);
+    let mut stats = Vec::new();
+    for burst in bodies.chunks(bodies.len().div_ceil(options.bursts as usize).max(1)) {
+        if !stats.is_empty() {
+            std::thread::sleep(BURST_PAUSE);
+        }
+        stats.extend(send_all(options, burst));
+    }
     let (elapsed, cpu_acknowledged) = (started.elapsed().as_secs_f64(), cpu() - cpu_before);
     let threads_after = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     std::thread::sleep(Duration::from_secs(options.settle));
@@ -172,7 +184,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
     report.count("retries", retries);
     report.count("errors", errors);
-    let expected = u64::from(options.workload.hosts) * u64::from(options.workload.steps);
+    let expected = options.workload.counted_values();
     let stored_points =
         if options.no_verify { None } else { Some(count_stored_points(&mut client, options)?) };
     if let Some(stored_points) = stored_points {
@@ -396,7 +408,7 @@ impl Sender {
     }
 }
 
-/// Queries the number of stored points of one field, which should equal hosts × steps.
+/// Queries the number of stored points of the workload's counted field.
 fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, String> {
     let (measurement, field) = options.workload.counted_field();
     match options.target.dialect {

@@ -6,6 +6,7 @@
 mod client;
 mod compare;
 mod functions;
+mod home;
 mod host;
 mod hostile;
 mod influxdb;

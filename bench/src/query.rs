@@ -7,7 +7,8 @@ use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
 use crate::client::{Client, Response, encode};
-use crate::functions;
+use crate::functions::{self, Part};
+use crate::home;
 use crate::process::Process;
 use crate::queries::{self, Query};
 use crate::report::{histogram, quantile_ms, round};
@@ -24,6 +25,9 @@ pub struct Options {
     /// The set of queries.
     #[arg(long, value_enum, default_value_t = QuerySet::Tsbs)]
     set: QuerySet,
+    /// The part of the data that the `functions` set reads.
+    #[arg(long, value_enum, default_value_t = Part::Oldest)]
+    part: Part,
     /// Runs only the named queries. In a name, `*` matches any text.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -48,8 +52,10 @@ pub struct Options {
 enum QuerySet {
     /// The queries of the Time Series Benchmark Suite.
     Tsbs,
-    /// Every InfluxQL function and clause. Needs the workloads `cpu-only` and `cpu-float`.
+    /// Every InfluxQL function and clause. Needs the workload `cpu-both`.
     Functions,
+    /// The schema statements that Grafana sends. Needs the workload `home`.
+    Schema,
 }
 
 /// Keeps a run of the `functions` set at about ten seconds on a fast server.
@@ -109,8 +115,9 @@ fn selected_cases(options: &Options) -> Result<Vec<Case>, String> {
     let mut cases: Vec<Case> = match options.set {
         QuerySet::Tsbs => queries::NAMES.iter().map(|name| tsbs_case(name, options)).collect(),
         QuerySet::Functions => {
-            functions::templates().into_iter().map(|it| functions_case(it, &options.workload)).collect()
+            functions::templates().into_iter().map(|it| functions_case(it, options)).collect()
         }
+        QuerySet::Schema => home::STATEMENTS.into_iter().map(schema_case).collect(),
     };
     if let Some(pattern) = options.only.iter().find(|it| !cases.iter().any(|case| matches(it, &case.name))) {
         return Err(format!("no query matches {pattern}; --list shows the queries of a set"));
@@ -137,13 +144,24 @@ fn tsbs_case(name: &str, options: &Options) -> Case {
     Case { name: name.to_owned(), setup: None, variants, listing }
 }
 
-fn functions_case(template: functions::Template, workload: &Workload) -> Case {
-    let query = Query { influxql: functions::expand(&template.influxql, workload), promql: None };
+fn functions_case(template: functions::Template, options: &Options) -> Case {
+    let (workload, part) = (&options.workload, options.part);
+    let query = Query { influxql: functions::expand(&template.influxql, workload, part), promql: None };
     Case {
-        listing: template.to_json(workload),
+        listing: template.to_json(workload, part),
         name: template.name,
         setup: template.setup,
         variants: vec![query],
+    }
+}
+
+fn schema_case((name, influxql): (&str, &str)) -> Case {
+    let variants = vec![Query { influxql: influxql.to_owned(), promql: None }];
+    Case {
+        name: name.to_owned(),
+        setup: None,
+        variants,
+        listing: json!({"name": name, "influxql": influxql}),
     }
 }
 
@@ -199,8 +217,8 @@ fn check_response(set: QuerySet, response: &Response) -> Result<(), String> {
     if response.status != 200 || text.contains("\"error\"") {
         return Err(format!("{}: {}", response.status, &text[..text.floor_char_boundary(500)]));
     }
-    if set == QuerySet::Functions && !text.contains("\"values\"") {
-        return Err("no rows; load the data with `ingest` and `ingest --kind cpu-float --keep`".to_owned());
+    if set != QuerySet::Tsbs && !text.contains("\"values\"") {
+        return Err("no rows; use `ingest` to load the workload that --help names for this set".to_owned());
     }
     Ok(())
 }

@@ -2,8 +2,10 @@
 //!
 //! * `cpu-only`: one measurement with 10 tags and 10 integer fields that random-walk between 0 and 100.
 //! * `cpu-float`: the measurement `cpu_float`, with 10 tags and two such walks as floats of up to 17 digits.
+//! * `cpu-both`: the requests of these two in turn.
 //! * `devops`: nine measurements per host and step, with 10 tags and 5 to 28 fields.
 //! * `cardinality`: one float field, and one series per host.
+//! * `home`: sparse [home automation data](crate::home), with an entity per host.
 //!
 //! A step is one sampling interval. Points are in time order, with all hosts of a step together, as agents
 //! would send them.
@@ -26,6 +28,9 @@ pub struct Workload {
     /// Seconds between steps.
     #[arg(long, default_value_t = 10)]
     pub interval: u32,
+    /// Delays each point by a random whole number of milliseconds, up to this.
+    #[arg(long, default_value_t = 0)]
+    pub jitter_ms: u32,
     /// First timestamp, as a Unix time in seconds.
     #[arg(long, default_value_t = 1_451_606_400)]
     pub start: i64,
@@ -37,11 +42,14 @@ pub struct Workload {
 pub enum Kind {
     CpuOnly,
     CpuFloat,
+    CpuBoth,
     Devops,
     Cardinality,
+    Home,
 }
 
 /// One request's body.
+#[derive(Default)]
 pub struct Body {
     pub bytes: Vec<u8>,
     pub lines: u32,
@@ -94,23 +102,37 @@ impl Workload {
         i64::from(self.steps) * i64::from(self.interval)
     }
 
-    /// Returns the number of field values that one host writes in one step.
+    /// Returns the timestamp of a host's points in a step, in nanoseconds.
+    pub fn time(&self, step: u32, host: u32) -> i64 {
+        let mut random = Random(self.seed ^ (u64::from(step) << 32) ^ u64::from(host));
+        let delay_ms = random.below(u64::from(self.jitter_ms) + 1) as i64;
+        (self.start + i64::from(step) * i64::from(self.interval)) * 1_000_000_000 + delay_ms * 1_000_000
+    }
+
+    /// Returns the number of field values that one host writes in one step, if it writes any.
     pub fn values_per_step(&self) -> u64 {
         match self.kind {
             Kind::CpuOnly => 10,
-            Kind::CpuFloat => 2,
+            Kind::CpuFloat | Kind::Home => 2,
+            Kind::CpuBoth => 12,
             Kind::Devops => 10 + DEVOPS.iter().map(|(_, fields)| *fields as u64).sum::<u64>(),
             Kind::Cardinality => 1,
         }
     }
 
-    /// Returns a measurement and field that have exactly one value per host and step.
+    /// Returns a measurement and field that have values in every step.
     pub fn counted_field(&self) -> (&'static str, &'static str) {
         match self.kind {
             Kind::Cardinality => ("state", "value"),
             Kind::CpuFloat => ("cpu_float", "usage_user"),
+            Kind::Home => ("\"switch.entity_0\"", "value"),
             _ => ("cpu", "usage_user"),
         }
+    }
+
+    /// Returns the number of values of [`Self::counted_field`].
+    pub fn counted_values(&self) -> u64 {
+        u64::from(self.steps) * if self.kind == Kind::Home { 1 } else { u64::from(self.hosts) }
     }
 }
 
@@ -145,6 +167,17 @@ struct Host {
 
 /// Generates the workload, split into bodies of `batch` lines.
 pub fn generate(workload: &Workload, batch: u32) -> Vec<Body> {
+    match workload.kind {
+        Kind::Home => crate::home::generate(workload, batch),
+        Kind::CpuBoth => {
+            let part = |kind| generate_hosts(&Workload { kind, ..workload.clone() }, batch);
+            part(Kind::CpuOnly).into_iter().zip(part(Kind::CpuFloat)).flat_map(<[Body; 2]>::from).collect()
+        }
+        _ => generate_hosts(workload, batch),
+    }
+}
+
+fn generate_hosts(workload: &Workload, batch: u32) -> Vec<Body> {
     let mut random = Random(workload.seed);
     let mut hosts: Vec<Host> =
         (0..workload.hosts).map(|host| new_host(workload, host, &mut random)).collect();
@@ -152,10 +185,10 @@ pub fn generate(workload: &Workload, batch: u32) -> Vec<Body> {
     // favor servers that compress them.
     random.0 ^= workload.start as u64;
     let mut bodies = Vec::new();
-    let mut body = Body { bytes: Vec::new(), lines: 0, values: 0 };
+    let mut body = Body::default();
     for step in 0..workload.steps {
-        let time = (workload.start + i64::from(step) * i64::from(workload.interval)) * 1_000_000_000;
-        for host in &mut hosts {
+        for (number, host) in (0..).zip(&mut hosts) {
+            let time = workload.time(step, number);
             for value in &mut host.fields {
                 let next = *value + random.normal();
                 *value = match workload.kind {
@@ -266,12 +299,12 @@ mod tests {
     use super::*;
 
     fn small_workload(kind: Kind) -> Workload {
-        Workload { kind, hosts: 3, steps: 4, interval: 10, start: 0, seed: 1 }
+        Workload { kind, hosts: 3, steps: 4, interval: 10, jitter_ms: 0, start: 0, seed: 1 }
     }
 
     #[test]
     fn workload_is_deterministic_and_counts_all_values() {
-        for kind in [Kind::CpuOnly, Kind::CpuFloat, Kind::Devops, Kind::Cardinality] {
+        for kind in [Kind::CpuOnly, Kind::CpuFloat, Kind::CpuBoth, Kind::Devops, Kind::Cardinality] {
             let workload = small_workload(kind);
             let bodies = generate(&workload, 5);
             let values = u64::from(workload.hosts) * u64::from(workload.steps) * workload.values_per_step();
@@ -282,6 +315,14 @@ mod tests {
             let again = generate(&workload, 5);
             assert!(bodies.iter().zip(&again).all(|(a, b)| a.bytes == b.bytes));
         }
+    }
+
+    #[test]
+    fn jitter_differs_between_points_and_stays_within_its_bound() {
+        let regular = small_workload(Kind::CpuOnly);
+        let jittered = Workload { jitter_ms: 2, ..regular.clone() };
+        let delays = (0..100).map(|at| jittered.time(at / 10, at % 10) - regular.time(at / 10, at % 10));
+        assert_eq!(std::collections::BTreeSet::from_iter(delays), [0, 1_000_000, 2_000_000].into());
     }
 
     #[test]
