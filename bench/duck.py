@@ -41,6 +41,7 @@ def load(database: duckdb.DuckDBPyConnection, options: argparse.Namespace, kind:
     select = ", ".join(f"{selected[key]} AS {key}" for key in sorted(selected))
     types = dict.fromkeys(columns, "VARCHAR") | {"time": "BIGINT"}
     command += ["--hosts", str(options.hosts), "--steps", str(options.steps)]
+    command += ["--jitter-ms", str(options.jitter_ms)]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE) as lines,
         subprocess.Popen(["tr", " =", ",,"], stdin=lines.stdout, stdout=subprocess.PIPE) as csv,
@@ -112,14 +113,16 @@ def main() -> None:
     parser.add_argument("queries", type=Path, help="the output of `query --set functions --list`")
     parser.add_argument("--hosts", type=int, required=True)
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--jitter-ms", type=int, default=0)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--check", type=Path, nargs="*", default=[], help="directories of saved responses")
     options = parser.parse_args()
     queries = [it for it in map(json.loads, options.queries.read_bytes().splitlines()) if it["sql"]]
     with tempfile.TemporaryDirectory() as directory, duckdb.connect(f"{directory}/bench.duckdb") as database:
         database.execute("SET enable_progress_bar = false; SET autoinstall_known_extensions = false")
-        for kind in ("cpu-only", "cpu-float"):
-            load(database, options, kind)
+        load(database, options, "cpu-only")
+        if any("cpu_float" in query["sql"] for query in queries):
+            load(database, options, "cpu-float")
         database.execute("CHECKPOINT")
         # The first fetch imports PyArrow.
         median_ms(database, "SELECT 1")
