@@ -22,6 +22,7 @@ mod repair;
 mod restore;
 mod restore_order;
 mod scan_cost;
+mod schema_queries;
 mod startup;
 mod store_corruption;
 mod support;

@@ -7,7 +7,7 @@ use crate::compact::manifest::FileEntry;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::TimeRange;
-use crate::tsm::{BlockCache, TAIL_BYTES, TsmFile, TsmReader};
+use crate::tsm::{BlockCache, DerivedValues, TAIL_BYTES, TsmFile, TsmReader};
 
 /// A TSM file of a shard, shared by the shard and the scans that are reading it. After a compaction replaces
 /// the file, it stays on disk until the last of those scans ends.
@@ -22,6 +22,7 @@ struct LazyReader<D: Disk> {
     disk: D,
     cache: Rc<BlockCache>,
     unique_id: u64,
+    derived: DerivedValues,
     file: RefCell<Option<Rc<TsmFile<D>>>>,
 }
 
@@ -45,6 +46,7 @@ impl<D: Disk> ShardFile<D> {
             disk: disk.clone(),
             cache: cache.clone(),
             unique_id: cache.allocate_file_id(),
+            derived: DerivedValues::new(cache),
             file: RefCell::new(None),
         };
         Self { entry, lazy_reader: Rc::new(lazy_reader) }
@@ -63,6 +65,11 @@ impl<D: Disk> ShardFile<D> {
     /// Returns a number that no other file of the store has had since startup.
     pub(crate) fn unique_id(&self) -> u64 {
         self.lazy_reader.unique_id
+    }
+
+    /// Returns the cached values that end with this file.
+    pub(crate) fn derived(&self) -> &DerivedValues {
+        &self.lazy_reader.derived
     }
 
     /// Returns the number of series if the file has been opened.

@@ -1,9 +1,9 @@
 //! Tombstones, which record the series, time range and files that a delete applies to.
 //!
-//! A tombstone selects rows by predicate, so deleting a million series takes one small record. Scans and
-//! compactions evaluate it for each series key. It *masks* (hides matching rows in) the files that existed
-//! when it was created. A file is removed from the tombstone's list once a compaction has applied the delete,
-//! and a tombstone without files is dropped.
+//! A tombstone selects rows by predicate, so deleting a million series takes one small record. Compactions
+//! evaluate it for each series key, and scans look it up in the postings. It *masks* (hides matching rows in)
+//! the files that existed when it was created. A file is removed from the tombstone's list once a compaction
+//! has applied the delete, and a tombstone without files is dropped.
 //!
 //! In a replicated shard, a delete has a version (a hybrid logical clock timestamp and a node ID) and applies
 //! only to rows with lower versions, including those that arrive late. Its tombstone is therefore retained,
@@ -28,7 +28,7 @@ use crate::model::binary::BinaryCodec;
 use crate::model::coverage::Span;
 use crate::model::varint::{put_prefixed, take_prefixed};
 use crate::model::{FieldSet, Rows, TagFilter, TimeRange, Version, series_key};
-use crate::tsm::FileMeta;
+use crate::tsm::{FileMeta, InputDigest};
 
 /// Selects the rows that a delete applies to.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,6 +97,8 @@ pub struct Tombstone {
     pub predicate: Predicate,
     /// IDs of the masked files, in ascending order.
     pub files: Vec<u64>,
+    /// Identifies the predicate.
+    pub(crate) digest: InputDigest,
     matcher: Rc<TagMatcher>,
     /// The measurement name, escaped as it appears in series keys.
     escaped_measurement: Option<Vec<u8>>,
@@ -199,7 +201,15 @@ impl Tombstone {
     pub(crate) fn new(predicate: Predicate, files: Vec<u64>) -> Result<Self> {
         let matcher = shared_matcher(predicate.series.as_ref())?;
         let escaped = predicate.measurement.as_deref().map(series_key::escape_measurement);
-        Ok(Self { predicate, files, matcher, escaped_measurement: escaped })
+        let mut encoded = Vec::new();
+        predicate.put(&mut encoded);
+        Ok(Self {
+            predicate,
+            files,
+            digest: InputDigest::of(&encoded),
+            matcher,
+            escaped_measurement: escaped,
+        })
     }
 
     /// Returns the memory usage, including the manifest's copy and a share of the matcher.

@@ -26,7 +26,6 @@ pub mod candidates;
 mod chunk;
 pub(crate) mod cursor;
 pub mod derive;
-mod file_batches;
 pub mod filter;
 pub mod gather;
 mod groups;

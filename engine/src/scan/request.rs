@@ -325,7 +325,7 @@ pub struct SchemaQuery {
 pub enum SchemaQueryKind {
     /// Names of measurements that have a matching series.
     Measurements,
-    /// Fields with their types, and tag keys, per measurement.
+    /// Fields with their types, and tag keys, per measurement. Sources without a matching series add nothing.
     Schema,
     /// Series keys.
     Series,

@@ -36,6 +36,17 @@ pub(crate) async fn matching_positions<D: Disk>(
     Ok(is_sparse.then_some(matching))
 }
 
+/// Returns the positions of the matching series in ascending order, however many there are.
+pub(crate) async fn all_matching_positions<D: Disk>(
+    reader: &TsmReader<D>,
+    measurement: &FileMeasurement,
+    filter: &TagFilter,
+    yield_budget: &YieldBudget,
+) -> Result<Positions> {
+    let evaluator = PostingsEvaluator { reader, measurement, all_positions: OnceCell::new(), yield_budget };
+    evaluator.evaluate(filter).await
+}
+
 /// Approximate cost in nanoseconds of compiling a regular expression.
 const COMPILE_NS: u64 = 20_000;
 

@@ -102,6 +102,11 @@ impl<'a> TopSeries<'a> {
         }
     }
 
+    /// Returns the keys of the series that are selected so far.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.selected.values().map(Vec::as_slice)
+    }
+
     /// Returns the keys of the selected series, sorted by series key.
     pub(crate) fn into_keys(self) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = self.selected.into_values().collect();

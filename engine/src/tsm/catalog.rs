@@ -25,6 +25,9 @@ pub(crate) struct Catalog {
     fields: Vec<FieldRecord>,
 }
 
+/// A field with its type, or a tag key.
+pub(crate) type SchemaName<'a> = (&'a [u8], Option<FieldType>);
+
 /// A range of `Catalog::bytes`.
 type Span = (u32, u32);
 
@@ -117,23 +120,14 @@ impl Catalog {
         self.records_from(name).first().filter(|record| self.text(record.name) == name)
     }
 
-    /// Returns whether all fields and tag keys of a measurement are in these sorted lists.
-    pub(crate) fn lists_only(
-        &self,
-        name: &[u8],
-        fields: &[(Vec<u8>, FieldType)],
-        tag_keys: &[Vec<u8>],
-    ) -> bool {
-        let Some(record) = self.find(name) else { return true };
-        let has_key = |key: &[u8]| tag_keys.binary_search_by(|other| other.as_slice().cmp(key)).is_ok();
-        let has_field = |field: &FieldRecord| {
-            let field = (self.text(field.name), field.field_type);
-            is_version_column(field.0)
-                || fields.binary_search_by(|other| (other.0.as_slice(), other.1).cmp(&field)).is_ok()
-        };
-        let mut keys = self.text(record.tag_keys);
-        std::iter::from_fn(|| take_prefixed(&mut keys)).all(has_key)
-            && self.fields_of(record.id).iter().all(has_field)
+    /// Returns the tag keys and fields of a measurement.
+    pub(crate) fn schema_names(&self, name: &[u8]) -> impl Iterator<Item = SchemaName<'_>> {
+        let record = self.find(name);
+        let (mut keys, fields) =
+            record.map(|it| (self.text(it.tag_keys), self.fields_of(it.id))).unwrap_or_default();
+        let fields = fields.iter().map(|field| (self.text(field.name), Some(field.field_type)));
+        std::iter::from_fn(move || Some((take_prefixed(&mut keys)?, None)))
+            .chain(fields.filter(|(name, _)| !is_version_column(name)))
     }
 
     pub(super) fn measurement(&self, name: &[u8]) -> FileMeasurement {

@@ -10,6 +10,7 @@ mod open;
 mod read;
 mod remaining;
 mod series;
+mod tombstones;
 
 use std::cell::{OnceCell, RefCell};
 use std::cmp::Reverse;
@@ -38,10 +39,7 @@ use crate::tsm::{
 
 pub(crate) use self::open::{FEW_FILES, PAGE_BYTES, ShardFiles};
 pub(crate) use self::series::SeriesStream;
-
-/// Looks up the tombstones that apply to a series in one file, given the series key. Each is returned as a
-/// [`Mask`], which describes the deleted rows.
-pub type TombstoneLookup = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
+pub use self::tombstones::FileTombstones;
 
 /// The sources of one shard. Cheap to clone.
 pub struct ShardSources<D: Disk> {
@@ -55,7 +53,7 @@ pub struct ShardSources<D: Disk> {
 pub struct FileSource<D: Disk> {
     pub reader: TsmReader<D>,
     /// `None` if the file has no tombstones.
-    pub tombstones: Option<TombstoneLookup>,
+    pub tombstones: Option<FileTombstones>,
     /// Prevents the file from being removed while it is read.
     pub pinned: Option<Rc<ShardFile<D>>>,
 }
@@ -84,10 +82,6 @@ impl<D: Disk> FileSource<D> {
     pub(crate) fn span(&self) -> TimeRange {
         let meta = self.reader.meta();
         TimeRange::new(meta.min_time, meta.max_time.saturating_add(1))
-    }
-
-    fn tombstones_for_series(&self, key: &[u8]) -> Vec<Mask> {
-        self.tombstones.as_ref().map_or_else(Vec::new, |masks| masks(key))
     }
 }
 
@@ -415,7 +409,11 @@ impl<D: Disk> Sources<D> {
                         data: BlockData::File { entries: entries.clone(), at: at as u32, end: end as u32 },
                     })
                     .collect();
-                Ok(BlockListing { blocks, unlisted: older, tombstones: file.tombstones_for_series(key) })
+                Ok(BlockListing {
+                    blocks,
+                    unlisted: older,
+                    tombstones: file.tombstones_for_series(position, key),
+                })
             }
         }
     }
@@ -447,20 +445,6 @@ impl<D: Disk> Sources<D> {
             }
         }
         Ok(())
-    }
-
-    /// Calls `visit` with the key of every series of the measurement that has rows in a cache.
-    pub(crate) async fn for_each_cached_key(&self, mut visit: impl FnMut(&[u8])) {
-        for source in &self.sources {
-            let Source::Cache(cache) = source else { continue };
-            let sorted = cache.sorted_series(&self.yield_budget).await;
-            for position in cache.measurement_series(&sorted, &self.measurement) {
-                if cache.row_count(position) > 0 {
-                    cache.with_key(position, &mut visit);
-                }
-                self.yield_budget.consume(200).await;
-            }
-        }
     }
 
     /// Calls `visit` with up to `max` of the smallest values of a tag key from each file.

@@ -6,8 +6,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 
-use super::{FileSource, ShardSources, Source, Sources, TombstoneLookup};
-use crate::compact::tombstone::masks;
+use super::{FileSource, FileTombstones, ShardSources, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{TimeRange, versions};
@@ -46,6 +45,11 @@ pub(crate) trait ShardFiles<D: Disk> {
 
     async fn open_file(&self, at: usize) -> Result<FileSource<D>>;
 
+    /// Returns the read view, if the shard belongs to a store.
+    fn as_view(&self) -> Option<&ShardReadView<D>> {
+        None
+    }
+
     fn cache(&self) -> &CacheView;
 
     /// Returns the cache if it may have rows within `time`.
@@ -78,14 +82,13 @@ impl<D: Disk> ShardFiles<D> for ShardReadView<D> {
     }
 
     async fn open_file(&self, at: usize) -> Result<FileSource<D>> {
-        let (file, id) = (&self.files[at], self.files[at].entry.id);
-        let reader = file.reader().await?;
-        let tombstones = self.tombstones.iter().any(|tombstone| tombstone.masks_file(id)).then(|| {
-            let (tombstones, meta) = (self.tombstones.clone(), *reader.meta());
-            Rc::new(move |key: &[u8]| masks(&tombstones, id, key).map(|mask| mask.for_file(&meta)).collect())
-                as TombstoneLookup
-        });
-        Ok(FileSource { reader, tombstones, pinned: Some(file.clone()) })
+        let file = &self.files[at];
+        let tombstones = FileTombstones::new(&self.tombstones, file.entry.id);
+        Ok(FileSource { reader: file.reader().await?, tombstones, pinned: Some(file.clone()) })
+    }
+
+    fn as_view(&self) -> Option<&ShardReadView<D>> {
+        Some(self)
     }
 
     fn cache(&self) -> &CacheView {
@@ -140,6 +143,10 @@ impl<D: Disk> Sources<D> {
                 if !columns.exists() {
                     continue;
                 }
+                if file.tombstones.is_some() {
+                    let resolved = Box::pin(file.resolve_tombstones(&columns, &this.yield_budget)).await?;
+                    file.tombstones = resolved;
+                }
                 if !S::IS_OPEN {
                     let mut bytes = this.fit_file(&mut file, share.unwrap_or(0));
                     previous.take_if(|(all, _)| !Rc::ptr_eq(all, &columns));
@@ -171,7 +178,7 @@ impl<D: Disk> Sources<D> {
             self.page_share.is_some() && reader.narrow(&self.measurement, share.max(SHARE_BYTES_MIN) / 2);
         let index = if owns_index || reader.is_cache_overcommitted() { reader.index_bytes() } else { 0 };
         let cursor = if share == 0 { 0 } else { CURSOR_BYTES + share.min(reader.page_bytes()) };
-        let tombstones = file.tombstones.as_deref().map_or(0, size_of_val);
+        let tombstones = file.tombstones.as_ref().map_or(0, FileTombstones::heap_bytes);
         FILE_BYTES + index + cursor + tombstones + size_of::<u32>() * self.scanned_fields.len()
     }
 

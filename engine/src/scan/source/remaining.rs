@@ -8,11 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Block, BlockData, FileSource, MatchedSeries, Source, Sources};
+use super::{Block, BlockData, MatchedSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{FieldSet, FieldType, Rows, TimeRange, series_key, versions};
+use crate::model::{FieldType, Rows, TimeRange, versions};
 use crate::tsm::FileColumn;
 
 /// The part of a block that remains after applying tombstones.
@@ -26,16 +26,6 @@ enum BlockRemainder {
     Fields(Vec<(Vec<u8>, FieldType)>),
 }
 
-impl<D: Disk> FileSource<D> {
-    /// Returns the fields of a measurement that `DROP FIELD` has removed from the whole file.
-    pub(crate) fn dropped_fields(&self, measurement: &[u8]) -> Vec<FieldSet> {
-        let Some(masks) = &self.tombstones else { return Vec::new() };
-        // Such a tombstone matches every series, including the one without tags.
-        let key = series_key::escape_measurement(measurement);
-        masks(&key).iter().filter_map(Mask::covered_fields).cloned().collect()
-    }
-}
-
 impl<D: Disk> Sources<D> {
     /// Returns whether the series has a row that is not deleted.
     pub(crate) async fn has_live_rows(&self, series: &MatchedSeries) -> Result<bool> {
@@ -43,7 +33,7 @@ impl<D: Disk> Sources<D> {
             let Source::File { file, .. } = &self.sources[location.occurrence.source as usize] else {
                 return Ok(true);
             };
-            if file.tombstones_for_series(&series.key).is_empty() {
+            if file.tombstones_for_series(location.occurrence.position, &series.key).is_empty() {
                 return Ok(true);
             }
             let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;

@@ -12,9 +12,10 @@ use futures_lite::future::block_on;
 use proptest::prelude::*;
 
 use super::request::*;
-use super::source::{FileSource, TombstoneLookup};
+use super::source::{FileSource, FileTombstones};
 use super::*;
 use crate::codec::CompressionTier;
+use crate::compact::tombstone::{Predicate, Tombstone};
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::error::Error;
@@ -197,18 +198,18 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
                 deletes.push((*host, *time, files.len()));
             }
         }
-        let deletes = Rc::new(deletes);
-        let files = files
-            .into_iter()
-            .enumerate()
-            .map(|(at, reader)| {
-                let deletes = deletes.clone();
-                let tombstones: TombstoneLookup = Rc::new(move |key: &[u8]| {
-                    let matching_deletes =
-                        deletes.iter().filter(|delete| delete.2 > at && has_host(key, delete.0));
-                    matching_deletes.map(|delete| delete.1.into()).collect()
-                });
-                FileSource { reader, tombstones: Some(tombstones), pinned: None }
+        let tombstones = deletes.into_iter().map(|(host, time, files)| {
+            let series = Some(TagFilter::Equal { name: b"host".to_vec(), value: format!("h{host}").into() });
+            let predicate = Predicate { measurement: None, series, time, before: None, fields: None };
+            Rc::new(Tombstone::new(predicate, Vec::from_iter(0..files as u64)).expect("invalid predicate"))
+        });
+        let tombstones = Rc::new(Vec::from_iter(tombstones));
+        let files = (0..)
+            .zip(files)
+            .map(|(id, reader)| FileSource {
+                reader,
+                tombstones: FileTombstones::new(&tombstones, id),
+                pinned: None,
             })
             .collect();
         let shard =
