@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::index::tag_filter::{MatchCost, TagMatcher, match_measurement_name};
 use crate::model::TagFilter;
 use crate::postings::{Positions, intersect, subtract, union};
-use crate::task::YieldBudget;
+use crate::task::{YieldBudget, sorted};
 use crate::tsm::{FileMeasurement, TsmReader};
 
 /// If more than `1 / DENSE_DIVISOR` of the series match, the postings result is discarded and the caller
@@ -180,14 +180,17 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
             }
             cost.charge(self.yield_budget, 100 + 10 * (positions.len() - before) as u64).await;
         }
-        // A series has one value per tag, so there are no duplicates to remove.
-        positions.sort_unstable();
         if positions.len() > self.all_positions().await?.len() {
             return Err(Error::Invalid(format!(
                 "BUG: tag postings list more series than the measurement has in {}",
                 self.reader.path()
             )));
         }
+        if positions.len() > UNSORTED_MAX {
+            return Ok(sorted(positions, self.yield_budget).await);
+        }
+        // A series has one value per tag, so there are no duplicates to remove.
+        positions.sort_unstable();
         Ok(positions)
     }
 }

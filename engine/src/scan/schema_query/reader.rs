@@ -130,7 +130,8 @@ impl<'a> SchemaReader<'a> {
         if listing.is_done_with(name) {
             return Ok(());
         }
-        let sources = Sources::open(std::slice::from_ref(shard), name, TimeRange::ALL).await?;
+        let shards = std::slice::from_ref(shard);
+        let sources = Sources::open_for_scan(shards, name, TimeRange::ALL, Vec::new(), self.budget).await?;
         match self.request.kind {
             SchemaQueryKind::Schema => return self.add_file_schema(&sources, name, listing).await,
             SchemaQueryKind::TagValues { .. } if self.filter.is_none() && !sources.has_tombstones() => {

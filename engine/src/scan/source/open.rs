@@ -99,6 +99,7 @@ impl<D: Disk> ShardFiles<D> for ShardReadView<D> {
 impl<D: Disk> Sources<D> {
     /// Opens the sources that may have rows of the measurement within `time`, with all their columns. The
     /// caller accounts for the files.
+    #[cfg(all(test, feature = "sim"))]
     pub(crate) async fn open(
         shards: &[ShardSources<D>],
         measurement: &[u8],
@@ -107,8 +108,8 @@ impl<D: Disk> Sources<D> {
         Self::open_for_scan(shards, measurement, time, Vec::new(), &Budget::new(0, None)).await
     }
 
-    /// Like [`open`](Self::open), but reserves [`reserved_bytes`](Self::reserved_bytes) from `budget`, if
-    /// it has to open the files. Only `scanned_fields` can be read in that case.
+    /// Opens the sources that may have rows of the measurement within `time`. If it has to open the files, it
+    /// reserves [`reserved_bytes`](Self::reserved_bytes) from `budget`, and can read only `scanned_fields`.
     pub(crate) async fn open_for_scan<S: ShardFiles<D>>(
         shards: &[S],
         measurement: &[u8],
@@ -144,7 +145,8 @@ impl<D: Disk> Sources<D> {
                     continue;
                 }
                 if file.tombstones.is_some() {
-                    let resolved = Box::pin(file.resolve_tombstones(&columns, &this.yield_budget)).await?;
+                    let resolved =
+                        Box::pin(file.resolve_tombstones(&columns, budget, &this.yield_budget)).await?;
                     file.tombstones = resolved;
                 }
                 if !S::IS_OPEN {

@@ -14,6 +14,7 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{FieldSet, series_key};
+use crate::scan::budget::Budget;
 use crate::scan::select::all_matching_positions;
 use crate::task::YieldBudget;
 use crate::tsm::{DerivedValue, FileMeasurement, InputDigest};
@@ -21,6 +22,9 @@ use crate::tsm::{DerivedValue, FileMeasurement, InputDigest};
 /// Approximate cost in nanoseconds of selecting a tombstone, and of one lookup in the postings.
 const SELECT_NS: u64 = 50;
 const LOOKUP_NS: u64 = 2_000;
+
+/// A lookup holds about four lists of positions: all series, two operands and their combination.
+const LOOKUP_BYTES_PER_SERIES: u64 = 4 * size_of::<u32>() as u64;
 
 /// The tombstones that mask one file.
 #[derive(Clone)]
@@ -74,6 +78,7 @@ impl<D: Disk> FileSource<D> {
     pub(super) async fn resolve_tombstones(
         &self,
         measurement: &FileMeasurement,
+        budget: &Budget,
         yield_budget: &YieldBudget,
     ) -> Result<Option<FileTombstones>> {
         let Some(tombstones) = &self.tombstones else { return Ok(None) };
@@ -95,6 +100,12 @@ impl<D: Disk> FileSource<D> {
         let cached = (0..filters.len()).rev().find_map(|at| Some((at + 1, Some(cache?.get(filters[at].1)?))));
         let (resolved, mut bitmap) = cached.unwrap_or_default();
         if resolved < filters.len() {
+            // Testing each key gives the same result without this memory.
+            let needed = LOOKUP_BYTES_PER_SERIES * u64::from(self.reader.meta().series);
+            let mut charge = budget.charge();
+            if !budget.can_spare(needed) || charge.cover(needed).is_err() {
+                return Ok(Some(tombstones.clone()));
+            }
             let mut bytes = bitmap.as_deref().unwrap_or_default().to_vec();
             for (filter, _) in &filters[resolved..] {
                 let masked = all_matching_positions(&self.reader, measurement, filter, yield_budget).await?;
