@@ -180,7 +180,7 @@ impl BlockCache {
     /// Returns how much one reader may read ahead. It counts as such a reader while it keeps `share`.
     pub(super) fn read_ahead_bytes(&self, share: &mut Option<Rc<()>>) -> usize {
         let readers = Rc::strong_count(share.get_or_insert_with(|| self.read_ahead_shares.clone())) - 1;
-        let room = self.entries.borrow().queues.probation_bytes().min(self.bytes_max / 4);
+        let room = self.entries.borrow().queues.probation_bytes();
         room / READ_AHEAD_DIVISOR / readers
     }
 

@@ -22,6 +22,9 @@ pub(super) const STREAM_GAP_BYTES_MAX: u64 = 2 * crate::disk::BLOCK_BYTES as u64
 /// A scan in the order of a tag has one stream per combination of the tags before it in the series key.
 const STREAMS_MAX: usize = 64;
 
+/// A reader with this many streams serves more than a dashboard panel of a few hosts.
+const SCATTERED_STREAMS_MIN: usize = 16;
+
 /// A scan lists series before it reads them, so it may go back this many pages without ending its walk.
 const WALK_LAG_PAGES_MAX: u32 = 64;
 
@@ -61,9 +64,19 @@ impl Access {
     pub(super) fn track(&self, cache: &BlockCache) -> RefMut<'_, BlockPattern> {
         RefMut::map(self.pattern.borrow_mut(), |pattern| {
             &mut **pattern.get_or_insert_with(|| {
-                let (streams, visits, series, series_steps, share, has_failed) = Default::default();
+                let (streams, visits, segment_misses, series, series_steps, share, has_failed) =
+                    Default::default();
                 let charge = cache.charge_pinned(size_of::<BlockPattern>());
-                Box::new(BlockPattern { streams, visits, series, series_steps, share, has_failed, charge })
+                Box::new(BlockPattern {
+                    streams,
+                    visits,
+                    segment_misses,
+                    series,
+                    series_steps,
+                    share,
+                    has_failed,
+                    charge,
+                })
             })
         })
     }
@@ -73,6 +86,8 @@ pub(super) struct BlockPattern {
     /// The most recently used stream is first.
     streams: Vec<Stream>,
     visits: u64,
+    /// By page.
+    segment_misses: Vec<u8>,
     /// The positions from the last series that missed the cache through those that were read along with it.
     series: Range<u32>,
     series_steps: u32,
@@ -127,7 +142,7 @@ impl BlockPattern {
         } else {
             self.streams.truncate(STREAMS_MAX - 1);
             self.streams.insert(0, next);
-            self.charge.set((size_of::<Self>() + self.streams.capacity() * size_of::<Stream>()) as u64);
+            self.update_charge();
         }
     }
 
@@ -136,9 +151,23 @@ impl BlockPattern {
         self.streams.first().copied().filter(|stream| stream.series_steps >= STEPS_MIN)
     }
 
-    /// Returns whether the reader has used blocks in more places than it has streams for.
-    pub(super) fn is_scattered(&self) -> bool {
-        self.streams.len() == STREAMS_MAX
+    /// Records a cache miss in the segment of page `at`. Returns true at every `count`th miss there, if the
+    /// reader uses blocks all over the file.
+    pub(super) fn miss_segment(&mut self, at: usize, count: u64) -> bool {
+        if self.streams.len() < SCATTERED_STREAMS_MIN {
+            return false;
+        }
+        self.segment_misses.resize(self.segment_misses.len().max(at + 1), 0);
+        self.update_charge();
+        let misses = self.segment_misses[at].saturating_add(1);
+        let is_due = u64::from(misses) >= count;
+        self.segment_misses[at] = if is_due { 0 } else { misses };
+        is_due
+    }
+
+    fn update_charge(&mut self) {
+        let heap_bytes = self.streams.capacity() * size_of::<Stream>() + self.segment_misses.capacity();
+        self.charge.set((size_of::<Self>() + heap_bytes) as u64);
     }
 
     /// Records a cache miss of the series at `position`. Returns how many of the following series to read
@@ -153,15 +182,17 @@ impl BlockPattern {
         count
     }
 
-    /// Returns how much one stream can read ahead and expect to use before it is evicted.
+    /// Returns how much the reader can read ahead and expect to use before it is evicted.
+    pub(super) fn share_bytes(&mut self, cache: &BlockCache) -> u64 {
+        if self.has_failed { 0 } else { cache.read_ahead_bytes(&mut self.share) as u64 }
+    }
+
+    /// Returns one stream's part of [`share_bytes`](Self::share_bytes).
     pub(super) fn window_bytes(&mut self, cache: &BlockCache) -> u64 {
-        if self.has_failed {
-            return 0;
-        }
         let is_active = |stream: &&Stream| {
             stream.series_steps >= STEPS_MIN && self.visits - stream.last_visit <= 4 * STREAMS_MAX as u64
         };
         let streams = self.streams.iter().filter(is_active).count().max(1);
-        (cache.read_ahead_bytes(&mut self.share) / streams) as u64
+        self.share_bytes(cache) / streams as u64
     }
 }

@@ -9,6 +9,8 @@ mod cursor;
 mod metadata;
 mod narrow;
 mod read_ahead;
+#[cfg(all(test, feature = "sim"))]
+mod read_ahead_tests;
 mod tag_values;
 
 use std::cell::{Cell, RefCell};

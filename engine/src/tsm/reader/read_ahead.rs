@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Consecutive index pages | The next pages, and their segments if those are small or in use |
 //! | Nearly adjacent blocks of several series | The next segments and pages |
-//! | Blocks all over the file | The rest of the segment, if it is small |
+//! | Blocks all over the file | The rest of a segment of short series that has missed often |
 //! | Distant blocks, or single columns, of consecutive series | The same times of the next series |
 //!
 //! The amount grows with the distance covered, so a scan that ends has wasted at most about twice what it has
@@ -30,6 +30,8 @@ use crate::tsm::index::BlockEntry;
 const READ_BYTES_MAX: u64 = 256 << 10;
 /// The most that one miss reads. A WAL write that queues behind it waits 8 ms at 125 MB/s.
 const WINDOW_BYTES_MAX: u64 = 4 * READ_BYTES_MAX;
+/// Reading a segment along with its page can save two reads: its own, and that of the next page.
+const SMALL_SEGMENT_BYTES_MAX: u64 = 2 * SEEK_BYTES;
 /// The most reads that one miss starts.
 const READS_MAX: usize = 16;
 
@@ -64,7 +66,8 @@ impl<D: Disk> TsmReader<D> {
                 continue;
             }
             let [segment, page] = self.pieces(at);
-            let segment = Some(segment).filter(|segment| uses_blocks || segment.bytes() <= SEEK_BYTES);
+            let is_small = segment.bytes() <= SMALL_SEGMENT_BYTES_MAX && self.has_short_series(at);
+            let segment = (uses_blocks || is_small).then_some(segment);
             bytes += segment.as_ref().map_or(0, Piece::bytes) + page.bytes();
             if bytes > window {
                 break;
@@ -74,29 +77,38 @@ impl<D: Disk> TsmReader<D> {
         self.read_pieces(pieces).await;
     }
 
-    /// Caches `block` and what lies beyond it, if it continues a stream.
+    /// Caches `block` and the data around it, if the reader is likely to need that.
     pub(super) async fn read_segments_ahead(&self, block: &BlockEntry) {
+        self.access.track(&self.inner.cache).visit_block(&self.index.top.pages, block);
+        if let Some(pieces) = self.stream_pieces(block).or_else(|| self.often_missed_segment(block)) {
+            self.read_pieces(pieces).await;
+        }
+    }
+
+    /// Returns the segment of `block` once its misses have cost as much as reading all of it. In whatever
+    /// order the blocks are used, that at most doubles the cost.
+    fn often_missed_segment(&self, block: &BlockEntry) -> Option<Vec<Piece>> {
+        let at = self.index.top.pages.binary_search_by_key(&block.page_offset(), |page| page.offset).ok()?;
+        let ([segment, _], mut pattern) = (self.pieces(at), self.access.track(&self.inner.cache));
+        let is_due = self.has_short_series(at)
+            && pattern.miss_segment(at, segment.bytes().div_ceil(SEEK_BYTES))
+            && segment.bytes() <= pattern.share_bytes(&self.inner.cache).min(WINDOW_BYTES_MAX);
+        is_due.then(|| vec![segment])
+    }
+
+    /// Returns whether reading one block of each series of page `at` would transfer much of its segment.
+    fn has_short_series(&self, at: usize) -> bool {
+        self.pieces(at)[0].bytes() <= u64::from(self.index.top.pages[at].series) * STREAM_GAP_BYTES_MAX
+    }
+
+    /// Returns the pieces from `block` onward, if it continues a stream.
+    fn stream_pieces(&self, block: &BlockEntry) -> Option<Vec<Piece>> {
         let pages = &self.index.top.pages;
-        let (stream, is_scattered) = {
-            let mut pattern = self.access.track(&self.inner.cache);
-            pattern.visit_block(pages, block);
-            (pattern.stream(), pattern.is_scattered())
-        };
-        let Some(stream) = stream else {
-            if is_scattered
-                && let Ok(at) = pages.binary_search_by_key(&block.page_offset(), |page| page.offset)
-            {
-                let [segment, _] = self.pieces(at);
-                if segment.bytes() <= SEEK_BYTES.min(self.window_bytes()) {
-                    self.read_pieces(vec![segment]).await;
-                }
-            }
-            return;
-        };
+        let stream = self.access.track(&self.inner.cache).stream()?;
         let (start, end) = (block.data_at, block.data_at + block.data_length);
         let bytes = (2 * start.abs_diff(stream.origin)).max(SEEK_BYTES).min(self.window_bytes());
         if bytes < 2 * block.data_length.max(STREAM_GAP_BYTES_MAX) {
-            return;
+            return None;
         }
         let window = match start < stream.origin {
             true => end.saturating_sub(bytes)..end + STREAM_GAP_BYTES_MAX,
@@ -115,7 +127,7 @@ impl<D: Disk> TsmReader<D> {
         let pieces = (pages.partition_point(|page| page.offset < window.start)..pages.len())
             .flat_map(|at| self.pieces(at))
             .take_while(|piece| piece.range().start < window.end);
-        self.read_pieces(pieces.filter_map(select).collect()).await;
+        Some(pieces.filter_map(select).collect())
     }
 
     /// If consecutive series have missed the cache, caches the blocks that the next ones have for the times
