@@ -18,7 +18,7 @@ use std::mem::ManuallyDrop;
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::lanes::{Lanes, SHIFT_ORDER, Simd, Transform};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
-use super::{DecodeError, SmallBuf, integer};
+use super::{DecodeError, Prefix, SmallBuf, integer};
 use crate::dispatch;
 
 const POWERS: [f64; 16] =
@@ -177,7 +177,8 @@ pub(crate) fn encode(
     integer::encode(digits, out);
 }
 
-pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub(crate) fn decode(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+    let count = prefix.count;
     let bytes = &mut bytes;
     let places =
         DecimalPlaces::from_byte(take_byte(bytes)?).ok_or(DecodeError("invalid ALP decimal places"))?;
@@ -187,12 +188,15 @@ pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Resu
     let start = out.len();
     let power = places.power();
     with_bits(out, |out| {
-        dispatch!(|cpu| integer::decode_with(cpu, bytes, count, out, FromDigits { cpu, power }))
+        dispatch!(|cpu| integer::decode_with(cpu, bytes, prefix, out, FromDigits { cpu, power }))
     })?;
     let (positions, bits) = (positions.as_chunks::<2>().0, bits.as_chunks::<8>().0);
     for (position, bits) in positions.iter().zip(bits) {
-        let at = start + u16::from_le_bytes(*position) as usize;
-        *out.get_mut(at).ok_or(DecodeError("exception position is out of range"))? =
+        let at = u16::from_le_bytes(*position) as usize;
+        if (prefix.wanted..count).contains(&at) {
+            continue;
+        }
+        *out[start..].get_mut(at).ok_or(DecodeError("exception position is out of range"))? =
             f64::from_bits(u64::from_le_bytes(*bits));
     }
     Ok(())
@@ -275,7 +279,8 @@ fn look_up_patterns(values: &[f64], params: &RdParams) -> (Vec<u64>, Vec<(u16, u
     (ids.iter().map(|&id| u64::from(id % NOT_FOUND)).collect(), exceptions)
 }
 
-pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub(crate) fn decode_rd(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+    let count = prefix.count;
     let bytes = &mut bytes;
     let right = u32::from(take_byte(bytes)?);
     let patterns = usize::from(take_byte(bytes)?);
@@ -308,7 +313,7 @@ pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> R
                 cpu,
                 bytes,
                 right,
-                count,
+                prefix,
                 out,
                 #[inline(always)]
                 move |rights| {
@@ -322,6 +327,9 @@ pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> R
     })?;
     for (position, left) in positions.as_chunks::<2>().0.iter().zip(exception_lefts.as_chunks::<2>().0) {
         let at = u16::from_le_bytes(*position) as usize;
+        if (prefix.wanted..count).contains(&at) {
+            continue;
+        }
         let slot = out[start..].get_mut(at).ok_or(DecodeError("exception position is out of range"))?;
         let right_bits = slot.to_bits() & ((1 << right) - 1);
         *slot = f64::from_bits(u64::from(u16::from_le_bytes(*left)) << right | right_bits);

@@ -7,8 +7,8 @@
 
 use std::mem::MaybeUninit;
 
-use super::DecodeError;
 use super::lanes::{Lanes, Simd, each};
+use super::{DecodeError, Prefix};
 use crate::dispatch;
 
 /// Returns the number of bits needed to represent `value`.
@@ -58,7 +58,16 @@ fn pack_words(values: &[u64], width: u32, out: &mut [u8]) {
 
 /// Appends `count` unpacked values to `out`. Fails unless `bytes` has exactly the packed length.
 pub fn unpack(bytes: &[u8], width: u32, count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
-    dispatch!(|cpu| unpack_with(cpu, bytes, width, count, out, |values| values))
+    unpack_prefix(bytes, width, Prefix::all(count), out)
+}
+
+pub(super) fn unpack_prefix(
+    bytes: &[u8],
+    width: u32,
+    prefix: Prefix,
+    out: &mut Vec<i64>,
+) -> Result<(), DecodeError> {
+    dispatch!(|cpu| unpack_with(cpu, bytes, width, prefix, out, |values| values))
 }
 
 /// Like [`unpack`], but applies `map` to each group of eight values. The last group may be padded with zeros.
@@ -68,18 +77,20 @@ pub(crate) fn unpack_with<S: Simd>(
     cpu: S,
     bytes: &[u8],
     width: u32,
-    count: usize,
+    Prefix { count, wanted }: Prefix,
     out: &mut Vec<i64>,
     map: impl FnMut([S::Lanes; 2]) -> [S::Lanes; 2],
 ) -> Result<(), DecodeError> {
     if width > 64 || bytes.len() != packed_len(count, width) {
         return Err(DecodeError("invalid width or length of bit-packed values"));
     }
+    // Whole groups are the cheapest to unpack.
+    let count = count.min(wanted.next_multiple_of(8));
     out.reserve(count);
     let length = out.len();
     unpack_slice(cpu, bytes, width, &mut out.spare_capacity_mut()[..count], map);
     // SAFETY: capacity for `count` more values was reserved, and `unpack_slice` initializes every slot.
-    unsafe { out.set_len(length + count) };
+    unsafe { out.set_len(length + count.min(wanted)) };
     Ok(())
 }
 
@@ -108,6 +119,9 @@ fn unpack_slice<S: Simd>(
     );
     let kernel = kernels[width as usize - 1];
     let (groups, map) = kernel(cpu, bytes, out, map);
+    if groups * 8 == out.len() {
+        return;
+    }
     // Loads may read past the end of a group, so the last groups are unpacked from a padded copy.
     let (bytes, rest) = (&bytes[groups * width as usize..], &mut out[groups * 8..]);
     let (mut padded, mut values) = ([0; 2 * LOAD_SPAN_MAX], [MaybeUninit::uninit(); 8 * LOAD_SPAN_MAX]);
@@ -216,6 +230,14 @@ pub(crate) fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
         return 0;
     }
     let bit = at * width as usize;
+    if width as usize <= WIDTH_MAX {
+        let rest = bytes.get(bit / 8..).unwrap_or_default();
+        let word = match rest.first_chunk() {
+            Some(word) => u64::from_le_bytes(*word),
+            None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
+        };
+        return word >> (bit % 8) & ((1 << width) - 1);
+    }
     let start = bytes.len().min(bit / 8);
     let end = bytes.len().min(start + 16);
     let mut wide = [0u8; 16];

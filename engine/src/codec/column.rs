@@ -1,7 +1,9 @@
 //! Encodes and decodes a column of any type by dispatching to the codec for that type.
 
-use super::{DecodeError, FloatHint, SmallBuf, Values, boolean, cold, float, integer, string};
-use crate::model::{ColumnData, FieldType, StringColumn};
+use std::ops::Range;
+
+use super::{DecodeError, FloatHint, Prefix, SmallBuf, Values, boolean, cold, float, integer, string};
+use crate::model::{Column, ColumnData, FieldType, StringColumn};
 
 /// The trade-off between decoding speed and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -76,6 +78,26 @@ pub(crate) fn append_column(
         }
         _ => Err(DecodeError("column type mismatch")),
     }
+}
+
+/// Replaces `column` with a non-empty range of the `count` values in `bytes`.
+#[inline]
+pub(crate) fn decode_range(
+    field_type: FieldType,
+    bytes: &[u8],
+    count: usize,
+    rows: Range<usize>,
+    column: &mut Column,
+) -> Result<(), DecodeError> {
+    column.reset(field_type);
+    let (prefix, is_hot) = (Prefix { count, wanted: rows.end }, bytes.first() != Some(&cold::PCO));
+    match &mut column.data {
+        ColumnData::Float(values) if is_hot => float::decode_prefix(bytes, prefix, values)?,
+        ColumnData::Integer(values) if is_hot => integer::decode_prefix(bytes, prefix, values)?,
+        data => *data = decode_column(field_type, bytes, count)?,
+    }
+    column.keep(rows);
+    Ok(())
 }
 
 fn append(data: &mut ColumnData, more: ColumnData) -> Result<(), DecodeError> {

@@ -9,7 +9,7 @@
 
 use super::alp::{self, DecimalPlaces, RdParams};
 use super::varint::{expect_end, take_byte, take_u64};
-use super::{DecodeError, SmallBuf};
+use super::{DecodeError, Prefix, SmallBuf};
 
 const RAW: u8 = 0;
 const CONSTANT: u8 = 1;
@@ -118,7 +118,12 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
 }
 
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
-pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+    decode_prefix(bytes, Prefix::all(count), out)
+}
+
+pub(super) fn decode_prefix(mut bytes: &[u8], prefix: Prefix, out: &mut Vec<f64>) -> Result<(), DecodeError> {
+    let Prefix { count, wanted } = prefix;
     if count == 0 {
         return expect_end(bytes, "empty float column has trailing bytes");
     }
@@ -128,15 +133,19 @@ pub fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), 
             if bytes.len() != count * 8 {
                 return Err(DecodeError("raw float column has the wrong length"));
             }
-            out.extend(bytes.as_chunks::<8>().0.iter().map(|bits| f64::from_bits(u64::from_le_bytes(*bits))));
+            out.extend(
+                bytes.as_chunks::<8>().0[..wanted]
+                    .iter()
+                    .map(|bits| f64::from_bits(u64::from_le_bytes(*bits))),
+            );
         }
         CONSTANT => {
             let value = f64::from_bits(take_u64(bytes)?);
             expect_end(bytes, "float column has trailing bytes")?;
-            out.resize(out.len() + count, value);
+            out.resize(out.len() + wanted, value);
         }
-        ALP => alp::decode(bytes, count, out)?,
-        ALP_RD => alp::decode_rd(bytes, count, out)?,
+        ALP => alp::decode(bytes, prefix, out)?,
+        ALP_RD => alp::decode_rd(bytes, prefix, out)?,
         _ => return Err(DecodeError("unknown float encoding")),
     }
     Ok(())

@@ -16,7 +16,7 @@ use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{PrefixSum, differences, min_max};
 use super::lanes::{Identity, Lanes, Simd, Transform, map_in_place, map_one};
 use super::varint::{expect_end, put_zigzag, take_byte, take_zigzag, unzigzag, zigzag};
-use super::{DecodeError, SmallBuf, patched};
+use super::{DecodeError, Prefix, SmallBuf, patched};
 use crate::dispatch;
 
 const CONSTANT: u8 = 0;
@@ -101,7 +101,11 @@ fn put_residuals(is_patched: bool, residuals: &mut [u64], width: u32, out: &mut 
 
 /// Appends `count` decoded values to `out`. Fails unless `bytes` contains exactly that many.
 pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
-    dispatch!(|cpu| decode_with(cpu, bytes, count, out, Identity))
+    decode_prefix(bytes, Prefix::all(count), out)
+}
+
+pub(super) fn decode_prefix(bytes: &[u8], prefix: Prefix, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+    dispatch!(|cpu| decode_with(cpu, bytes, prefix, out, Identity))
 }
 
 /// Adds the frame of reference to each value.
@@ -119,11 +123,11 @@ impl<L: Lanes> Transform<L> for AddBase<L> {
 pub(crate) fn decode_with<S: Simd>(
     cpu: S,
     mut bytes: &[u8],
-    count: usize,
+    prefix: Prefix,
     out: &mut Vec<i64>,
     mut map: impl Transform<S::Lanes>,
 ) -> Result<(), DecodeError> {
-    if count == 0 {
+    if prefix.count == 0 {
         return expect_end(bytes, "empty integer column has trailing bytes");
     }
     let start = out.len();
@@ -131,28 +135,28 @@ pub(crate) fn decode_with<S: Simd>(
     match take_byte(bytes)? {
         CONSTANT => {
             let value = take_zigzag(bytes)?;
-            out.resize(start + count, map_one(cpu, value, &mut map));
+            out.resize(start + prefix.wanted, map_one(cpu, value, &mut map));
         }
         FRAME => {
             let base = AddBase(cpu.all(take_zigzag(bytes)?));
-            take_packed(cpu, bytes, count, out, (base, map))?;
+            take_packed(cpu, bytes, prefix, out, (base, map))?;
         }
         PATCHED_FRAME => {
             let base = AddBase(cpu.all(take_zigzag(bytes)?));
-            patched::decode(bytes, count, out)?;
+            patched::decode(bytes, prefix, out)?;
             map_in_place(cpu, &mut out[start..], (base, map));
         }
         DELTA => {
             let first = take_zigzag(bytes)?;
             let sums = PrefixSum::new(cpu, first, take_zigzag(bytes)?);
             out.push(map_one(cpu, first, &mut map));
-            take_packed(cpu, bytes, count - 1, out, (sums, map))?;
+            take_packed(cpu, bytes, prefix.deltas(), out, (sums, map))?;
         }
         PATCHED_DELTA => {
             let first = take_zigzag(bytes)?;
             let sums = PrefixSum::new(cpu, first, 0);
             out.push(map_one(cpu, first, &mut map));
-            patched::decode(bytes, count - 1, out)?;
+            patched::decode(bytes, prefix.deltas(), out)?;
             let residuals = &mut out[start + 1..];
             // This is a separate pass so that it vectorizes.
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
@@ -167,7 +171,7 @@ pub(crate) fn decode_with<S: Simd>(
 fn take_packed<S: Simd>(
     cpu: S,
     bytes: &mut &[u8],
-    count: usize,
+    prefix: Prefix,
     out: &mut Vec<i64>,
     mut map: impl Transform<S::Lanes>,
 ) -> Result<(), DecodeError> {
@@ -176,7 +180,7 @@ fn take_packed<S: Simd>(
         cpu,
         bytes,
         width,
-        count,
+        prefix,
         out,
         #[inline(always)]
         move |[first, second]| [map.apply(first), map.apply(second)],

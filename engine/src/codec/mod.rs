@@ -30,16 +30,18 @@ pub mod float;
 pub mod integer;
 pub(crate) mod lanes;
 pub(crate) mod patched;
+mod prefix;
 mod small_buf;
 pub(crate) mod string;
 pub mod timestamp;
 mod values;
 pub(crate) mod varint;
 
+use prefix::Prefix;
 use small_buf::SmallBuf;
 
-pub(crate) use column::append_column;
 pub use column::{CompressionTier, decode_column, encode_column};
+pub(crate) use column::{append_column, decode_range};
 pub use error::DecodeError;
 pub use float::FloatHint;
 pub use values::Values;

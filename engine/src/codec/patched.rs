@@ -7,9 +7,9 @@
 //! Positions are packed at the bit width of the value count. The low-bit width is chosen from a histogram of
 //! the values' widths.
 
-use super::DecodeError;
-use super::bitpack::{pack, packed_len, unpack, width_of};
+use super::bitpack::{get, pack, packed_len, unpack_prefix, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
+use super::{DecodeError, Prefix};
 use crate::dispatch;
 
 /// The number of values at each bit width.
@@ -80,13 +80,14 @@ pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
 }
 
 /// Decodes `count` values, appends them to `out` as `i64` bits, and advances `bytes`.
-pub(crate) fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+pub(crate) fn decode(bytes: &mut &[u8], prefix: Prefix, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+    let count = prefix.count;
     let width = u32::from(take_byte(bytes)?);
     if width > 64 {
         return Err(DecodeError("bit width exceeds 64"));
     }
     let start = out.len();
-    unpack(take_bytes(bytes, packed_len(count, width))?, width, count, out)?;
+    unpack_prefix(take_bytes(bytes, packed_len(count, width))?, width, prefix, out)?;
     let patches = take_count(bytes, count)?;
     if patches == 0 {
         return Ok(());
@@ -96,14 +97,18 @@ pub(crate) fn decode(bytes: &mut &[u8], count: usize, out: &mut Vec<i64>) -> Res
         return Err(DecodeError("invalid patch bit width"));
     }
     let position_width = width_of(count as u64);
-    let mut positions = Vec::with_capacity(patches);
-    unpack(take_bytes(bytes, packed_len(patches, position_width))?, position_width, patches, &mut positions)?;
-    let mut highs = Vec::with_capacity(patches);
-    unpack(take_bytes(bytes, packed_len(patches, high_width))?, high_width, patches, &mut highs)?;
-    for (&position, &high) in positions.iter().zip(&highs) {
-        let slot =
-            out[start..].get_mut(position as usize).ok_or(DecodeError("patch position is out of range"))?;
-        *slot |= high << width;
+    let positions = *bytes;
+    take_bytes(bytes, packed_len(patches, position_width))?;
+    let highs = take_bytes(bytes, packed_len(patches, high_width))?;
+    let values = &mut out[start..];
+    for patch in 0..patches {
+        let position = get(positions, position_width, patch) as usize;
+        match values.get_mut(position) {
+            Some(slot) => *slot |= (get(highs, high_width, patch) << width) as i64,
+            // Positions ascend.
+            None if position < count => break,
+            None => return Err(DecodeError("patch position is out of range")),
+        }
     }
     Ok(())
 }

@@ -13,6 +13,8 @@
 //! The linear encoding uses `timestamp = first + unit × (slope × row + residual)`. For jitter around a fixed
 //! interval it needs one bit less per row than deltas, and it allows random access.
 
+use std::ops::Range;
+
 use super::bitpack::{pack, unpack, width_of};
 use super::delta::{PrefixSum, min_max};
 use super::lanes::{Simd, map_in_place};
@@ -21,6 +23,7 @@ use super::varint::{
 };
 use super::{DecodeError, SmallBuf, integer};
 use crate::dispatch;
+use crate::model::{TimeRange, keep_range};
 
 const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
@@ -129,7 +132,8 @@ pub fn decode(
     out: &mut Vec<i64>,
 ) -> Result<(), DecodeError> {
     if bytes.is_empty() && count > 0 {
-        return decode_regular(count, first, last, out);
+        append_regular(count, first, regular_step(count, first, last)?, out);
+        return Ok(());
     }
     let start = out.len();
     dispatch!(|cpu| decode_unvalidated(cpu, bytes, count, first, out))?;
@@ -144,13 +148,63 @@ pub fn decode(
     Ok(())
 }
 
-/// Appends at least one evenly spaced timestamp. The order follows from the step, so no row is checked.
-fn decode_regular(count: usize, first: i64, last: i64, out: &mut Vec<i64>) -> Result<(), DecodeError> {
+/// Decodes the timestamps of blocks within a time range.
+#[derive(Default)]
+pub(crate) struct RangeDecoder {
+    /// The count, first and last timestamp and time range of the last regular block. The next series usually
+    /// has the same, which saves three divisions.
+    regular: Option<(usize, i64, i64, TimeRange)>,
+    step: u64,
+    rows: Range<usize>,
+}
+
+impl RangeDecoder {
+    /// Finds the rows within `time` and lets `narrow` choose among them. Replaces `out` with the timestamps of
+    /// the chosen rows, and returns those rows. See [`decode`].
+    #[inline]
+    pub(crate) fn decode(
+        &mut self,
+        bytes: &[u8],
+        (count, first, last): (usize, i64, i64),
+        time: TimeRange,
+        narrow: impl FnOnce(Range<usize>) -> Range<usize>,
+        out: &mut Vec<i64>,
+    ) -> Result<Range<usize>, DecodeError> {
+        out.clear();
+        if !bytes.is_empty() || count == 0 {
+            decode(bytes, count, first, last, out)?;
+            let rows = narrow(time.rows_of(out));
+            keep_range(out, rows.clone());
+            return Ok(rows);
+        }
+        if self.regular != Some((count, first, last, time)) {
+            let step = regular_step(count, first, last)?;
+            let rows_before = |time: i64| match time {
+                _ if time <= first => 0,
+                _ if time > last => count,
+                _ => time.abs_diff(first).div_ceil(step) as usize,
+            };
+            let rows = rows_before(time.start)..rows_before(time.end);
+            *self = Self { regular: Some((count, first, last, time)), step, rows };
+        }
+        let rows = narrow(self.rows.clone());
+        let first = first.wrapping_add_unsigned(self.step.wrapping_mul(rows.start as u64));
+        append_regular(rows.len(), first, self.step, out);
+        Ok(rows)
+    }
+}
+
+/// Returns the distance between evenly spaced timestamps. `count` must be positive.
+fn regular_step(count: usize, first: i64, last: i64) -> Result<u64, DecodeError> {
     let (span, steps) = (last.abs_diff(first), count as u64 - 1);
     let step = span.checked_div(steps).unwrap_or(0);
     if last < first || span < steps || step * steps != span {
         return Err(DecodeError("timestamps are out of order"));
     }
+    Ok(step)
+}
+
+fn append_regular(count: usize, first: i64, step: u64, out: &mut Vec<i64>) {
     let start = out.len();
     out.reserve(count);
     let slots = &mut out.spare_capacity_mut()[..count];
@@ -163,7 +217,6 @@ fn decode_regular(count: usize, first: i64, last: i64, out: &mut Vec<i64>) -> Re
     });
     // SAFETY: capacity for `count` more values was reserved, and the loop initialized all of them.
     unsafe { out.set_len(start + count) };
-    Ok(())
 }
 
 #[inline(always)]

@@ -90,6 +90,7 @@ pub(crate) fn put_scaled(out: &mut Vec<u8>, value: u64) {
     }
 }
 
+#[inline(always)]
 pub(crate) fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
     let head = take_byte(bytes)?;
     let mut mantissa = u64::from(head >> 2 & 0x1f);
@@ -101,7 +102,7 @@ pub(crate) fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
         mantissa |= rest << 5;
     }
     mantissa
-        .checked_mul(1000u64.pow(u32::from(head & 3)))
+        .checked_mul([1, 1_000, 1_000_000, 1_000_000_000][usize::from(head & 3)])
         .ok_or(DecodeError("the value of a scaled varint overflows 64 bits"))
 }
 

@@ -1,0 +1,53 @@
+//! Decoding of only the first values of a column.
+
+/// The first `wanted` of the `count` values of an encoded column.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Prefix {
+    pub count: usize,
+    /// From 1 to `count`, unless the column is empty.
+    pub wanted: usize,
+}
+
+impl Prefix {
+    #[inline]
+    pub(crate) fn all(count: usize) -> Self {
+        Self { count, wanted: count }
+    }
+
+    /// Returns the same prefix of the differences between the values.
+    #[inline]
+    pub(super) fn deltas(self) -> Self {
+        Self { count: self.count - 1, wanted: self.wanted - 1 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use crate::codec::{CompressionTier, FloatHint, Values, decode_range, encode_column};
+    use crate::model::{Column, ColumnData, FieldType};
+
+    proptest! {
+        #[test]
+        fn range_equals_a_slice_of_the_whole_column(
+            steps in prop::collection::vec(prop_oneof![30 => 0i64..9, 1 => 0i64..1 << 40], 1..150),
+            (shift, is_walk, a, b) in (0..62, any::<bool>(), 0usize..150, 0usize..150),
+        ) {
+            let mut sum = 0i64;
+            let integers = Vec::from_iter(steps.iter().map(|step| {
+                sum = if is_walk { sum.wrapping_add(step << shift) } else { step << shift };
+                sum
+            }));
+            let floats = |scale: f64| ColumnData::Float(integers.iter().map(|it| *it as f64 / scale).collect());
+            let (a, b) = (a % steps.len(), b % steps.len());
+            let (start, end, mut decoded) = (a.min(b), a.max(b) + 1, Column::empty(FieldType::Float));
+            for data in [floats(100.0), floats(7.0), ColumnData::Integer(integers.clone())] {
+                let (mut bytes, hint) = (Vec::new(), &mut FloatHint::default());
+                encode_column(Values::from_column(&data), CompressionTier::Hot, hint, &mut bytes);
+                prop_assert!(decode_range(data.field_type(), &bytes, steps.len(), start..end, &mut decoded).is_ok());
+                prop_assert_eq!(&decoded, &Column { data, present: None }.slice(start, end));
+            }
+        }
+    }
+}

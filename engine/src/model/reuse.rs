@@ -1,0 +1,60 @@
+//! Changes columns in place, so that a scan can use the same buffers for all of its series.
+
+use std::ops::Range;
+
+use super::{Column, ColumnData, FieldType, TimeRange};
+
+/// Removes the values outside `rows`.
+#[inline]
+pub(crate) fn keep_range<T: Copy>(values: &mut Vec<T>, rows: Range<usize>) {
+    if rows.start > 0 {
+        values.copy_within(rows.clone(), 0);
+    }
+    values.truncate(rows.len());
+}
+
+impl TimeRange {
+    /// Returns the positions of the ascending `times` that are in this range.
+    #[inline]
+    pub(crate) fn rows_of(self, times: &[i64]) -> Range<usize> {
+        let rows_before = |bound: i64| match times {
+            [first, ..] if bound <= *first => 0,
+            [.., last] if bound > *last => times.len(),
+            _ => times.partition_point(|time| *time < bound),
+        };
+        rows_before(self.start)..rows_before(self.end.max(self.start))
+    }
+}
+
+impl Column {
+    /// Makes this an empty column of the given type.
+    #[inline]
+    pub(crate) fn reset(&mut self, field_type: FieldType) {
+        match (&mut self.data, field_type, &self.present) {
+            (ColumnData::Float(values), FieldType::Float, None) => values.clear(),
+            (ColumnData::Integer(values), FieldType::Integer, None) => values.clear(),
+            (data, ..) if data.field_type() == field_type => self.clear(),
+            _ => *self = Self::empty(field_type),
+        }
+    }
+
+    /// Removes the rows outside `rows`.
+    #[inline]
+    pub(crate) fn keep(&mut self, rows: Range<usize>) {
+        match (&mut self.data, &self.present) {
+            (ColumnData::Float(values), None) => keep_range(values, rows),
+            (ColumnData::Integer(values), None) => keep_range(values, rows),
+            (data, _) if data.len() == rows.len() => {}
+            _ => *self = self.slice(rows.start, rows.end),
+        }
+    }
+
+    /// Reverses the order of the rows.
+    pub(crate) fn reverse(&mut self) {
+        match (&mut self.data, &self.present) {
+            (ColumnData::Float(values), None) => values.reverse(),
+            (ColumnData::Integer(values), None) => values.reverse(),
+            _ => *self = self.gather(&Vec::from_iter((0..self.len() as u32).rev())),
+        }
+    }
+}
