@@ -13,14 +13,14 @@ use tidemark_engine::{Error, Result};
 
 use crate::allocator::ALLOCATIONS;
 
-const SERIES: u64 = 200;
+const SERIES: u64 = 400;
 const FIELDS: &[u8; 10] = b"0123456789";
 
 /// Writes a file with one block per series.
 async fn write_shard(disk: &SimDisk) -> Result<ShardSources<SimDisk>> {
     disk.create_dir_all("data").await?;
     let mut writer = TsmWriter::create(disk, "data/1.tsm", CompressionTier::Hot).await?;
-    let times: Vec<i64> = (0..360).collect();
+    let times: Vec<i64> = (0..180).collect();
     let data = ColumnData::Integer(times.iter().map(|time| time * time % 101).collect());
     let column = Column { data, present: None };
     for series in 0..SERIES {
@@ -80,27 +80,28 @@ fn scans_verify_exactly_the_chunks_that_they_need() -> Result<()> {
 }
 
 #[test]
-fn cached_series_need_few_allocations() -> Result<()> {
+fn cached_series_need_no_allocations_of_their_own() -> Result<()> {
     use PartialKind::{Count, Last, Max, Sum};
     let partials = |kinds: &[PartialKind]| ScanOutput::Partials {
         window: None,
         calls: kinds.iter().map(|&kind| PartialCall { column: 0, kind }).collect(),
     };
     let shard = block_on(write_shard(&SimDisk::new(1)))?;
-    for (name, output, fields, tags, start, max) in [
-        ("mean", partials(&[Sum, Count]), 1, "", 0, 3),
-        ("mean of part of a block", partials(&[Sum, Count]), 1, "", 9, 10),
-        // One of these narrows the 128-bit sums to the result column.
-        ("mean by host", partials(&[Sum, Count]), 1, "h", 0, 14),
-        ("max by host", partials(&[Max]), 1, "h", 0, 20),
-        ("last by a shared tag", partials(&[Last]), 1, "b", 0, 3),
-        ("last point", ScanOutput::Rows { limit: 1, lookahead: false }, 10, "abch", 0, 27),
+    for (name, output, fields, tags, start) in [
+        ("mean", partials(&[Sum, Count]), 1, "", 0),
+        ("mean of part of a block", partials(&[Sum, Count]), 1, "", 9),
+        ("mean by host", partials(&[Sum, Count]), 1, "h", 0),
+        ("max by host", partials(&[Max]), 1, "h", 0),
+        ("last by a shared tag", partials(&[Last]), 1, "b", 0),
+        ("last point", ScanOutput::Rows { limit: 1, lookahead: false }, 10, "abch", 0),
+        ("rows by host", ScanOutput::Rows { limit: 0, lookahead: false }, 1, "h", 177),
+        ("merged rows", ScanOutput::Rows { limit: 0, lookahead: false }, 1, "", 177),
     ] {
         let request = request(output, &FIELDS[..fields], tags, start);
         // The first scan fills the block cache.
         block_on(allocations_per_series(&shard, &request))?;
         let count = block_on(allocations_per_series(&shard, &request))?;
-        assert!(count <= max, "{name} takes {count} allocations per series, expected at most {max}");
+        assert_eq!(count, 0, "{name} takes {count} allocations per series");
     }
     Ok(())
 }

@@ -39,13 +39,14 @@ mod tests {
                 sum = if is_walk { sum.wrapping_add(step << shift) } else { step << shift };
                 sum
             }));
-            let floats = |scale: f64| ColumnData::Float(integers.iter().map(|it| *it as f64 / scale).collect());
+            let floats = |by: f64| ColumnData::Float(integers.iter().map(|it| *it as f64 / by).collect());
             let (a, b) = (a % steps.len(), b % steps.len());
             let (start, end, mut decoded) = (a.min(b), a.max(b) + 1, Column::empty(FieldType::Float));
             for data in [floats(100.0), floats(7.0), ColumnData::Integer(integers.clone())] {
                 let (mut bytes, hint) = (Vec::new(), &mut FloatHint::default());
                 encode_column(Values::from_column(&data), CompressionTier::Hot, hint, &mut bytes);
-                prop_assert!(decode_range(data.field_type(), &bytes, steps.len(), start..end, &mut decoded).is_ok());
+                let result = decode_range(data.field_type(), &bytes, steps.len(), start..end, &mut decoded);
+                prop_assert!(result.is_ok());
                 prop_assert_eq!(&decoded, &Column { data, present: None }.slice(start, end));
             }
         }

@@ -159,8 +159,8 @@ pub(crate) struct RangeDecoder {
 }
 
 impl RangeDecoder {
-    /// Finds the rows within `time` and lets `narrow` choose among them. Replaces `out` with the timestamps of
-    /// the chosen rows, and returns those rows. See [`decode`].
+    /// Finds the rows within `time` and lets `narrow` choose among them. Replaces `out` with the timestamps
+    /// of the chosen rows, and returns those rows. See [`decode`].
     #[inline]
     pub(crate) fn decode(
         &mut self,

@@ -159,6 +159,7 @@ impl StringColumn {
         self.ends.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
@@ -198,6 +199,7 @@ pub enum ColumnData {
 }
 
 impl ColumnData {
+    #[inline]
     pub fn field_type(&self) -> FieldType {
         match self {
             Self::Float(_) => FieldType::Float,
@@ -208,6 +210,7 @@ impl ColumnData {
         }
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         match self {
             Self::Float(values) => values.len(),
@@ -218,6 +221,7 @@ impl ColumnData {
         }
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -261,19 +265,23 @@ impl Column {
         Self { data, present: (rows > 0).then(|| Bitmap::filled(rows, false)) }
     }
 
+    #[inline]
     pub fn field_type(&self) -> FieldType {
         self.data.field_type()
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         self.data.len()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the size of the values and bitmap in bytes.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
         let data = match &self.data {
             ColumnData::Float(_) | ColumnData::Integer(_) | ColumnData::Unsigned(_) => 8 * self.len(),
@@ -289,11 +297,13 @@ impl Column {
     }
 
     /// Returns whether any row has a value.
+    #[inline]
     pub fn has_values(&self) -> bool {
         !self.is_empty() && self.present.as_ref().is_none_or(|bits| bits.words.iter().any(|word| *word != 0))
     }
 
     /// Removes all rows but keeps the capacity.
+    #[inline]
     pub fn clear(&mut self) {
         match &mut self.data {
             ColumnData::Float(values) => values.clear(),

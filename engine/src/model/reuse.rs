@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{Column, ColumnData, FieldType, TimeRange};
+use super::{Column, ColumnData, FieldType, StringColumn, TimeRange};
 
 /// Removes the values outside `rows`.
 #[inline]
@@ -23,6 +23,14 @@ impl TimeRange {
             _ => times.partition_point(|time| *time < bound),
         };
         rows_before(self.start)..rows_before(self.end.max(self.start))
+    }
+}
+
+impl StringColumn {
+    #[inline]
+    pub(crate) fn clear(&mut self) {
+        self.ends.clear();
+        self.bytes.clear();
     }
 }
 

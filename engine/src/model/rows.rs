@@ -232,15 +232,6 @@ impl Rows {
         }
     }
 
-    /// Splits the rows into batches of at most `rows_max`. A single batch is not copied.
-    pub(crate) fn into_batches(mut self, rows_max: usize) -> impl Iterator<Item = Rows> {
-        let length = self.len();
-        (0..length).step_by(rows_max).map(move |start| match length <= rows_max {
-            true => std::mem::take(&mut self),
-            false => self.slice(start, length.min(start + rows_max)),
-        })
-    }
-
     /// Removes the rows within `range`. The rows must be sorted.
     pub(crate) fn remove(&mut self, range: TimeRange) {
         let start = self.times.partition_point(|&time| time < range.start);

@@ -17,22 +17,27 @@ pub struct TimeRange {
 impl TimeRange {
     pub const ALL: Self = Self { start: TIME_MIN, end: TIME_MAX + 1 };
 
+    #[inline]
     pub fn new(start: i64, end: i64) -> Self {
         Self { start, end }
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.start >= self.end
     }
 
+    #[inline]
     pub fn contains(&self, timestamp: i64) -> bool {
         self.start <= timestamp && timestamp < self.end
     }
 
+    #[inline]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 
+    #[inline]
     pub fn intersect(&self, other: &Self) -> Self {
         Self { start: self.start.max(other.start), end: self.end.min(other.end) }
     }

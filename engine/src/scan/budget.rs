@@ -50,6 +50,14 @@ impl Budget {
         self.charge.borrow().sibling()
     }
 
+    /// Replaces `charge` with one for rows that have just been decoded, if they are large.
+    #[inline]
+    pub(crate) fn charge_working_copies(&self, charge: &mut Option<Charge>, bytes: u64) -> Result<()> {
+        *charge = None;
+        *charge = self.charge.borrow().for_working_copies(bytes)?;
+        Ok(())
+    }
+
     /// Returns the size at which a chunk of long rows ends.
     pub(crate) fn chunk_bytes(&self) -> usize {
         (self.target as usize / 8).clamp(CHUNK_BYTES_MAX / 8, CHUNK_BYTES_MAX)

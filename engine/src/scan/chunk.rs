@@ -2,8 +2,8 @@
 //! of a message and of an allocation is shared by about a thousand rows in both cases.
 
 use super::groups::Groups;
-use super::rows::chunk_rows;
 use super::summary::WindowSummary;
+use crate::limits::rows_max;
 use crate::model::{Column, ColumnData, StringColumn, kernel};
 
 /// Chunks are joined only while they are smaller than this, which is the size of a message between cores.
@@ -12,6 +12,15 @@ const JOINED_BYTES_MAX: u64 = 64 << 10;
 const TAG_BYTES_MAX: usize = 256 << 10;
 /// A chunk with more rows is cheaper to pass on than to copy.
 const COPIED_ROWS_MAX: usize = 255;
+
+/// Target number of rows per chunk: large enough to amortize the cost of a message, and small enough for the
+/// L1 and L2 caches.
+pub(crate) const CHUNK_ROWS: usize = 1024;
+
+/// Returns the number of rows per chunk for this many columns.
+pub(super) fn chunk_rows(columns: usize) -> usize {
+    CHUNK_ROWS.min(rows_max(columns))
+}
 
 /// A part of a scan's result, with about a thousand rows.
 ///

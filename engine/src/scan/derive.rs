@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
-use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, selected_rows, take_rows};
+use smallvec::SmallVec;
+
+use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::projection::{OutputRows, convert_column};
 use super::request::{Derivation, Expr};
 use crate::error::{Error, Result};
@@ -38,7 +40,7 @@ impl ColumnProgram {
         Ok(Self { columns: program.fields().iter().map(|name| Expr::column_index(name)).collect(), program })
     }
 
-    fn arguments<'a>(&self, columns: &'a [Column]) -> Vec<Option<&'a Column>> {
+    fn arguments<'a>(&self, columns: &'a [Column]) -> SmallVec<[Option<&'a Column>; 4]> {
         self.columns.iter().map(|at| columns.get((*at)?)).collect()
     }
 }
@@ -89,36 +91,53 @@ impl Derivations {
     /// Derives rows. Fails with `Error::Limit` if a result is NaN, because what a function returns for NaN
     /// depends on the order of the rows.
     pub fn apply(&self, series: &SeriesDerivations, mut rows: OutputRows) -> Result<OutputRows> {
+        self.apply_in_place(series, &mut rows, &mut Vec::new()).map(|()| rows)
+    }
+
+    /// Like [`apply`](Self::apply). Leaves the columns that it replaces in `inputs`, for their buffers.
+    pub(crate) fn apply_in_place(
+        &self,
+        series: &SeriesDerivations,
+        rows: &mut OutputRows,
+        inputs: &mut Vec<Column>,
+    ) -> Result<()> {
         for (step, series) in self.0.iter().zip(&series.0) {
-            rows = step.apply(series, rows);
+            std::mem::swap(&mut rows.columns, inputs);
+            step.apply(series, inputs, rows);
         }
         if !self.is_empty() && rows.columns.iter().any(has_nan) {
             return Err(Error::Limit { name: "NaN values in derived columns".into(), requested: 1, max: 0 });
         }
-        Ok(rows)
+        Ok(())
     }
 }
 
 impl Step {
-    fn apply(&self, series: &SeriesStep, OutputRows { mut times, columns }: OutputRows) -> OutputRows {
+    fn apply(
+        &self,
+        series: &SeriesStep,
+        inputs: &[Column],
+        OutputRows { times, columns: outputs }: &mut OutputRows,
+    ) {
         let expressions = self.expressions.iter().zip(&series.expressions);
-        let columns: Vec<Column> =
-            expressions.map(|(expr, program)| program.evaluate(&times, &expr.arguments(&columns))).collect();
-        let filter = self.filter.as_ref().zip(series.filter.as_ref());
-        let selected = filter
-            .map(|(filter, program)| selected_rows(&program.select(&times, &filter.arguments(&columns))));
-        if let Some(selected) = &selected {
-            times = selected.iter().map(|row| times[*row]).collect();
+        let mut columns: SmallVec<[Column; 2]> =
+            expressions.map(|(expr, program)| program.evaluate(times, &expr.arguments(inputs))).collect();
+        if let Some((filter, program)) = self.filter.as_ref().zip(series.filter.as_ref()) {
+            let selected = program.select(times, &filter.arguments(&columns));
+            retain_values(times, &selected);
+            columns.iter_mut().for_each(|column| retain_rows(column, &selected));
         }
-        let output = |(at, field_type): &(u32, FieldType)| {
-            let column = columns.get(*at as usize)?;
-            let column = selected.as_ref().map_or_else(|| column.clone(), |rows| take_rows(column, rows));
-            convert_column(column, *field_type, true)
-        };
-        let outputs = self.outputs.iter();
-        let columns =
-            outputs.map(|at| output(at).unwrap_or_else(|| Column::absent(at.1, times.len()))).collect();
-        OutputRows { times, columns }
+        outputs.clear();
+        for &(at, field_type) in &self.outputs {
+            let is_last = outputs.len() + 1 == self.outputs.len();
+            let take = |column: &mut Column| {
+                if is_last { std::mem::replace(column, Column::empty(field_type)) } else { column.clone() }
+            };
+            let column = columns
+                .get_mut(at as usize)
+                .and_then(|column| convert_column(take(column), field_type, true));
+            outputs.push(column.unwrap_or_else(|| Column::absent(field_type, times.len())));
+        }
     }
 }
 

@@ -2,21 +2,27 @@
 //! its first row. If their blocks do not all fit in the budget, each series buffers part of its block and
 //! reads the block again later.
 //!
+//! A *short* series is read at once instead, into a *pool* of rows that it shares with others, and keeps no
+//! cursor.
+//!
 //! In *lookahead mode*, each row is sorted by the timestamp of the previous row of its series instead of its
 //! own; see [`super::request::ScanOutput::Rows`]. [`super::rows`] defines the other terms.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::budget::Budget;
+use super::chunk::{CHUNK_ROWS, chunk_rows};
+use super::context::{ReadContext, directed_time};
 use super::gather::RowRef;
 use super::merge_queue::MergeQueue;
-use super::projection::OutputRows;
+use super::projection::{Batch, OutputRows};
 use super::request::{Groups, ScanChunk, ScanGroup};
-use super::rows::{CHUNK_ROWS, ReadContext, SeriesReader, VALUE_NS, chunk_rows, directed_time, gather_rows};
-use super::source::MatchedSeries;
+use super::rows::{Buffers, SeriesReader, VALUE_NS, gather_rows};
+use super::source::SeriesRef;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::Rows;
+use crate::model::StringColumn;
 
 /// Minimum number of rows that a merge buffers per series when memory is short. Each refill reads the block
 /// again, but multiple passes would read it at least as often.
@@ -40,23 +46,47 @@ pub(crate) struct SeriesMerger {
     rows_hint: usize,
     /// Counts what the cursors of several series hold before their rows are buffered.
     cursors: Option<Budget>,
+    /// The key of each series.
+    keys: StringColumn,
+    /// The last one is still being filled until the merge starts.
+    pools: Vec<Buffered>,
+    /// The bytes that more pooled rows and more index pages may take.
+    pool_allowance: u64,
+    page_allowance: usize,
+    /// The bytes reserved until the merge ends.
+    reserved_bytes: u64,
 }
 
-struct MergeInput {
-    reader: SeriesReader,
-    /// Buffered rows. Those from index `at` onward have not been returned yet.
-    chunk: Option<Rc<OutputRows>>,
-    at: usize,
-    /// The average size of a row of `chunk`. It includes the key, from which tag columns are built later.
-    row_bytes: usize,
-    reserved_bytes: u64,
-    cursor_bytes: u64,
-    /// The indexes that the series' key and `chunk` had when they were last added to a [`PendingChunk`].
-    key_index: usize,
+#[derive(Default)]
+struct Buffered {
+    rows: Rc<OutputRows>,
+    /// The index that `rows` had when it was last added to a [`PendingChunk`].
     chunk_index: usize,
 }
 
-impl MergeInput {
+struct MergeInput {
+    storage: Storage,
+    /// The buffered rows that have not been returned yet.
+    rows: Range<usize>,
+    /// Their average size. It includes the key, from which tag columns are built later.
+    row_bytes: usize,
+    /// The index that the series had when it was last added to a [`PendingChunk`].
+    key_index: usize,
+}
+
+enum Storage {
+    Pool(usize),
+    Own(Box<LongSeries>),
+}
+
+struct LongSeries {
+    reader: SeriesReader,
+    buffered: Option<Buffered>,
+    reserved_bytes: u64,
+    cursor_bytes: u64,
+}
+
+impl LongSeries {
     fn charge_cursor(&mut self, cursors: Option<&Budget>) -> Result<()> {
         let (Some(budget), cursor) = (cursors, &mut self.reader.cursor) else { return Ok(()) };
         let mut bytes = cursor.bytes();
@@ -75,16 +105,21 @@ struct PendingChunk {
     chunks: Vec<Rc<OutputRows>>,
     /// For each row, an index into `keys`.
     series: Vec<u32>,
-    keys: Vec<Rc<Vec<u8>>>,
+    /// Indexes of series.
+    keys: Vec<u32>,
 }
 
 impl PendingChunk {
-    fn finish(mut self, group: &ScanGroup) -> ScanChunk {
+    fn finish(mut self, group: &ScanGroup, keys: &StringColumn) -> ScanChunk {
         let OutputRows { times, columns } = match self.chunks.as_slice() {
-            [whole] if whole.len() == self.order.len() => Rc::unwrap_or_clone(self.chunks.remove(0)),
+            [whole] if self.keys.len() == 1 && whole.len() == self.order.len() => {
+                Rc::unwrap_or_clone(self.chunks.remove(0))
+            }
             chunks => gather_rows(chunks, &self.order),
         };
-        let series_keys = self.keys.iter().map(|key| key.as_slice()).collect();
+        let series_keys = StringColumn::from_ranges(
+            self.keys.iter().map(|at| (keys.bytes.as_slice(), keys.range(*at as usize))),
+        );
         let groups = Groups::one(group, times.len());
         ScanChunk::Rows { groups, times, columns, series: self.series, series_keys }
     }
@@ -92,26 +127,28 @@ impl PendingChunk {
 
 /// Returns the index of `item` in `items`. Adds it unless it is at `last_index`, which is then updated.
 #[inline]
-fn get_or_add<T>(items: &mut Vec<Rc<T>>, item: &Rc<T>, last_index: &mut usize) -> u32 {
-    if !items.get(*last_index).is_some_and(|other| Rc::ptr_eq(other, item)) {
+fn get_or_add<T: Clone>(
+    items: &mut Vec<T>,
+    item: &T,
+    is_same: impl Fn(&T, &T) -> bool,
+    last_index: &mut usize,
+) -> u32 {
+    if !items.get(*last_index).is_some_and(|other| is_same(other, item)) {
         *last_index = items.len();
         items.push(item.clone());
     }
     *last_index as u32
 }
 
-/// Memory used by each series in a merge before any rows are read.
-const SERIES_BYTES: u64 = 400;
+/// Memory used by each series besides its key and rows: its input and its queue entry, with spare capacity.
+const SERIES_BYTES: usize = 2 * (size_of::<MergeInput>() + size_of::<(i64, u32)>());
+
+/// A pool is complete at this size, so that growing it never copies much.
+const POOL_BYTES: u64 = 64 << 10;
 
 impl SeriesMerger {
-    /// Creates a merge of all series of the tag set, which must be in key order. A `limit` of 0 means all
-    /// rows.
-    pub(crate) async fn new<D: Disk>(
-        context: &ReadContext<'_, D>,
-        series: Vec<MatchedSeries>,
-        limit: u64,
-        lookahead: bool,
-    ) -> Result<Self> {
+    /// Creates a merge without series. A `limit` of 0 means all rows.
+    pub(crate) fn new(budget: &Budget, limit: u64, lookahead: bool) -> Self {
         // In lookahead mode, the first row of a series does not count toward the limit. The exception avoids
         // reading a block for a single row.
         let rows_hint = match limit {
@@ -119,47 +156,97 @@ impl SeriesMerger {
             1 if lookahead => 1,
             limit => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
         };
-        let mut merge = Self {
-            series: Vec::with_capacity(series.len()),
+        Self {
+            series: Vec::new(),
             queue: MergeQueue::default(),
             lookahead,
             rows_left: if limit == 0 { u64::MAX } else { limit },
             cutoff: None,
             rows_max: None,
             rows_hint,
-            cursors: if series.len() > 1 { context.budget.sibling() } else { None },
-        };
-        for series in series {
-            let Some(mut reader) = SeriesReader::open(context, series, rows_hint) else { continue };
-            if let Err(error) = context.budget.reserve(SERIES_BYTES) {
-                merge.finish(context.budget);
-                return Err(error);
-            }
-            match reader.bound(context).await? {
-                None => context.budget.release(SERIES_BYTES),
-                Some(bound) => {
-                    let sort_time = if lookahead { i64::MIN } else { bound };
-                    merge.queue.push((sort_time, merge.series.len() as u32));
-                    let mut input = MergeInput {
-                        reader,
-                        chunk: None,
-                        at: 0,
-                        row_bytes: 0,
-                        reserved_bytes: 0,
-                        cursor_bytes: 0,
-                        key_index: 0,
-                        chunk_index: 0,
-                    };
-                    let charged = input.charge_cursor(merge.cursors.as_ref());
-                    merge.series.push(input);
-                    if let Err(error) = charged {
-                        merge.finish(context.budget);
-                        return Err(error);
-                    }
-                }
-            }
+            cursors: None,
+            keys: StringColumn::default(),
+            pools: Vec::new(),
+            // With a limit, most series may never be read.
+            pool_allowance: if limit == 0 { budget.free() / 4 } else { 0 },
+            page_allowance: budget.free() as usize / 8,
+            reserved_bytes: 0,
         }
-        Ok(merge)
+    }
+
+    /// Adds a series. All must be added, in key order, before the first row is taken.
+    pub(crate) async fn add_series<D: Disk>(
+        &mut self,
+        context: &ReadContext<'_, D>,
+        series: SeriesRef<'_>,
+        Buffers { reader, batch }: &mut Buffers,
+    ) -> Result<()> {
+        if !reader.open(context, series, self.rows_hint) {
+            return Ok(());
+        }
+        let (mut bytes, mut row_bytes) = (SERIES_BYTES + series.key.len(), series.key.len());
+        let is_short = self.pool_allowance > POOL_BYTES
+            && reader.cursor.is_short(
+                context.sources,
+                CHUNK_ROWS.min(POOL_BYTES as usize / (9 * context.projection.width() + 8)),
+            )?;
+        let pooled = if is_short { self.read_into_pool(context, series, reader, batch).await? } else { None };
+        let (storage, rows, bound) = if let Some((start, added_bytes)) = pooled {
+            let at = self.pools.len() - 1;
+            let pool = &self.pools[at].rows;
+            let Some(time) = pool.times.get(start) else { return Ok(()) };
+            // A pool grows by doubling.
+            (bytes, row_bytes) =
+                (bytes + added_bytes * 3 / 2, row_bytes + added_bytes / (pool.len() - start));
+            self.pool_allowance = self.pool_allowance.saturating_sub(bytes as u64);
+            (Storage::Pool(at), start..pool.len(), directed_time(*time, context.descending))
+        } else {
+            bytes += size_of::<LongSeries>() + reader.cursor.fit_pages(&mut self.page_allowance);
+            let Some(bound) = reader.cursor.bound(context, series.key).await? else { return Ok(()) };
+            if self.cursors.is_none() && !self.series.is_empty() {
+                self.cursors = context.budget.sibling();
+            }
+            let reader = std::mem::take(reader);
+            let mut long =
+                Box::new(LongSeries { reader, buffered: None, reserved_bytes: 0, cursor_bytes: 0 });
+            long.charge_cursor(self.cursors.as_ref())?;
+            (Storage::Own(long), 0..0, bound)
+        };
+        context.budget.reserve(bytes as u64)?;
+        self.reserved_bytes += bytes as u64;
+        self.queue.push((if self.lookahead { i64::MIN } else { bound }, self.series.len() as u32));
+        self.series.push(MergeInput { storage, rows, row_bytes, key_index: 0 });
+        self.keys.push(series.key);
+        Ok(())
+    }
+
+    /// Appends a series to the last pool, and returns its first row there and its size. If its values turn
+    /// out to be long, returns `None` with the reader back at the start.
+    async fn read_into_pool<D: Disk>(
+        &mut self,
+        context: &ReadContext<'_, D>,
+        series: SeriesRef<'_>,
+        reader: &mut SeriesReader,
+        batch: &mut Batch,
+    ) -> Result<Option<(usize, usize)>> {
+        if self.pools.last().is_none_or(|pool| pool.rows.bytes() >= POOL_BYTES) {
+            self.pools.push(Buffered::default());
+        }
+        let at = self.pools.len() - 1;
+        let pool = Rc::make_mut(&mut self.pools[at].rows);
+        let (start, mut bytes) = (pool.len(), 0);
+        while reader.next(context, series.key, usize::MAX, batch).await? {
+            bytes += batch.rows.bytes();
+            if bytes > POOL_BYTES {
+                pool.retain_range(0, start);
+                // The other series are probably alike.
+                self.pool_allowance = 0;
+                reader.open(context, series, self.rows_hint);
+                return Ok(None);
+            }
+            pool.append(&batch.rows, 0..batch.rows.len());
+        }
+        Ok(Some((start, bytes as usize)))
     }
 
     /// Returns whether the merge is in lookahead mode. See [`super::request::ScanOutput::Rows`].
@@ -176,7 +263,7 @@ impl SeriesMerger {
         let chunk_rows = chunk_rows(context.projection.outputs.len());
         let max_rows =
             if self.lookahead { chunk_rows } else { (chunk_rows as u64).min(self.rows_left) as usize };
-        let mut pending = PendingChunk::default();
+        let (mut pending, mut batch) = (PendingChunk::default(), Batch::default());
         // The blocks of a single series are passed on as they are, unless they are small.
         let min_rows = if self.series.len() == 1 { max_rows.div_ceil(4) } else { max_rows };
         let (mut bytes, bytes_max) = (0, context.budget.chunk_bytes());
@@ -187,8 +274,12 @@ impl SeriesMerger {
                 break;
             }
             let input = &mut self.series[series_index as usize];
-            let Some(chunk) = &input.chunk else {
-                if let Some(time) = self.load(context, series_index).await? {
+            let buffered = match &mut input.storage {
+                Storage::Pool(at) => self.pools.get_mut(*at).filter(|_| !input.rows.is_empty()),
+                Storage::Own(long) => long.buffered.as_mut(),
+            };
+            let Some(Buffered { rows: chunk, chunk_index }) = buffered else {
+                if let Some(time) = self.load(context, series_index, &mut batch).await? {
                     // The queued time was only a lower bound, so requeue the series with the row's actual
                     // time.
                     self.queue.push((if self.lookahead { bound } else { time }, series_index));
@@ -196,16 +287,16 @@ impl SeriesMerger {
                 continue;
             };
             debug_assert!(
-                self.lookahead || bound == directed_time(chunk.times[input.at], context.descending)
+                self.lookahead || bound == directed_time(chunk.times[input.rows.start], context.descending)
             );
             let next = self.queue.peek();
-            let start = input.at;
+            let start = input.rows.start;
             let mut max_rows = max_rows - pending.order.len();
             if max_rows * input.row_bytes > bytes_max {
                 max_rows = bytes_max.div_ceil(input.row_bytes);
             }
             let end = end_of_run(
-                &chunk.times,
+                &chunk.times[..input.rows.end],
                 start,
                 max_rows,
                 next,
@@ -213,11 +304,11 @@ impl SeriesMerger {
                 context.descending,
                 self.lookahead,
             );
-            let chunk_index = get_or_add(&mut pending.chunks, chunk, &mut input.chunk_index);
-            let key_index = get_or_add(&mut pending.keys, &input.reader.key, &mut input.key_index);
+            let chunk_index = get_or_add(&mut pending.chunks, chunk, Rc::ptr_eq, chunk_index);
+            let key_index = get_or_add(&mut pending.keys, &series_index, u32::eq, &mut input.key_index);
             pending.order.extend((start..end).map(|row| (chunk_index, row as u32)));
             pending.series.resize(pending.order.len(), key_index);
-            input.at = end;
+            input.rows.start = end;
             bytes += (end - start) * input.row_bytes;
             let last_row_time = directed_time(chunk.times[end - 1], context.descending);
             if self.lookahead {
@@ -232,18 +323,17 @@ impl SeriesMerger {
                         bound
                     });
                 }
-                if end == chunk.len() {
-                    input.chunk = None;
-                }
                 self.queue.push((last_row_time, series_index));
-            } else if end < chunk.len() {
+            } else if end < input.rows.end {
                 self.queue.push((directed_time(chunk.times[end], context.descending), series_index));
-            } else {
-                input.chunk = None;
-                // The next bound is known without reading a block.
-                match input.reader.bound(context).await? {
-                    Some(bound) => self.queue.push((bound, series_index)),
-                    None => self.finish_series(context, series_index),
+            }
+            if let (true, Storage::Own(long)) = (input.rows.is_empty(), &mut input.storage) {
+                long.buffered = None;
+                if !self.lookahead {
+                    match long.reader.cursor.bound(context, self.keys.get(series_index as usize)).await? {
+                        Some(bound) => self.queue.push((bound, series_index)),
+                        None => context.budget.release(std::mem::take(&mut long.reserved_bytes)),
+                    }
                 }
             }
             // Ties stay together, because the coordinator orders them within a chunk.
@@ -259,7 +349,7 @@ impl SeriesMerger {
         }
         let values = pending.order.len() * (context.projection.outputs.len() + 1);
         context.sources.yield_budget.consume(VALUE_NS * values as u64).await;
-        Ok(Some(pending.finish(group)))
+        Ok(Some(pending.finish(group, &self.keys)))
     }
 
     /// Buffers the next rows of a series. Returns the directed time of the first row, or `None` if the series
@@ -268,21 +358,22 @@ impl SeriesMerger {
         &mut self,
         context: &ReadContext<'_, D>,
         series_index: u32,
+        batch: &mut Batch,
     ) -> Result<Option<i64>> {
         let rows_max = self.rows_max(context).min(self.rows_hint);
         let input = &mut self.series[series_index as usize];
-        let Some(rows) = input.reader.next(context, rows_max).await? else {
-            self.finish_series(context, series_index);
+        let Storage::Own(long) = &mut input.storage else { return Ok(None) };
+        let key = self.keys.get(series_index as usize);
+        if !long.reader.next(context, key, rows_max, batch).await? {
+            context.budget.release(std::mem::take(&mut long.reserved_bytes));
             return Ok(None);
-        };
-        input.charge_cursor(self.cursors.as_ref())?;
-        let rest = input.reader.buffered_rows.as_ref().map_or(0, Rows::bytes) as u64;
-        let bytes = rows.bytes();
-        context.budget.resize(&mut input.reserved_bytes, bytes + rest)?;
-        input.row_bytes = bytes as usize / rows.len() + input.reader.key.len();
-        let time = directed_time(rows.times[0], context.descending);
-        input.chunk = Some(Rc::new(rows));
-        input.at = 0;
+        }
+        long.charge_cursor(self.cursors.as_ref())?;
+        let rows = batch.take_rows();
+        let (bytes, time) = (rows.bytes(), directed_time(rows.times[0], context.descending));
+        context.budget.resize(&mut long.reserved_bytes, bytes + long.reader.cursor.loaded_bytes())?;
+        (input.rows, input.row_bytes) = (0..rows.len(), bytes as usize / rows.len() + key.len());
+        long.buffered = Some(Buffered { rows: Rc::new(rows), chunk_index: 0 });
         Ok(Some(time))
     }
 
@@ -298,23 +389,19 @@ impl SeriesMerger {
         })
     }
 
-    fn finish_series<D: Disk>(&mut self, context: &ReadContext<'_, D>, series_index: u32) {
-        let input = &mut self.series[series_index as usize];
-        context.budget.release(input.reserved_bytes);
-        input.reserved_bytes = 0;
-        input.chunk = None;
-    }
-
     /// Releases the merge's remaining memory reservation.
     pub(crate) fn finish(self, budget: &Budget) {
-        let reserved: u64 = self.series.iter().map(|input| input.reserved_bytes + SERIES_BYTES).sum();
-        budget.release(reserved);
+        let own_bytes = |input: &MergeInput| {
+            if let Storage::Own(long) = &input.storage { long.reserved_bytes } else { 0 }
+        };
+        budget.release(self.reserved_bytes + self.series.iter().map(own_bytes).sum::<u64>());
     }
 }
 
 /// Returns the end index of the consecutive rows from `start` that can be output before switching to another
 /// series. `next` is the (directed time, series index) of the earliest row of any other series. The range has
 /// at least one row and at most `rows_max`.
+#[inline]
 fn end_of_run(
     times: &[i64],
     start: usize,

@@ -56,12 +56,20 @@ pub fn extend(keys: &mut Vec<u64>, column: &Column, rows: Range<usize>) {
 /// Returns a key for every row, such that -0.0 and 0.0 are equal. All strings have the same key, and the keys
 /// of nulls are arbitrary.
 pub fn for_comparison(column: &Column) -> Vec<u64> {
+    let mut keys = Vec::new();
+    replace_for_comparison(column, &mut keys);
+    keys
+}
+
+/// Like [`for_comparison`], but reuses a buffer.
+pub(crate) fn replace_for_comparison(column: &Column, keys: &mut Vec<u64>) {
+    keys.clear();
     match &column.data {
-        ColumnData::Float(values) => values.iter().map(|value| from_float(value + 0.0)).collect(),
-        ColumnData::Integer(values) => values.iter().map(|value| from_integer(*value)).collect(),
-        ColumnData::Unsigned(values) => values.clone(),
-        ColumnData::Boolean(values) => values.iter().map(|value| u64::from(*value)).collect(),
-        ColumnData::String(values) => vec![0; values.len()],
+        ColumnData::Float(values) => keys.extend(values.iter().map(|value| from_float(value + 0.0))),
+        ColumnData::Integer(values) => keys.extend(values.iter().map(|value| from_integer(*value))),
+        ColumnData::Unsigned(values) => keys.extend_from_slice(values),
+        ColumnData::Boolean(values) => keys.extend(values.iter().map(|value| u64::from(*value))),
+        ColumnData::String(values) => keys.resize(values.len(), 0),
     }
 }
 

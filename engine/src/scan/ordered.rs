@@ -2,10 +2,10 @@
 //! [`MultiPassReader`] continues after the last row returned. A *tag set* is the group of series that have
 //! the same values for the `GROUP BY` tags.
 
+use super::context::{ReadContext, directed_time};
 use super::merger::SeriesMerger;
 use super::passes::{MultiPassReader, Position};
 use super::request::{ScanChunk, ScanGroup};
-use super::rows::{ReadContext, directed_time};
 use super::tag_sets::TagSetFilter;
 use crate::disk::Disk;
 use crate::error::Result;

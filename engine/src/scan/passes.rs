@@ -9,11 +9,13 @@
 use std::collections::BinaryHeap;
 use std::rc::Rc;
 
+use super::chunk::chunk_rows;
+use super::context::{ReadContext, directed_time};
 use super::gather::RowRef;
 use super::projection::OutputRows;
 use super::request::{ScanChunk, ScanGroup};
-use super::rows::{ChunkKeys, ReadContext, SeriesReader, chunk_rows, directed_time, gather_rows};
-use super::source::{AccessPattern, MatchedSeries, Sources};
+use super::rows::{Buffers, ChunkKeys, gather_rows};
+use super::source::{AccessPattern, SeriesRef, SeriesRun, Sources};
 use super::tag_sets::{TagSetFilter, check_series_limit};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -76,7 +78,7 @@ struct PassRows {
     /// The size of the chunks and keys, including rows that are no longer retained.
     bytes: u64,
     /// The index, key and retained row count of each series, sorted by index.
-    series: Vec<(u32, Rc<Vec<u8>>, u32)>,
+    series: Vec<(u32, Vec<u8>, u32)>,
     /// Bytes reserved from the budget.
     reserved_bytes: u64,
     /// True if rows after the last retained row were skipped.
@@ -127,11 +129,13 @@ impl MultiPassReader {
     ) -> Result<()> {
         let bytes_max = context.budget.free() / BUDGET_DIVISOR;
         let mut stream = filter.series(context.sources, AccessPattern::All).await?;
-        let mut series_index = 0u32;
-        while let Some(series) = stream.next(context.sources).await? {
-            check_series_limit(u64::from(series_index) + 1, series_max)?;
-            self.add_series(context, series, series_index, bytes_max).await?;
-            series_index += 1;
+        let (mut series_index, mut run, mut buffers) = (0u32, SeriesRun::default(), Buffers::default());
+        while stream.next_run(context.sources, usize::MAX, &mut run).await? {
+            for at in 0..run.len() {
+                check_series_limit(u64::from(series_index) + 1, series_max)?;
+                self.add_series(context, run.get(at), series_index, bytes_max, &mut buffers).await?;
+                series_index += 1;
+            }
         }
         self.has_more = self.pass.is_truncated;
         self.sorted_rows = Vec::with_capacity(self.pass.entries.len());
@@ -148,30 +152,30 @@ impl MultiPassReader {
     async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        matched_series: MatchedSeries,
+        series: SeriesRef<'_>,
         series_index: u32,
         bytes_max: u64,
+        Buffers { reader, batch }: &mut Buffers,
     ) -> Result<()> {
         context.sources.yield_budget.consume(VISIT_SERIES_NS).await;
-        let context =
-            ReadContext { time: self.remaining_time_range(context, &matched_series.key), ..*context };
-        if context.time.is_empty() {
+        let context = ReadContext { time: self.remaining_time_range(context, series.key), ..*context };
+        if context.time.is_empty() || !reader.open(&context, series, usize::MAX) {
             return Ok(());
         }
-        let Some(mut series) = SeriesReader::open(&context, matched_series, usize::MAX) else {
-            return Ok(());
-        };
-        while let Some(bound) = series.bound(&context).await? {
+        while let Some(bound) = reader.cursor.bound(&context, series.key).await? {
             if self.pass.is_past_cutoff(bound, series_index) {
                 break;
             }
-            let Some(mut rows) = series.next(&context, usize::MAX).await? else { break };
+            if !reader.next(&context, series.key, usize::MAX, batch).await? {
+                break;
+            }
+            let mut rows = batch.take_rows();
             let row_count = rows.len();
             let rows_before_cutoff = rows.times.partition_point(|time| {
                 !self.pass.is_past_cutoff(directed_time(*time, context.descending), series_index)
             });
             rows.retain_range(0, rows_before_cutoff);
-            self.pass.add(&context, series_index, &series.key, rows);
+            self.pass.add(&context, series_index, series.key, rows);
             self.pass.reserve_or_shrink(context.sources, context.budget, bytes_max).await?;
             if rows_before_cutoff < row_count {
                 break;
@@ -213,13 +217,7 @@ impl PassRows {
         at.map_or(&[], |at| self.series[at].1.as_slice())
     }
 
-    fn add<D: Disk>(
-        &mut self,
-        context: &ReadContext<'_, D>,
-        series: u32,
-        key: &Rc<Vec<u8>>,
-        rows: OutputRows,
-    ) {
+    fn add<D: Disk>(&mut self, context: &ReadContext<'_, D>, series: u32, key: &[u8], rows: OutputRows) {
         if rows.is_empty() {
             return;
         }
@@ -227,7 +225,7 @@ impl PassRows {
         match self.series.last_mut() {
             Some((number, _, count)) if *number == series => *count += added,
             _ => {
-                self.series.push((series, key.clone(), added));
+                self.series.push((series, key.to_vec(), added));
                 self.bytes += key.len() as u64 + KEY_BYTES;
             }
         }

@@ -1,26 +1,32 @@
 //! Converts stored columns to the requested output. Determines which fields to decode, applies the row
 //! filter, and converts types.
 
+use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
+use std::ops::Range;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::derive::{Derivations, SeriesDerivations};
 use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, retain_rows, retain_values};
 use super::request::{Groups, ScanChunk, ScanColumn, ScanGroup, ScanRequest};
-use super::source::{Block, Sources};
+use super::source::{Block, Sources, StoredRows};
+use crate::account::Charge;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
+use crate::limits::{BLOCK_ROWS_MAX, rows_max};
+use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, series_key};
 
 /// The fields that a scan decodes and the columns that it outputs. One per scan.
 pub(crate) struct Projection {
     /// The distinct names of the stored fields to decode.
     pub fields: Vec<Vec<u8>>,
-    /// Maps a field name to its index in `fields`.
-    positions: HashMap<Vec<u8>, usize>,
+    /// Every index into `fields`.
+    pub all_fields: Vec<usize>,
+    /// The most rows of a batch. Every column uses memory in every row.
+    pub batch_rows: usize,
     pub outputs: Vec<Output>,
     /// The names of the tag outputs, each with its index in `outputs`.
     tags: TagNames,
@@ -61,6 +67,31 @@ pub struct OutputRows {
     pub columns: Vec<Column>,
 }
 
+/// The rows that were read last. A scan reuses the buffers from block to block and from series to series.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub stored: StoredRows,
+    /// The columns are meaningless if there are no rows.
+    pub rows: OutputRows,
+    /// The columns that a derivation has replaced.
+    underived: Vec<Column>,
+    /// Set while the rows are large.
+    pub charge: Option<Charge>,
+    /// True once the buffers have grown too large to keep without a charge.
+    pub was_large: bool,
+}
+
+impl Batch {
+    /// Returns the rows with little spare capacity, because memory budgets count lengths.
+    pub(crate) fn take_rows(&mut self) -> OutputRows {
+        self.charge = None;
+        match 2 * self.rows.len() < self.rows.times.capacity().max(BLOCK_ROWS_MAX) {
+            true => self.rows.clone(),
+            false => std::mem::take(&mut self.rows),
+        }
+    }
+}
+
 impl Projection {
     pub(crate) fn new(request: &ScanRequest) -> Result<Self> {
         let mut fields: Vec<Vec<u8>> = Vec::new();
@@ -99,8 +130,9 @@ impl Projection {
         let output_fields = is_used.iter().filter(|is_used| **is_used).count();
         let (derivations, types) = (Derivations::compile(&request.derivations)?, request.column_types());
         Ok(Self {
+            all_fields: (0..fields.len()).collect(),
+            batch_rows: rows_max(outputs.len() + derivations.width()),
             fields,
-            positions,
             outputs,
             tags,
             is_last_use,
@@ -114,42 +146,60 @@ impl Projection {
     }
 
     /// Returns the number of columns that are produced for each row, including derived ones.
+    #[inline]
     pub(crate) fn width(&self) -> usize {
         self.outputs.len() + self.derivations.width()
     }
 
+    #[inline]
     pub(crate) fn has_derivations(&self) -> bool {
         !self.derivations.is_empty()
     }
 
     /// Returns the field and the requested type of a column, unless it is a tag or derived.
-    pub(crate) fn stored_field(&self, column: usize) -> Option<(&[u8], FieldType)> {
+    pub(crate) fn stored_field(&self, column: usize) -> Option<(usize, FieldType)> {
         let output = self.outputs.get(column).filter(|_| !self.has_derivations())?;
-        Some((&self.fields[output.field_index()?], output.field_type()))
+        Some((output.field_index()?, output.field_type()))
     }
 
     /// Returns false only if the block's statistics show that none of its rows passes the row filter.
+    #[inline]
     pub(crate) fn may_pass<D: Disk>(
         &self,
         series: &SeriesProjection,
         sources: &Sources<D>,
         block: &Block,
     ) -> bool {
-        let bounds = |at: usize| sources.bounds(block, &self.fields[*self.filter_fields.get(at)?]);
+        let bounds = |at: usize| sources.statistics(block)?.bounds(*self.filter_fields.get(at)?);
         series.filter.as_ref().is_none_or(|filter| filter.may_pass(&bounds))
     }
 
-    /// Applies [`project`](Self::project) and then the derivations.
-    pub(crate) fn project_and_derive(&self, series: &SeriesProjection, rows: Rows) -> Result<OutputRows> {
-        self.derivations.apply(&series.derivations, self.project(series, rows))
+    /// Moves the stored rows of a batch to its output: filters them, converts them to the output columns, and
+    /// applies the derivations. Rows that have none of the requested fields are dropped.
+    #[inline]
+    pub(crate) fn project(&self, series: &SeriesProjection, batch: &mut Batch) -> Result<()> {
+        let Batch { stored, rows, underived, .. } = batch;
+        if self.has_derivations() {
+            std::mem::swap(&mut rows.columns, underived);
+        }
+        match stored.mixed.take() {
+            None => self.project_uniform_types(series, stored, rows),
+            Some(mixed) => *rows = self.project_mixed_types(series, &mixed, stored),
+        }
+        match self.has_derivations() && !rows.is_empty() {
+            true => self.derivations.apply_in_place(&series.derivations, rows, underived),
+            false => Ok(()),
+        }
     }
 
     /// Specializes the projection for the series with this canonical key. Returns `None` if none of its rows
     /// can pass the filter.
+    #[inline]
     pub(crate) fn for_series(&self, key: &[u8]) -> Option<Rc<SeriesProjection>> {
-        if let Some(shared) = self.shared.get() {
-            return Some(shared.clone());
-        }
+        self.shared.get().cloned().or_else(|| self.specialize(key))
+    }
+
+    fn specialize(&self, key: &[u8]) -> Option<Rc<SeriesProjection>> {
         let uses_tags = Cell::new(!self.tags.is_empty());
         let tag = |name: &[u8]| {
             uses_tags.set(true);
@@ -169,117 +219,68 @@ impl Projection {
         Some(if uses_tags.get() { series } else { self.shared.get_or_init(|| series).clone() })
     }
 
-    /// Filters rows and converts them to the output columns. Rows that have none of the requested fields are
-    /// dropped.
-    pub(crate) fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
-        if !rows.has_mixed_types() {
-            return self.project_uniform_types(series, rows);
-        }
-        // The filter sees each value in its stored type, and each type has its own conversion.
-        let columns = self.outputs.iter().map(|output| Column::empty(output.field_type())).collect();
-        let mut output = OutputRows { times: Vec::new(), columns };
-        for run in rows.runs_of_one_type() {
-            let run = self.project_uniform_types(series, run);
-            output.times.extend(run.times);
-            output
-                .columns
-                .iter_mut()
-                .zip(&run.columns)
-                .for_each(|(column, run_column)| column.append(run_column));
+    /// The filter sees each value in its stored type, and each type has its own conversion.
+    #[cold]
+    fn project_mixed_types(
+        &self,
+        series: &SeriesProjection,
+        mixed: &Rows,
+        stored: &mut StoredRows,
+    ) -> OutputRows {
+        let (mut output, mut part) = (OutputRows::default(), OutputRows::default());
+        for run in mixed.runs_of_one_type() {
+            stored.copy_from(&run, 0..run.len(), &self.fields);
+            self.project_uniform_types(series, stored, &mut part);
+            output.append(&part, 0..part.len());
         }
         output
     }
 
-    /// Implements [`project`](Self::project) for rows in which every field has a single type.
-    fn project_uniform_types(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
-        let Rows { mut times, fields, mut columns } = rows;
-        let mut stored: SmallVec<[Option<Column>; 2]> = smallvec![None; self.fields.len()];
-        for (field, column) in fields.iter().zip(columns.drain(..)) {
-            if let Some(at) = self.positions.get(&field.name) {
-                stored[*at] = Some(column);
-            }
-        }
-        if let Some(filter) = &series.filter {
-            let fields: SmallVec<[Option<&Column>; 4]> =
-                self.filter_fields.iter().map(|at| stored[*at].as_ref()).collect();
-            let selected = filter.select(&times, &fields);
-            drop(fields);
-            let count = selected.count();
-            if count < times.len() {
-                retain_values(&mut times, &selected);
-                stored[..self.output_fields]
-                    .iter_mut()
-                    .flatten()
-                    .for_each(|column| retain_rows(column, &selected));
-            }
-        }
-        columns.reserve_exact(self.outputs.len());
-        for (at, output) in self.outputs.iter().enumerate() {
-            columns.push(match output {
-                Output::Field { field_index, as_type, cast } => {
-                    let column = if self.is_last_use[at] {
-                        stored[*field_index].take()
-                    } else {
-                        stored[*field_index].clone()
-                    };
-                    column
-                        .and_then(|column| convert_column(column, *as_type, *cast))
-                        .unwrap_or_else(|| Column::absent(*as_type, times.len()))
-                }
-                Output::Tag { .. } => tag_column(series.tag(at), times.len()),
-            });
-        }
-        let mut rows = OutputRows { times, columns };
-        self.drop_rows_without_field(&mut rows);
-        rows
-    }
-
-    /// Builds the single row of a series at `time`, without applying the row filter.
-    ///
-    /// `value` looks up a stored field by name. It returns `None` if the value at `time` is unknown, and
-    /// `Some(None)` if the field has no value there. This method returns `None` if any value is unknown or
-    /// the row has none of the requested fields.
-    pub(crate) fn project_single_row(
+    fn project_uniform_types(
         &self,
         series: &SeriesProjection,
-        time: i64,
-        value: impl Fn(&[u8]) -> Option<Option<Value>>,
-    ) -> Option<OutputRows> {
-        let mut has_field = false;
-        let mut columns: Vec<Column> = Vec::with_capacity(self.outputs.len());
-        for (at, output) in self.outputs.iter().enumerate() {
-            columns.push(match output {
-                Output::Field { field_index, as_type, cast } => {
-                    let column = value(&self.fields[*field_index])?.map(|value| Column::from_value(&value));
-                    let column = column.and_then(|column| convert_column(column, *as_type, *cast));
-                    has_field |= column.is_some();
-                    column.unwrap_or_else(|| Column::absent(*as_type, 1))
-                }
-                Output::Tag { .. } => tag_column(series.tag(at), 1),
-            });
-        }
-        has_field.then(|| OutputRows { times: vec![time], columns })
-    }
-
-    /// Returns whether some output field has a value in every row, which guarantees that no row is dropped
-    /// for having no fields.
-    pub(crate) fn keeps_every_row(&self, rows: &Rows) -> bool {
-        let finder = rows.finder();
-        self.outputs.iter().any(|output| match output {
-            Output::Field { field_index, as_type, .. } => {
-                let column = finder.position(&self.fields[*field_index]).map(|at| &rows.columns[at]);
-                column.is_some_and(|column| column.present.is_none() && column.field_type() == *as_type)
+        stored: &mut StoredRows,
+        rows: &mut OutputRows,
+    ) {
+        std::mem::swap(&mut stored.times, &mut rows.times);
+        let (times, stored) = (&mut rows.times, &mut stored.columns);
+        if let Some(filter) = series.filter.as_ref().filter(|_| !times.is_empty()) {
+            let field = |at: &usize| Some(&stored[*at]).filter(|column| !column.is_empty());
+            let selected =
+                filter.select(times, &SmallVec::<[_; 4]>::from_iter(self.filter_fields.iter().map(field)));
+            if selected.count() < times.len() {
+                retain_values(times, &selected);
+                let columns = stored[..self.output_fields].iter_mut().filter(|column| !column.is_empty());
+                columns.for_each(|column| retain_rows(column, &selected));
             }
-            Output::Tag { .. } => false,
-        })
+        }
+        let (length, mut has_dense_field) = (times.len(), false);
+        if length == 0 {
+            return;
+        }
+        if rows.columns.len() != self.outputs.len() {
+            rows.columns.resize(self.outputs.len(), Column::empty(FieldType::Float));
+        }
+        for (at, (output, out)) in self.outputs.iter().zip(&mut rows.columns).enumerate() {
+            let Output::Field { field_index, as_type, cast } = *output else {
+                *out = tag_column(series.tag(at), length);
+                continue;
+            };
+            let column = &mut stored[field_index];
+            if self.is_last_use[at] && column.field_type() == as_type && !column.is_empty() {
+                std::mem::swap(out, column);
+            } else {
+                *out = view_as(column, as_type, cast)
+                    .map_or_else(|| Column::absent(as_type, length), Cow::into_owned);
+            }
+            has_dense_field |= out.present.is_none();
+        }
+        if !has_dense_field {
+            self.drop_rows_without_field(rows);
+        }
     }
 
     fn drop_rows_without_field(&self, rows: &mut OutputRows) {
-        let is_dense_field =
-            |(output, column): (&Output, &Column)| output.field_index().is_some() && column.present.is_none();
-        if self.outputs.iter().zip(&rows.columns).any(is_dense_field) {
-            return;
-        }
         let mut has_field = Bitmap::filled(rows.times.len(), false);
         for (output, column) in self.outputs.iter().zip(&rows.columns) {
             let (Output::Field { .. }, Some(present)) = (output, &column.present) else { continue };
@@ -300,12 +301,14 @@ impl SeriesProjection {
         self.tags.get(output)?.as_deref()
     }
 
+    #[inline]
     pub(crate) fn filter(&self) -> Option<&SeriesProgram> {
         self.filter.as_ref()
     }
 }
 
 impl Output {
+    #[inline]
     pub(crate) fn field_index(&self) -> Option<usize> {
         match self {
             Self::Field { field_index, .. } => Some(*field_index),
@@ -322,18 +325,34 @@ impl Output {
 }
 
 impl OutputRows {
+    #[inline]
     pub(crate) fn len(&self) -> usize {
         self.times.len()
     }
 
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.times.is_empty()
     }
 
     /// Returns the memory usage in bytes.
+    #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         let columns: usize = self.columns.iter().map(Column::bytes).sum();
         (self.times.len() * 8 + columns) as u64
+    }
+
+    /// Appends a range of rows that have the same columns.
+    #[inline]
+    pub(crate) fn append(&mut self, from: &Self, rows: Range<usize>) {
+        if rows.is_empty() {
+            return;
+        }
+        if self.columns.is_empty() {
+            self.columns.extend(from.columns.iter().map(|column| Column::empty(column.field_type())));
+        }
+        self.times.extend_from_slice(&from.times[rows.clone()]);
+        self.columns.iter_mut().zip(&from.columns).for_each(|(to, from)| to.append_range(from, rows.clone()));
     }
 
     /// Keeps only the rows in `start..end`.
@@ -367,6 +386,18 @@ pub(crate) fn convert_column(column: Column, as_type: FieldType, cast: bool) -> 
         return Some(column);
     }
     Some(Column { data: convert_numbers(&column.data, as_type, cast)?, present: column.present })
+}
+
+/// Like [`convert_column`], for a column of [`StoredRows`]. Returns `None` if the rows do not have it.
+pub(crate) fn view_as(column: &Column, as_type: FieldType, cast: bool) -> Option<Cow<'_, Column>> {
+    Some(match column.field_type() == as_type {
+        _ if column.is_empty() => return None,
+        true => Cow::Borrowed(column),
+        false => Cow::Owned(Column {
+            data: convert_numbers(&column.data, as_type, cast)?,
+            present: column.present.clone(),
+        }),
+    })
 }
 
 /// Converts numbers to another numeric type, by the rules of `convert_column`.

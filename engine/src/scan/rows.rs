@@ -13,224 +13,140 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use smallvec::{SmallVec, smallvec};
-
 use super::budget::Budget;
-use super::cursor::{Cursor, CursorItem, UnreadBlock};
+use super::chunk::{CHUNK_ROWS, chunk_rows};
+use super::context::{ReadContext, directed_time};
+use super::cursor::{Cursor, advance};
 use super::filter::take_rows;
 use super::gather::{RowRef, gather};
-use super::projection::{OutputRows, Projection, SeriesProjection};
+use super::open_chunk::{OPEN_CHUNK_BYTES, OpenChunk};
+use super::projection::{Batch, OutputRows, SeriesProjection};
 use super::request::{ScanChunk, ScanGroup};
-use super::source::{MatchedSeries, Sources};
+use super::source::{LimitHint, SeriesRef};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::limits::rows_max as rows_max_of;
-use crate::model::{Column, Rows, TimeRange};
+use crate::model::Column;
 
-/// Target number of rows per chunk: large enough to amortize the cost of a message, and small enough for the
-/// L1 and L2 caches.
-pub(crate) const CHUNK_ROWS: usize = 1024;
 /// The largest limit that [`TopRows`] handles.
 pub(crate) const TOP_ROWS_MAX: u64 = 4096;
 /// Approximate cost in nanoseconds of each output value.
 pub(super) const VALUE_NS: u64 = 8;
-/// Approximate fixed cost in nanoseconds of each block or batch that a cursor returns, and of each of its
-/// columns.
-const ITEM_NS: u64 = 500;
-const COLUMN_NS: u64 = 40;
 
-/// The state shared by all series of a scan that returns rows.
-pub(crate) struct ReadContext<'a, D: Disk> {
-    pub sources: &'a Sources<D>,
-    pub projection: &'a Projection,
-    pub time: TimeRange,
-    pub descending: bool,
-    pub budget: &'a Budget,
+/// Reads the projected rows of one series at a time.
+#[derive(Default)]
+pub(crate) struct SeriesReader {
+    pub cursor: Cursor,
+    projection: Option<Rc<SeriesProjection>>,
+    /// True if the projection drops rows, so that a limit does not say how many to decode.
+    drops_rows: bool,
 }
 
-impl<D: Disk> ReadContext<'_, D> {
-    /// Splits `rows` after the first `first` rows in scan order. Returns those rows and the rest.
-    fn split_first_rows(&self, rows: Rows, first: usize) -> (Rows, Rows) {
-        let at = if self.descending { rows.len() - first } else { first };
-        let (before, after) = (rows.slice(0, at), rows.slice(at, rows.len()));
-        if self.descending { (after, before) } else { (before, after) }
-    }
-
-    /// Returns the last timestamp in scan order.
-    fn last_time(&self, times: &[i64]) -> i64 {
-        let last = if self.descending { times.first() } else { times.last() };
-        last.copied().unwrap_or_default()
-    }
-}
-
-/// Returns the number of rows per chunk for this many columns.
-pub(super) fn chunk_rows(columns: usize) -> usize {
-    CHUNK_ROWS.min(rows_max_of(columns))
-}
-
-#[inline]
-pub(super) fn directed_time(time: i64, descending: bool) -> i64 {
-    if descending { !time } else { time }
-}
-
-/// Reads the projected rows of one series.
-pub(super) struct SeriesReader {
-    pub(super) key: Rc<Vec<u8>>,
-    pub(super) cursor: Cursor,
-    projection: Rc<SeriesProjection>,
-    /// Rows that have been decoded but not yet projected and returned.
-    pub(super) buffered_rows: Option<Rows>,
+/// What a scan reuses from series to series.
+#[derive(Default)]
+pub(crate) struct Buffers {
+    pub reader: SeriesReader,
+    pub batch: Batch,
 }
 
 impl SeriesReader {
-    /// Opens a series, or returns `None` if none of its rows can pass the filter. `rows_hint` is the number
+    /// Opens a series, or returns false if none of its rows can pass the filter. `rows_hint` is the number
     /// of rows after which the caller may stop.
     pub(super) fn open<D: Disk>(
+        &mut self,
         context: &ReadContext<'_, D>,
-        series: MatchedSeries,
+        series: SeriesRef<'_>,
         rows_hint: usize,
-    ) -> Option<Self> {
-        let projection = context.projection.for_series(&series.key)?;
-        let ReadContext { sources, time, descending, .. } = *context;
-        let cursor = Cursor::new(sources, series.locations, time, descending, rows_hint);
-        Some(Self { key: Rc::new(series.key), cursor, projection, buffered_rows: None })
+    ) -> bool {
+        self.projection = context.projection.for_series(series.key);
+        let Some(projection) = &self.projection else { return false };
+        self.drops_rows = projection.filter().is_some();
+        let hint = LimitHint { rows: rows_hint, descending: context.descending };
+        self.cursor.open(context.sources, series.locations, context.time, hint);
+        true
     }
 
-    /// Returns a lower bound on the directed time of the next row, or `None` at the end of the series.
-    pub(super) async fn bound<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<i64>> {
-        let next_buffered_time =
-            self.buffered_rows.as_ref().and_then(|next_buffered_time| match context.descending {
-                true => next_buffered_time.times.last(),
-                false => next_buffered_time.times.first(),
-            });
-        let bound = match next_buffered_time {
-            Some(time) => Some(*time),
-            None => self.cursor.bound(context.sources, &self.key, &context.projection.fields).await?,
-        };
-        Ok(bound.map(|time| directed_time(time, context.descending)))
-    }
-
-    /// Returns the next rows in scan order, or `None` at the end. The result is never empty, and `rows_max`
-    /// is a soft limit.
+    /// Reads at least one row into `batch`, in scan order, or returns false at the end. `rows_max` is a soft
+    /// limit.
     pub(super) async fn next<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
+        key: &[u8],
         rows_max: usize,
-    ) -> Result<Option<OutputRows>> {
-        let fields = &context.projection.fields;
-        // Every output column uses memory in every row, so wide rows need a lower limit.
-        let batch_rows_max = rows_max_of(context.projection.outputs.len());
-        loop {
-            let next = match self.buffered_rows.take() {
-                Some(rest) => Some(CursorItem::Rows(rest)),
-                None => self.cursor.next(context.sources, &self.key, fields).await?,
-            };
-            let Some(item) = next else { return Ok(None) };
-            let (mut stored, mut unread, mut is_truncated) = match item {
-                CursorItem::Rows(rows) if rows.len() > rows_max && self.projection.filter().is_none() => {
-                    let (first, rest) = context.split_first_rows(rows, rows_max.min(batch_rows_max));
-                    self.buffered_rows = Some(rest);
-                    (first, None, false)
-                }
-                CursorItem::Rows(rows) => (rows, None, false),
-                CursorItem::Unread(unread) => {
-                    if !context.projection.may_pass(&self.projection, context.sources, &unread.block) {
-                        continue;
-                    }
-                    if rows_max == 1
-                        && let Some(row) = self.first_row_without_read(context, &unread)
-                    {
-                        context.sources.yield_budget.consume(VALUE_NS * row.columns.len() as u64).await;
-                        if unread.block.rows > 1 {
-                            self.cursor.put_back(unread, row.times[0]);
-                        }
-                        return Ok(Some(row));
-                    }
-                    let (rows, is_truncated) = self.read(context, &unread, rows_max).await?;
-                    (rows, Some(unread), is_truncated)
-                }
-            };
-            if stored.len() > batch_rows_max {
-                let (first, rest) = context.split_first_rows(stored, batch_rows_max);
-                stored = first;
-                if unread.is_some() && rows_max < batch_rows_max {
-                    // A small `rows_max` means that memory is short, so discard the remaining rows and read
-                    // the block again later.
-                    is_truncated = true;
-                } else {
-                    if let (Some(unread), true) = (unread.take(), is_truncated) {
-                        self.cursor.put_back(unread, context.last_time(&rest.times));
-                    }
-                    self.buffered_rows = Some(rest);
-                }
+        batch: &mut Batch,
+    ) -> Result<bool> {
+        let Some(series) = &self.projection else { return Ok(false) };
+        let wanted = LimitHint { rows: rows_max, descending: context.descending };
+        while advance!(self.cursor, context, key) {
+            let unread = self.cursor.block();
+            if !context.projection.may_pass(series, context.sources, &unread.block) {
+                unread.finish();
+                continue;
             }
-            let columns = context.projection.outputs.len() as u64 + 1;
-            let cost_ns = ITEM_NS + (COLUMN_NS + VALUE_NS * stored.len() as u64) * columns;
-            context.sources.yield_budget.consume(cost_ns).await;
-            let mut resume_after = context.last_time(&stored.times);
-            let mut rows = context.projection.project(&self.projection, stored);
-            if let Some(unread) = unread {
-                if rows.len() > rows_max {
-                    let start = if context.descending { rows.len() - rows_max } else { 0 };
-                    rows.retain_range(start, start + rows_max);
-                    resume_after = context.last_time(&rows.times);
-                    is_truncated = true;
-                }
-                if is_truncated {
-                    self.cursor.put_back(unread, resume_after);
-                }
-            }
+            let (time, limit) = (
+                unread.time,
+                LimitHint { rows: if self.drops_rows { usize::MAX } else { rows_max }, ..wanted },
+            );
+            let stored_count = match context.try_read(series, unread, limit, batch)? {
+                Some(count) => count,
+                None => Box::pin(context.read(series, unread, limit, batch)).await?,
+            };
+            let rows = &mut batch.rows;
+            self.drops_rows |= rows.len() < stored_count;
             if rows.is_empty() {
                 continue;
             }
-            if context.descending && rows.len() > 1 {
-                rows = reversed(&rows);
+            let kept = wanted.narrow(0..rows.len());
+            if kept.len() < rows.len()
+                && unread.rewind(wanted.after(time, rows.times[kept.start], rows.times[kept.end - 1]))
+            {
+                rows.retain_range(kept.start, kept.end);
             }
-            return Ok(Some(rows));
+            // A small `rows_max` means that memory is short, or that the other rows are not needed.
+            if rows_max < context.projection.batch_rows {
+                unread.unload();
+            }
+            self.cursor.drop_finished();
+            if context.descending && rows.len() > 1 {
+                rows.times.reverse();
+                rows.columns.iter_mut().for_each(Column::reverse);
+            }
+            return Ok(true);
         }
-    }
-
-    /// Returns an unread block's first row in scan order, if it is known without reading the block.
-    fn first_row_without_read<D: Disk>(
-        &self,
-        context: &ReadContext<'_, D>,
-        unread: &UnreadBlock,
-    ) -> Option<OutputRows> {
-        let ReadContext { sources, projection, descending, .. } = *context;
-        if self.projection.filter().is_some() || !unread.is_fully_in_range {
-            return None;
-        }
-        let block = &unread.block;
-        if let Some(row) = sources.cached_edge_row(block, descending) {
-            return projection.keeps_every_row(&row).then(|| projection.project(&self.projection, row));
-        }
-        let time = if descending { block.time_max } else { block.time_min };
-        projection
-            .project_single_row(&self.projection, time, |field| sources.edge_value(block, field, descending))
-    }
-
-    /// Reads a block, and truncates it to the first `rows_max` rows in scan order if projection cannot drop
-    /// any row. Also returns whether it was truncated.
-    async fn read<D: Disk>(
-        &self,
-        context: &ReadContext<'_, D>,
-        unread: &UnreadBlock,
-        rows_max: usize,
-    ) -> Result<(Rows, bool)> {
-        let fields = &context.projection.fields;
-        let is_filtered = self.projection.filter().is_some();
-        let rows = self.cursor.read(context.sources, unread, fields).await?;
-        if rows.len() <= rows_max || is_filtered || !context.projection.keeps_every_row(&rows) {
-            return Ok((rows, false));
-        }
-        let start = if context.descending { rows.len() - rows_max } else { 0 };
-        Ok((rows.slice(start, start + rows_max), true))
+        Ok(false)
     }
 }
 
-fn reversed(rows: &OutputRows) -> OutputRows {
-    let order: Vec<usize> = (0..rows.len()).rev().collect();
-    pick_rows(&rows.times, &rows.columns, &order)
+/// Appends the first `limit` rows of the only series of a tag set to `chunk`. Returns false if they are too
+/// large to share a chunk, which must then be flushed.
+pub(super) async fn append_series<D: Disk>(
+    context: &ReadContext<'_, D>,
+    series: SeriesRef<'_>,
+    limit: usize,
+    Buffers { reader, batch }: &mut Buffers,
+    chunk: &mut OpenChunk,
+) -> Result<bool> {
+    if !reader.open(context, series, limit) {
+        return Ok(true);
+    }
+    let rows_max = CHUNK_ROWS.min(context.projection.batch_rows);
+    if limit > rows_max && !reader.cursor.is_short(context.sources, rows_max)? {
+        return Ok(false);
+    }
+    let mut rows_left = limit;
+    while rows_left > 0 && reader.next(context, series.key, rows_left, batch).await? {
+        let count = batch.rows.len().min(rows_left);
+        chunk.bytes += batch.rows.bytes() as usize + count * series.key.len();
+        if chunk.bytes > 4 * OPEN_CHUNK_BYTES {
+            return Ok(false);
+        }
+        chunk.rows.append(&batch.rows, 0..count);
+        rows_left -= count;
+    }
+    if rows_left < limit {
+        chunk.series.resize(chunk.rows.len(), chunk.keys.len() as u32);
+        chunk.keys.push(series.key);
+    }
+    Ok(true)
 }
 
 /// Returns the rows at the positions in `order`.
@@ -278,10 +194,10 @@ impl ChunkKeys {
 pub(crate) struct TopRows {
     limit: usize,
     /// (directed time, series index, chunk, row) of each retained row, in output order.
-    entries: SmallVec<[(i64, u32, u32, u32); 1]>,
-    chunks: SmallVec<[Rc<OutputRows>; 1]>,
+    entries: Vec<(i64, u32, u32, u32)>,
+    chunks: Vec<Rc<OutputRows>>,
     /// The keys of the series that have retained rows, sorted by series index.
-    keys: SmallVec<[(u32, Rc<Vec<u8>>); 1]>,
+    keys: Vec<(u32, Vec<u8>)>,
     /// The index that the next added series gets.
     next_series: u32,
     reserved_bytes: u64,
@@ -306,20 +222,32 @@ impl TopRows {
     pub(crate) async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        matched_series: MatchedSeries,
+        series: SeriesRef<'_>,
+        Buffers { reader, batch }: &mut Buffers,
     ) -> Result<()> {
         let series_index = self.next_series;
         self.next_series += 1;
-        let Some(mut series) = SeriesReader::open(context, matched_series, self.limit) else { return Ok(()) };
+        let mut time = context.time;
+        match self.cutoff() {
+            Some(cutoff) if context.descending => time.start = (!cutoff).saturating_add(1),
+            Some(cutoff) => time.end = cutoff,
+            None => {}
+        }
+        if !reader.open(&ReadContext { time, ..*context }, series, self.limit) {
+            return Ok(());
+        }
         let mut rows_added = 0;
         let mut is_key_stored = false;
         while rows_added < self.limit {
-            let Some(bound) = series.bound(context).await? else { break };
+            let Some(bound) = reader.cursor.bound(context, series.key).await? else { break };
             // For equal timestamps, the earlier series wins.
             if self.cutoff().is_some_and(|cutoff| bound >= cutoff) {
                 break;
             }
-            let Some(mut rows) = series.next(context, self.limit - rows_added).await? else { break };
+            if !reader.next(context, series.key, self.limit - rows_added, batch).await? {
+                break;
+            }
+            let mut rows = batch.take_rows();
             let rows_before_cutoff = match self.cutoff() {
                 None => rows.len(),
                 Some(cutoff) => {
@@ -331,7 +259,7 @@ impl TopRows {
             rows_added += rows.len();
             if !rows.is_empty() {
                 if !is_key_stored {
-                    self.keys.push((series_index, series.key.clone()));
+                    self.keys.push((series_index, series.key.to_vec()));
                     is_key_stored = true;
                 }
                 self.add(context, series_index, rows)?;
@@ -364,7 +292,7 @@ impl TopRows {
     /// Copies the retained rows into a single chunk, and frees the rows and keys that are no longer needed.
     fn compact(&mut self) {
         let order: Vec<(u32, u32)> = self.entries.iter().map(|row| (row.2, row.3)).collect();
-        self.chunks = smallvec![Rc::new(gather_rows(&self.chunks, &order))];
+        self.chunks = vec![Rc::new(gather_rows(&self.chunks, &order))];
         for (at, row) in self.entries.iter_mut().enumerate() {
             (row.2, row.3) = (0, at as u32);
         }
@@ -381,20 +309,9 @@ impl TopRows {
     /// Appends the result to `chunks` and releases the memory reservation.
     pub(crate) fn finish(mut self, budget: &Budget, group: ScanGroup, chunks: &mut VecDeque<ScanChunk>) {
         budget.release(self.reserved_bytes);
-        // Usually all rows come from one series and need no compaction.
-        let is_compact = |chunk: &Rc<OutputRows>| {
-            chunk.len() == self.entries.len() && self.entries.iter().zip(0..).all(|(row, at)| row.3 == at)
-        };
-        if self.chunks.len() != 1 || !is_compact(&self.chunks[0]) {
-            self.compact();
-        }
+        self.compact();
         let mut rows = self.chunks.pop().map(Rc::unwrap_or_clone).unwrap_or_default();
         let chunk_rows = chunk_rows(rows.columns.len());
-        if self.keys.len() == 1 && (1..=chunk_rows).contains(&rows.len()) {
-            let series_keys = vec![Rc::unwrap_or_clone(self.keys.remove(0).1)];
-            let series = vec![0; rows.len()];
-            return chunks.push_back(rows.into_chunk(group, series, series_keys));
-        }
         for start in (0..self.entries.len()).step_by(chunk_rows) {
             let end = (start + chunk_rows).min(self.entries.len());
             let part = if end - start == rows.len() {

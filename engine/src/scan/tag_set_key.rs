@@ -1,57 +1,155 @@
-//! The `GROUP BY` tag values of a tag set as one byte string that sorts like the list of values.
+//! The `GROUP BY` tag values of a tag set as one byte string, its *key*, that sorts like the list of values.
 //!
 //! Each value ends with the byte 0. Within a value, 0 is written as `1 1`, and 1 as `1 2`. The keys of a scan
 //! all have the same number of values, so padding them with zeros does not change their order.
+
+use std::cmp::Ordering;
+
+use memchr::memchr;
+use memchr::memmem::Finder;
+
+use super::request::ScanGroup;
+use crate::model::{TagNames, series_key};
+use crate::task::YieldBudget;
 
 const END: u8 = 0;
 const ESCAPE: u8 = 1;
 const HEAD_BYTES: usize = 16;
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TagSetKey {
+/// With more tags, one pass over a series key is cheaper than a search for each tag.
+const SEARCHED_TAGS_MAX: usize = 4;
+/// The number of keys that are sorted or merged without yielding.
+const STEP_KEYS: usize = 1024;
+/// Approximate cost in nanoseconds of building or sorting a key.
+pub(crate) const KEY_NS: u64 = 100;
+
+/// Finds the tag sets of series.
+pub(crate) struct KeyEncoder {
+    names: TagNames,
+    /// A search for `,name=` for each tag, if they are few.
+    finders: Vec<Finder<'static>>,
+    values: Vec<Vec<u8>>,
+    key: Vec<u8>,
+}
+
+impl KeyEncoder {
+    pub(crate) fn new(dimensions: &[Vec<u8>]) -> Self {
+        let finder = |name: &Vec<u8>| {
+            let mut needle = vec![b','];
+            series_key::escape_tag_into(&mut needle, name);
+            needle.push(b'=');
+            Finder::new(&needle).into_owned()
+        };
+        let finders =
+            dimensions.iter().filter(|_| dimensions.len() <= SEARCHED_TAGS_MAX).map(finder).collect();
+        Self {
+            names: TagNames::new(dimensions.iter().map(Vec::as_slice)),
+            finders,
+            values: Vec::new(),
+            key: Vec::new(),
+        }
+    }
+
+    /// Returns the key of a series' tag set.
+    pub(crate) fn encode(&mut self, series: &[u8]) -> &[u8] {
+        self.key.clear();
+        if self.finders.is_empty() || memchr(b'\\', series).is_some() {
+            self.names.values_into(series, &mut self.values);
+            self.values.iter().for_each(|value| put_value(value, &mut self.key));
+        } else {
+            for finder in &self.finders {
+                let rest = finder.find(series).map_or(&[][..], |at| &series[at + finder.needle().len()..]);
+                put_value(&rest[..memchr(b',', rest).unwrap_or(rest.len())], &mut self.key);
+            }
+        }
+        &self.key
+    }
+}
+
+#[inline]
+fn put_value(mut value: &[u8], key: &mut Vec<u8>) {
+    while let Some(at) = value.iter().position(|byte| *byte <= ESCAPE) {
+        key.extend_from_slice(&value[..at]);
+        key.extend_from_slice(&[ESCAPE, value[at] + 1]);
+        value = &value[at + 1..];
+    }
+    key.extend_from_slice(value);
+    key.push(END);
+}
+
+/// Replaces the values of `group`, which must have the right number of them, with those of `key`.
+pub(crate) fn decode(mut key: &[u8], group: &mut ScanGroup) {
+    for value in &mut group.values {
+        value.clear();
+        while let Some(at) = key.iter().position(|byte| *byte <= ESCAPE) {
+            value.extend_from_slice(&key[..at]);
+            if key[at] == END {
+                key = &key[at + 1..];
+                break;
+            }
+            value.push(key[at + 1] - 1);
+            key = &key[at + 2..];
+        }
+    }
+}
+
+/// Refers to a key that is stored elsewhere.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyRef<T> {
     /// The first bytes, in big-endian order. Most comparisons need nothing else.
     head: (u64, u64),
-    tail: Option<Box<[u8]>>,
+    has_tail: bool,
+    pub at: T,
 }
 
-impl TagSetKey {
-    /// Encodes `values`. `buffer` is scratch space.
-    pub(crate) fn new(values: &[Vec<u8>], buffer: &mut Vec<u8>) -> Self {
-        buffer.clear();
-        for value in values {
-            let mut rest = value.as_slice();
-            while let Some(at) = rest.iter().position(|byte| *byte <= ESCAPE) {
-                buffer.extend_from_slice(&rest[..at]);
-                buffer.extend_from_slice(&[ESCAPE, rest[at] + 1]);
-                rest = &rest[at + 1..];
-            }
-            buffer.extend_from_slice(rest);
-            buffer.push(END);
+impl<T: Copy> KeyRef<T> {
+    #[inline]
+    pub(crate) fn new(key: &[u8], at: T) -> Self {
+        let (mut head, length) = ([END; HEAD_BYTES], key.len().min(HEAD_BYTES));
+        head[..length].copy_from_slice(&key[..length]);
+        let head = u128::from_be_bytes(head);
+        Self { head: ((head >> 64) as u64, head as u64), has_tail: length < key.len(), at }
+    }
+
+    #[inline]
+    pub(crate) fn compare<'a>(&self, other: &Self, key: impl Fn(T) -> &'a [u8]) -> Ordering {
+        match self.head.cmp(&other.head) {
+            Ordering::Equal if self.has_tail => key(self.at).cmp(key(other.at)),
+            order => order,
         }
-        buffer.resize(buffer.len().max(HEAD_BYTES), END);
-        let (words, tail) = (buffer.as_chunks().0, &buffer[HEAD_BYTES..]);
-        let head = (u64::from_be_bytes(words[0]), u64::from_be_bytes(words[1]));
-        Self { head, tail: (!tail.is_empty()).then(|| tail.into()) }
-    }
-
-    /// Returns the `count` values that the key was built from.
-    pub(crate) fn values(&self, count: usize) -> Vec<Vec<u8>> {
-        let head = [self.head.0.to_be_bytes(), self.head.1.to_be_bytes()];
-        let joined = self.tail.as_ref().map(|tail| [head.as_flattened(), tail].concat());
-        let mut values = joined.as_deref().unwrap_or(head.as_flattened()).split(|byte| *byte == END);
-        (0..count).map(|_| unescape(values.next().unwrap_or_default())).collect()
     }
 }
 
-fn unescape(mut bytes: &[u8]) -> Vec<u8> {
-    let mut value = Vec::with_capacity(bytes.len());
-    while let Some(at) = bytes.iter().position(|byte| *byte == ESCAPE) {
-        value.extend_from_slice(&bytes[..at]);
-        value.push(bytes[at + 1] - 1);
-        bytes = &bytes[at + 2..];
+/// Sorts keys in scan order. Equal keys keep their order. Needs a second list of the same size meanwhile.
+pub(crate) async fn sort<'a, T: Copy>(
+    refs: &mut Vec<KeyRef<T>>,
+    key: impl Fn(T) -> &'a [u8],
+    descending: bool,
+    yield_budget: &YieldBudget,
+) {
+    let compare =
+        |a: &KeyRef<T>, b: &KeyRef<T>| if descending { b.compare(a, &key) } else { a.compare(b, &key) };
+    for part in refs.chunks_mut(STEP_KEYS) {
+        part.sort_by(compare);
+        yield_budget.consume(KEY_NS * part.len() as u64).await;
     }
-    value.extend_from_slice(bytes);
-    value
+    let (mut merged, mut width) = (Vec::new(), STEP_KEYS);
+    while width < refs.len() {
+        merged.clear();
+        merged.reserve_exact(refs.len());
+        for pair in refs.chunks(2 * width) {
+            let (mut left, mut right) = pair.split_at(width.min(pair.len()));
+            for _ in pair.chunks(STEP_KEYS) {
+                merged.extend((0..STEP_KEYS).map_while(|_| match (left, right) {
+                    ([a, ..], [b, ..]) if compare(a, b).is_gt() => right.split_off_first(),
+                    _ => left.split_off_first().or_else(|| right.split_off_first()),
+                }));
+                yield_budget.consume(KEY_NS / 8 * STEP_KEYS as u64).await;
+            }
+        }
+        std::mem::swap(refs, &mut merged);
+        width *= 2;
+    }
 }
 
 #[cfg(test)]
@@ -60,19 +158,28 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::model::SeriesKey;
 
     proptest! {
         #[test]
         fn keys_keep_the_order_and_the_values(
             shared in vec(0u8..4, 0..16),
-            mut lists in vec(vec(vec(0u8..4, 0..3), 2), 8),
+            mut lists in vec(vec(vec(prop::sample::select(&b"\0\x01\x02a,="[..]), 0..4), 2), 8),
         ) {
             lists.iter_mut().for_each(|values| values.insert(0, shared.clone()));
-            let key = |values: &[Vec<u8>]| TagSetKey::new(values, &mut Vec::new());
-            for values in &lists {
-                prop_assert_eq!(&key(values).values(3), values);
-                for others in &lists {
-                    prop_assert_eq!(key(values).cmp(&key(others)), values.cmp(others));
+            let names = [&b"ba"[..], b"a", b"b"];
+            let mut encoder = KeyEncoder::new(&names.map(<[u8]>::to_vec));
+            let keys = Vec::from_iter(lists.iter().map(|values| {
+                let tags = [0, 1, 2].map(|at| (names[at], values[at].as_slice()));
+                encoder.encode(&SeriesKey::build(b"m", &tags).0).to_vec()
+            }));
+            let mut group = ScanGroup { values: vec![Vec::new(); 3] };
+            for (a, values) in lists.iter().enumerate() {
+                decode(&keys[a], &mut group);
+                prop_assert_eq!(&group.values, values);
+                for (b, others) in lists.iter().enumerate() {
+                    let order = KeyRef::new(&keys[a], a).compare(&KeyRef::new(&keys[b], b), |at| &keys[at]);
+                    prop_assert_eq!(order, values.cmp(others));
                 }
             }
         }

@@ -1,169 +1,162 @@
 //! Groups the series of a scan into tag sets, in scan order. A *tag set* is the group of series that have the
 //! same values for the `GROUP BY` tags.
 //!
-//! Without `GROUP BY` tags there is one tag set, and its series are streamed. Otherwise all series are
-//! scanned and collected by tag set, using up to half of the scan's free memory budget. Later tag sets that
-//! do not fit are evicted, and are collected by another pass once the earlier ones are done. If a single tag
-//! set is too large, its series are looked up and streamed when the scan reaches it.
+//! Without `GROUP BY` tags there is one tag set, and its series are streamed. Otherwise they are collected in
+//! a [`SeriesList`], in as many passes as memory requires. A tag set that is too large for that is streamed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use super::budget::Budget;
+use super::context::ReadContext;
 use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
-use super::source::{AccessPattern, MatchedSeries, SeriesStream, Sources};
-use super::tag_set_key::TagSetKey;
+use super::series_list::SeriesList;
+use super::source::{AccessPattern, SeriesRef, SeriesRun, SeriesStream, Sources};
+use super::tag_set_key;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::MEASUREMENT;
-use crate::model::{TagFilter, TagNames};
+use crate::model::TagFilter;
 
-/// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
-const BUDGET_DIVISOR: u64 = 2;
-
-/// The block indexes of the collected series may use `1 / BLOCKS_DIVISOR` of the free budget. Index pages are
-/// 16 KiB each.
-const BLOCKS_DIVISOR: u64 = 8;
-
-/// Iterates over the tag sets of one scan. See the module documentation.
-pub(crate) enum TagSets<D: Disk> {
-    /// The series have not been looked up yet.
-    Unresolved,
-    /// A query without `GROUP BY` tags has a single tag set, whose series are streamed. `None` once it has
-    /// been returned, or if the time range is empty.
-    One(Option<Box<SeriesStream<D>>>),
-    Many {
-        /// The tag sets collected by the current pass, keyed by their `GROUP BY` tag values.
-        tag_sets: BTreeMap<TagSetKey, SeriesList>,
-        /// The last tag set of the current pass, after which the next pass starts. `None` if no further pass
-        /// is needed.
-        resume_after: Option<TagSetKey>,
-    },
+/// Iterates over the tag sets of one scan, and over the series of each.
+pub(crate) struct TagSets<D: Disk> {
+    /// The current tag set.
+    pub group: ScanGroup,
+    is_started: bool,
+    list: SeriesList,
+    /// The current tag set's part of `list`, unless it is streamed.
+    listed: Range<usize>,
+    stream: Option<Box<SeriesStream<D>>>,
+    run: SeriesRun,
+    /// The series of `run` or `list` that have not been visited.
+    unvisited: Range<usize>,
+    streamed_count: u64,
+    series_max: u64,
 }
 
-/// The series of a tag set.
-#[derive(Default)]
-pub(crate) struct SeriesList {
-    /// `None` if there are too many series to hold in memory.
-    series: Option<Vec<MatchedSeries>>,
-    /// Bytes reserved from the budget.
-    bytes: u64,
+/// Evaluates to the next series of the current tag set. It is a macro so that the usual case creates no
+/// future.
+macro_rules! next_series {
+    ($tag_sets:expr, $sources:expr) => {{
+        if $sources.yield_budget.is_check_due() {
+            $sources.yield_budget.consume(0).await;
+        }
+        if $tag_sets.needs_run() {
+            Box::pin($tag_sets.next_run($sources)).await?;
+        }
+        $tag_sets.next_in_run($sources)
+    }};
 }
-
-/// The series of the current tag set.
-pub(crate) enum TagSetSeries<D: Disk> {
-    /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
-    Stream {
-        stream: Box<SeriesStream<D>>,
-        counts_toward_limit: bool,
-    },
-    List(VecDeque<MatchedSeries>),
-}
-
-/// A tag set, its series, and the bytes reserved for them.
-pub(crate) type TagSet<D> = (ScanGroup, TagSetSeries<D>, u64);
+pub(crate) use next_series;
 
 impl<D: Disk> TagSets<D> {
-    pub(crate) async fn next(
-        &mut self,
-        sources: &Sources<D>,
-        request: &ScanRequest,
-        budget: &Budget,
-    ) -> Result<Option<TagSet<D>>> {
-        loop {
-            match self {
-                Self::Unresolved => *self = Box::pin(Self::resolve(sources, request, budget, None)).await?,
-                Self::One(stream) => {
-                    let group = ScanGroup { values: Vec::new() };
-                    let stream = stream
-                        .take()
-                        .map(|stream| TagSetSeries::Stream { stream, counts_toward_limit: true });
-                    return Ok(stream.map(|tag_set_series| (group, tag_set_series, 0)));
-                }
-                Self::Many { tag_sets, resume_after } => {
-                    let next = if request.descending { tag_sets.pop_last() } else { tag_sets.pop_first() };
-                    let Some((key, SeriesList { series, bytes })) = next else {
-                        let Some(after) = resume_after.take() else { return Ok(None) };
-                        *self = Box::pin(Self::resolve(sources, request, budget, Some(after))).await?;
-                        continue;
-                    };
-                    let group = ScanGroup { values: key.values(request.dimensions.len()) };
-                    let tag_set_series = match series {
-                        Some(list) => TagSetSeries::List(list.into()),
-                        None => {
-                            let filter = TagSetFilter::new(request, &group);
-                            let stream = Box::pin(filter.series(sources, access_pattern(request)));
-                            TagSetSeries::Stream {
-                                stream: Box::new(stream.await?),
-                                counts_toward_limit: false,
-                            }
-                        }
-                    };
-                    return Ok(Some((group, tag_set_series, bytes)));
-                }
+    pub(crate) fn new(request: &ScanRequest) -> Self {
+        Self {
+            group: ScanGroup { values: vec![Vec::new(); request.dimensions.len()] },
+            is_started: request.time.is_empty(),
+            list: SeriesList::default(),
+            listed: 0..0,
+            stream: None,
+            run: SeriesRun::default(),
+            unvisited: 0..0,
+            streamed_count: 0,
+            series_max: request.series_max,
+        }
+    }
+
+    /// Moves to the next tag set if it is listed, and returns whether it was.
+    pub(crate) fn try_next(&mut self) -> bool {
+        let start = self.listed.end;
+        if start == self.list.len() {
+            return false;
+        }
+        tag_set_key::decode(self.list.key(start), &mut self.group);
+        self.listed = start..self.list.tag_set_end(start);
+        self.unvisited = self.listed.clone();
+        true
+    }
+
+    /// Moves to the next tag set, or returns false at the end.
+    pub(crate) async fn next(&mut self, context: &ReadContext<'_, D>, request: &ScanRequest) -> Result<bool> {
+        while !self.try_next() {
+            let SeriesList { last, omits_last, .. } = self.take_list(context.budget);
+            let is_first = !std::mem::replace(&mut self.is_started, true);
+            if omits_last || (is_first && request.dimensions.is_empty()) {
+                tag_set_key::decode(last.as_deref().unwrap_or_default(), &mut self.group);
+                self.list.last = last;
+                let filter = TagSetFilter::new(request, &self.group);
+                self.stream(filter.series(context.sources, access_pattern(request)).await?);
+                return Ok(true);
             }
-        }
-    }
-
-    /// Scans all series and collects as many tag sets as fit in memory, starting with the first one that
-    /// follows `after` in scan order.
-    async fn resolve(
-        sources: &Sources<D>,
-        request: &ScanRequest,
-        budget: &Budget,
-        after: Option<TagSetKey>,
-    ) -> Result<Self> {
-        if request.time.is_empty() {
-            return Ok(Self::One(None));
-        }
-        let mut stream = sources.series(request.series.as_ref(), access_pattern(request)).await?;
-        if request.dimensions.is_empty() {
-            return Ok(Self::One(Some(Box::new(stream))));
-        }
-        let bytes_max = budget.free() / BUDGET_DIVISOR;
-        let mut collector = TagSetCollector { descending: request.descending, ..TagSetCollector::default() };
-        let mut retention = BlockIndexRetention::new(budget);
-        let dimensions = TagNames::new(request.dimensions.iter().map(Vec::as_slice));
-        let (mut series_count, mut values, mut buffer) = (0, Vec::new(), Vec::new());
-        while let Some(mut series) = stream.next(sources).await? {
-            series_count += 1;
-            check_series_limit(series_count, request.series_max)?;
-            retention.retain_or_drop(&mut series);
-            sources.yield_budget.consume(500).await;
-            dimensions.values_into(&series.key, &mut values);
-            let key = TagSetKey::new(&values, &mut buffer);
-            if after.as_ref().is_none_or(|after| collector.comes_after(&key, after)) {
-                let key_bytes = (buffer.len() + size_of_val(values.as_slice())) as u64;
-                collector.add(key, key_bytes, series, bytes_max, budget)?;
+            if !is_first && last.is_none() {
+                return Ok(false);
             }
+            self.list = SeriesList::collect(context, request, last.as_deref()).await?;
         }
-        let resume_after = if collector.is_truncated { collector.last().cloned() } else { None };
-        Ok(Self::Many { tag_sets: collector.sets, resume_after })
-    }
-}
-
-/// Limits the memory that collected series use for their block indexes (the list of a series' blocks in each
-/// file). Indexes that do not fit are dropped, and are looked up again when the series is read.
-pub(crate) struct BlockIndexRetention {
-    bytes_left: u64,
-}
-
-impl BlockIndexRetention {
-    pub(crate) fn new(budget: &Budget) -> Self {
-        Self { bytes_left: budget.free() / BLOCKS_DIVISOR }
+        Ok(true)
     }
 
-    /// Accounts for the block indexes of a series, or drops them if they do not fit.
-    pub(crate) fn retain_or_drop(&mut self, series: &mut MatchedSeries) {
-        match self.bytes_left.checked_sub(series.blocks_bytes() as u64) {
-            Some(left) => self.bytes_left = left,
-            None => series.drop_blocks(),
+    /// Makes these series the current ones.
+    pub(crate) fn stream(&mut self, series: SeriesStream<D>) {
+        (self.stream, self.streamed_count) = (Some(Box::new(series)), 0);
+    }
+
+    fn take_list(&mut self, budget: &Budget) -> SeriesList {
+        budget.release(self.list.reserved_bytes);
+        (self.listed, self.unvisited, self.stream, self.run) = (0..0, 0..0, None, SeriesRun::default());
+        std::mem::take(&mut self.list)
+    }
+
+    /// Frees the list if the current tag set is a large part of it. Later tag sets are then collected again.
+    pub(crate) fn make_room(&mut self, budget: &Budget) {
+        if 16 * self.listed.len() > self.list.len() {
+            let current = self.list.key(self.listed.start).to_vec();
+            self.take_list(budget);
+            self.list.last = Some(current);
         }
+        (self.unvisited, self.stream, self.run) = (0..0, None, SeriesRun::default());
+    }
+
+    /// Returns the series of a tag set that is known to have no other.
+    pub(crate) fn only_series(&self) -> Option<SeriesRef<'_>> {
+        (self.listed.len() == 1).then(|| self.listed_series(self.listed.start))
+    }
+
+    fn listed_series(&self, at: usize) -> SeriesRef<'_> {
+        // The processor cannot predict the order of tag sets.
+        if at + 1 < self.list.len()
+            && let Some(blocks) = &self.list.series(at + 1).locations[0].blocks
+        {
+            blocks.prefetch();
+        }
+        self.list.series(at)
+    }
+
+    #[inline]
+    pub(crate) fn needs_run(&self) -> bool {
+        self.unvisited.is_empty() && self.stream.is_some()
+    }
+
+    pub(crate) async fn next_run(&mut self, sources: &Sources<D>) -> Result<()> {
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        if !stream.next_run(sources, usize::MAX, &mut self.run).await? {
+            (self.stream, self.run) = (None, SeriesRun::default());
+        }
+        self.unvisited = 0..self.run.len();
+        self.streamed_count += self.run.len() as u64;
+        check_series_limit(self.streamed_count, self.series_max)
+    }
+
+    #[inline]
+    pub(crate) fn next_in_run(&mut self, sources: &Sources<D>) -> Option<SeriesRef<'_>> {
+        let at = self.unvisited.next()?;
+        sources.yield_budget.record(tag_set_key::KEY_NS);
+        Some(if self.stream.is_some() { self.run.get(at) } else { self.listed_series(at) })
     }
 }
 
 /// Predicts which blocks of each series the scan will read.
-fn access_pattern(request: &ScanRequest) -> AccessPattern {
+pub(super) fn access_pattern(request: &ScanRequest) -> AccessPattern {
     let from_end = |newest| if newest { AccessPattern::Newest } else { AccessPattern::Oldest };
     match &request.output {
         // A row filter can skip any number of blocks, so the limit helps only without one.
@@ -184,7 +177,7 @@ fn access_pattern(request: &ScanRequest) -> AccessPattern {
 /// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
 pub(crate) fn check_series_limit(series_count: u64, max: u64) -> Result<()> {
     if max > 0 && series_count > max {
-        return Err(Error::Limit { name: "max-select-series".into(), requested: series_count, max });
+        return Err(Error::Limit { name: "max-select-series".into(), requested: max + 1, max });
     }
     Ok(())
 }
@@ -217,81 +210,5 @@ impl TagSetFilter {
         access_pattern: AccessPattern,
     ) -> Result<SeriesStream<D>> {
         Ok(sources.series(self.tags.as_ref(), access_pattern).await?.with_name_tag(self.name_tag.clone()))
-    }
-}
-
-/// Collects series by tag set, within a memory limit.
-#[derive(Default)]
-struct TagSetCollector {
-    sets: BTreeMap<TagSetKey, SeriesList>,
-    descending: bool,
-    bytes: u64,
-    /// True if tag sets were evicted for lack of memory. They all follow the last entry of `sets` in scan
-    /// order.
-    is_truncated: bool,
-}
-
-impl TagSetCollector {
-    /// Returns whether `key` follows `other` in scan order.
-    fn comes_after(&self, key: &TagSetKey, other: &TagSetKey) -> bool {
-        if self.descending { key < other } else { key > other }
-    }
-
-    fn last(&self) -> Option<&TagSetKey> {
-        if self.descending { self.sets.keys().next() } else { self.sets.keys().next_back() }
-    }
-
-    fn add(
-        &mut self,
-        key: TagSetKey,
-        key_bytes: u64,
-        series: MatchedSeries,
-        bytes_max: u64,
-        budget: &Budget,
-    ) -> Result<()> {
-        if self.is_truncated && self.last().is_some_and(|last| self.comes_after(&key, last)) {
-            return Ok(());
-        }
-        // Usually a tag set has one series.
-        let new_set = || SeriesList { series: Some(Vec::with_capacity(1)), bytes: 0 };
-        let series_bytes = series.bytes() as u64;
-        let required = |set: &SeriesList| series_bytes + if set.bytes == 0 { key_bytes } else { 0 };
-        let set = if self.bytes + key_bytes + series_bytes <= bytes_max {
-            self.sets.entry(key).or_insert_with(new_set)
-        } else {
-            let required = required(self.sets.entry(key.clone()).or_insert_with(new_set));
-            while self.bytes + required > bytes_max && self.evict(budget) {}
-            // This tag set may itself have been evicted.
-            let Some(set) = self.sets.get_mut(&key) else { return Ok(()) };
-            set
-        };
-        let required = required(set);
-        if let Some(list) = &mut set.series {
-            budget.reserve(required)?;
-            list.push(series);
-            set.bytes += required;
-            self.bytes += required;
-        }
-        Ok(())
-    }
-
-    /// Evicts the last tag set or, if there is only one, its series list. Returns false if there is nothing
-    /// to evict.
-    fn evict(&mut self, budget: &Budget) -> bool {
-        let freed = if self.sets.len() > 1 {
-            self.is_truncated = true;
-            let last = if self.descending { self.sets.pop_first() } else { self.sets.pop_last() };
-            last.map(|(_, set)| set.bytes)
-        } else {
-            let only = self.sets.values_mut().find(|set| set.series.is_some());
-            only.map(|set| {
-                set.series = None;
-                std::mem::take(&mut set.bytes)
-            })
-        };
-        let bytes = freed.unwrap_or(0);
-        budget.release(bytes);
-        self.bytes -= bytes;
-        freed.is_some()
     }
 }

@@ -34,6 +34,13 @@ pub(crate) struct Runs<'a> {
     next_window_start: Option<i64>,
 }
 
+impl Runs<'_> {
+    /// Returns the last time in the window of the previous run.
+    pub(crate) fn window_last(&self) -> i64 {
+        self.next_window_start.map_or(i64::MAX, |next| next - 1)
+    }
+}
+
 impl Iterator for Runs<'_> {
     type Item = Run;
 
@@ -89,6 +96,7 @@ pub(crate) struct BlockWindows(Range<i64>);
 
 impl BlockWindows {
     /// Returns the start of the window that contains both `first` and `last`, if there is one.
+    #[inline]
     pub(crate) fn common_start(&mut self, window: Window, first: i64, last: i64) -> Option<i64> {
         if !self.0.contains(&first) {
             let (start, end) = window_bounds(window, first);

@@ -47,6 +47,18 @@ impl YieldBudget {
         self.yield_if_due(unchecked).await;
     }
 
+    /// Records work that could not yield. The next [`consume`](Self::consume) takes it into account.
+    #[inline]
+    pub(crate) fn record(&self, units: u64) {
+        self.units_since_check.update(|unchecked| unchecked + units);
+    }
+
+    /// Returns whether enough work has been recorded for [`consume`](Self::consume) to consider a yield.
+    #[inline]
+    pub(crate) fn is_check_due(&self) -> bool {
+        self.units_since_check.get() >= YIELD_CHECK_UNITS
+    }
+
     /// Like [`consume`](Self::consume), but always runs the preemption check. Use it when the work may have
     /// taken much longer than `units`.
     #[inline]

@@ -113,24 +113,23 @@ pub(crate) struct BlockExtent {
     pub is_inline: bool,
 }
 
-/// Validates a chunk table and decodes its selected columns into `groups`, reusing the buffer of the first
-/// group. Returns the total length of the block's data.
+/// Decodes the length and checksum of the chunk at offset `at`, and moves `at` past that chunk.
+#[inline(always)]
+pub(super) fn take_chunk(bytes: &mut &[u8], is_inline: bool, at: &mut usize) -> Result<Chunk, DecodeError> {
+    let length = take_count(bytes, u32::MAX as usize)?;
+    let crc = if is_inline || length == 0 { None } else { Some(take_u32(bytes)?) };
+    *at += length;
+    Ok(Chunk { at: *at - length, length, crc })
+}
+
+/// Validates a chunk table and appends it to `groups`. Returns the total length of the block's data.
 pub(crate) fn take_chunks<'a>(
     layout: impl Iterator<Item = &'a [ColumnLayout]>,
     extent: BlockExtent,
     bytes: &mut &[u8],
-    is_selected: impl Fn(FieldId) -> bool,
     groups: &mut Vec<GroupChunks>,
 ) -> Result<usize, DecodeError> {
     let mut at = 0usize;
-    let mut take_chunk = |bytes: &mut &[u8]| -> Result<Chunk, DecodeError> {
-        let length = take_count(bytes, u32::MAX as usize)?;
-        let crc = if extent.is_inline || length == 0 { None } else { Some(take_u32(bytes)?) };
-        let chunk = Chunk { at, length, crc };
-        at += length;
-        Ok(chunk)
-    };
-    let mut spare = groups.drain(..).next().map(|group| group.columns);
     for (position, group) in layout.enumerate() {
         let (mut rows, mut min_time, mut max_time) = (extent.rows, extent.min_time, extent.max_time);
         if position > 0 {
@@ -138,18 +137,11 @@ pub(crate) fn take_chunks<'a>(
             min_time = min_time.wrapping_add(take_scaled(bytes)? as i64);
             max_time = max_time.wrapping_sub(take_scaled(bytes)? as i64);
         }
-        let times = take_chunk(bytes)?;
-        let mut columns = spare.take().unwrap_or_else(|| Vec::with_capacity(group.len()));
-        columns.clear();
+        let times = take_chunk(bytes, extent.is_inline, &mut at)?;
+        let mut columns = Vec::with_capacity(group.len());
         for &column in group {
-            let chunk = take_chunk(bytes)?;
+            let chunk = take_chunk(bytes, extent.is_inline, &mut at)?;
             let nulls = if column.is_nullable { take_count(bytes, rows)? } else { 0 };
-            if !is_selected(column.field) {
-                if extent.rows >= STATISTICS_ROWS_MIN {
-                    statistics::skip(column.field_type, bytes)?;
-                }
-                continue;
-            }
             let statistics = if extent.rows < STATISTICS_ROWS_MIN {
                 None
             } else {

@@ -249,7 +249,7 @@ impl BlockCache {
         }
     }
 
-    fn lookup(&self, file: u64, offset: u64, stamp: Stamp) -> Option<CacheEntry> {
+    pub(super) fn lookup(&self, file: u64, offset: u64, stamp: Stamp) -> Option<CacheEntry> {
         let mut entries = self.entries.borrow_mut();
         let at = entries.find((file, offset))?;
         Some(entries.queues.get(at, stamp)?.1.clone())

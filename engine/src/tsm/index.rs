@@ -35,7 +35,6 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-use super::FieldId;
 use super::block::{BlockExtent, BlockLayout, GroupChunks, take_chunks};
 use super::key_compression::{put_key, take_key};
 use super::page_layouts::{LayoutRef, PageLayouts};
@@ -370,6 +369,10 @@ pub struct IndexPage {
     pub series: u32,
     entries: Range<usize>,
     layouts: PageLayouts,
+    /// The range of each series' block entries, once a series has been looked up by its position.
+    directory: OnceCell<Box<[(u32, u32)]>>,
+    /// The size of `bytes`, divided evenly among the series.
+    pub(super) bytes_per_series: usize,
     /// The key before the first one of a slice. Empty at the start of the page.
     previous_key: Vec<u8>,
     /// The offset of `bytes` within the whole page.
@@ -401,6 +404,8 @@ impl IndexPage {
             series,
             entries: PAGE_HEADER_BYTES..layouts_at,
             layouts,
+            directory: OnceCell::new(),
+            bytes_per_series: bytes.len() / series.max(1) as usize,
             bytes,
             offset,
             previous_key: Vec::new(),
@@ -439,6 +444,8 @@ impl IndexPage {
             entries: 0..end - start,
             layouts: self.layouts.slice(first_layout..layouts_end),
             previous_key,
+            directory: OnceCell::new(),
+            bytes_per_series: (end - start) / series.max(1) as usize,
             slice_offset: start as u32,
             has_last_series: end >= self.entries.end,
             charge: OnceCell::new(),
@@ -459,7 +466,32 @@ impl IndexPage {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.bytes.capacity() + self.previous_key.capacity() + self.layouts.memory_bytes() + size_of::<Self>()
+        self.bytes.capacity()
+            + self.previous_key.capacity()
+            + self.layouts.memory_bytes()
+            + size_of::<Self>()
+            + size_of::<(u32, u32)>() * self.directory_length()
+    }
+
+    /// A slice has no directory. Nor has a page of tiny series, which it would enlarge by more than an
+    /// eighth.
+    fn directory_length(&self) -> usize {
+        if self.slice_offset == 0 && self.bytes_per_series >= 64 { self.series as usize } else { 0 }
+    }
+
+    /// Returns the range of a series' block entries, unless only a cursor can find them.
+    pub(super) fn entries_at(&self, position: u32) -> Option<Range<usize>> {
+        let directory = self.directory.get_or_init(|| {
+            let (mut at, mut key) = (self.entries.start, Vec::new());
+            let next = |_| {
+                let entries;
+                (entries, at) = self.decode_series(at, &mut key).ok()??;
+                Some((entries.start as u32, entries.end as u32))
+            };
+            (0..self.directory_length()).map_while(next).collect()
+        });
+        let (start, end) = *directory.get(position.checked_sub(self.first_position)? as usize)?;
+        Some(start as usize..end as usize)
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
@@ -473,12 +505,14 @@ impl IndexPage {
     }
 
     /// Returns the offset just past the last series.
+    #[inline]
     pub(crate) fn series_end(&self) -> usize {
         self.entries.end
     }
 
     /// Decodes the series at offset `at`, replacing the previous key in `key` with its key. Returns the byte
     /// range of its block entries and the offset of the next series, or `None` at the end of the page.
+    #[inline]
     pub(crate) fn decode_series(
         &self,
         at: usize,
@@ -503,7 +537,22 @@ impl IndexPage {
         self.for_each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
     }
 
+    /// Like [`blocks`](Self::blocks), but only for the blocks that overlap `time`.
+    pub(super) fn blocks_in(
+        self: &Rc<Self>,
+        entries: Range<usize>,
+        time: TimeRange,
+        out: &mut Vec<BlockEntry>,
+    ) -> Result<(), DecodeError> {
+        self.for_each_block(entries, |block| {
+            if block.overlaps(&time) {
+                out.push(BlockEntry { page: self.clone(), block });
+            }
+        })
+    }
+
     /// Returns the block of a series that has exactly one.
+    #[inline]
     pub(crate) fn only_block(
         self: &Rc<Self>,
         entries: Range<usize>,
@@ -543,6 +592,7 @@ impl IndexPage {
         Ok(NewestBlocks { blocks: newest.into_iter().map(entry).collect(), older })
     }
 
+    #[inline]
     fn for_each_block(
         &self,
         entries: Range<usize>,
@@ -635,6 +685,7 @@ pub struct BlockInfo {
 impl Deref for BlockEntry {
     type Target = BlockInfo;
 
+    #[inline]
     fn deref(&self) -> &BlockInfo {
         &self.block
     }
@@ -642,6 +693,7 @@ impl Deref for BlockEntry {
 
 impl BlockInfo {
     /// Returns whether the block's time range overlaps `range`.
+    #[inline]
     pub(crate) fn overlaps(&self, range: &TimeRange) -> bool {
         self.min_time < range.end && self.max_time >= range.start
     }
@@ -663,6 +715,7 @@ impl BlockEntry {
     }
 
     /// Returns the file offset of the entry's index page, for error messages.
+    #[inline]
     pub fn page_offset(&self) -> u64 {
         self.page.offset
     }
@@ -677,6 +730,7 @@ impl BlockEntry {
     }
 
     /// Returns the encoded chunk table, followed by the data if the block is inline.
+    #[inline]
     pub(super) fn table_bytes(&self) -> &[u8] {
         let start = self.table_at as usize;
         &self.page.bytes[start..start + self.table_length as usize]
@@ -685,27 +739,18 @@ impl BlockEntry {
     /// Decodes the chunk table. Also returns the data if the block is inline.
     pub(crate) fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
         let mut groups = Vec::with_capacity(self.layout().groups().len());
-        let data = self.selected_chunks(|_| true, &mut groups)?;
-        Ok((groups, data))
-    }
-
-    /// Returns a value that identifies the block within its file.
-    pub(super) fn id(&self) -> (u64, u32) {
-        (self.page.offset, self.page.slice_offset + self.table_at)
-    }
-
-    /// Like [`chunks`](Self::chunks), but replaces `groups` and omits the columns that are not selected.
-    pub(super) fn selected_chunks(
-        &self,
-        is_selected: impl Fn(FieldId) -> bool,
-        groups: &mut Vec<GroupChunks>,
-    ) -> Result<&[u8], DecodeError> {
         let mut bytes = self.table_bytes();
-        let length = take_chunks(self.layout().groups(), self.extent(), &mut bytes, is_selected, groups)?;
+        let length = take_chunks(self.layout().groups(), self.extent(), &mut bytes, &mut groups)?;
         let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };
         if length as u64 != expected || (!self.is_inline && !bytes.is_empty()) {
             return Err(DecodeError("the chunk sizes do not add up to the block length"));
         }
-        Ok(bytes)
+        Ok((groups, bytes))
+    }
+
+    /// Returns a value that identifies the block within its file.
+    #[inline]
+    pub(super) fn id(&self) -> (u64, u32) {
+        (self.page.offset, self.page.slice_offset + self.table_at)
     }
 }

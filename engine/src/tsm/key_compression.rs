@@ -9,6 +9,7 @@ use crate::codec::varint::{put_varint, take_bytes, take_count, take_length};
 use crate::model::batch::shared_prefix;
 
 /// Decodes the next prefix-compressed key into `key`, which must hold the previous key.
+#[inline]
 pub(super) fn take_key(bytes: &mut &[u8], key: &mut Vec<u8>) -> Result<(), DecodeError> {
     let shared = take_count(bytes, key.len())?;
     let length = take_length(bytes)?;

@@ -74,6 +74,10 @@ impl FingerprintCache {
         self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, fingerprint)| *fingerprint)
     }
 
+    pub(crate) fn has_room(&self) -> bool {
+        self.0.borrow().len() < CACHED_FINGERPRINTS_MAX
+    }
+
     /// Returns the bytes that this allocated.
     pub(crate) fn insert(&self, measurement: &[u8], fingerprint: SeriesFingerprint) -> usize {
         let mut fingerprints = self.0.borrow_mut();

@@ -89,7 +89,7 @@ pub(crate) use evictable::Charged;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
 pub(crate) use key_set::{FingerprintBuilder, SeriesFingerprint};
-pub(crate) use reader::{ChunkTable, TAIL_BYTES, TsmFile};
+pub(crate) use reader::{ChunkTable, FieldPositions, TAIL_BYTES, TableColumn, TsmFile};
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };

@@ -15,7 +15,7 @@ use crate::codec::alp::DecimalPlaces;
 use crate::codec::varint::{put_varint, put_zigzag, take_byte, take_u64, take_varint, take_zigzag};
 use crate::codec::{DecodeError, Values};
 use crate::dispatch;
-use crate::model::{FieldType, kernel};
+use crate::model::{FieldType, Value, kernel};
 
 /// Aggregates of a column's non-null values, in time order. Integer sums wrap, float sums use
 /// [`sum_of_floats`], and `sum` is unused for booleans.
@@ -34,6 +34,43 @@ pub enum Statistics {
     Integer(Aggregates<i64>),
     Unsigned(Aggregates<u64>),
     Boolean(Aggregates<bool>),
+}
+
+impl Statistics {
+    /// Returns the maximum or the minimum.
+    #[inline]
+    pub(crate) fn extreme(&self, is_max: bool) -> Value {
+        match self {
+            Self::Float(it) => Value::Float(if is_max { it.max } else { it.min }),
+            Self::Integer(it) => Value::Integer(if is_max { it.max } else { it.min }),
+            Self::Unsigned(it) => Value::Unsigned(if is_max { it.max } else { it.min }),
+            Self::Boolean(it) => Value::Boolean(if is_max { it.max } else { it.min }),
+        }
+    }
+
+    /// Returns the last or the first value.
+    #[inline]
+    pub(crate) fn edge(&self, is_last: bool) -> Value {
+        match self {
+            Self::Float(it) => Value::Float(if is_last { it.last } else { it.first }),
+            Self::Integer(it) => Value::Integer(if is_last { it.last } else { it.first }),
+            Self::Unsigned(it) => Value::Unsigned(if is_last { it.last } else { it.first }),
+            Self::Boolean(it) => Value::Boolean(if is_last { it.last } else { it.first }),
+        }
+    }
+
+    /// Returns the sum of `count` integers, of which only the lowest 64 bits are stored. Returns `None` if
+    /// the minimum and maximum are too far apart to determine the other bits.
+    #[inline]
+    pub(crate) fn exact_integer_sum(&self, count: usize) -> Option<i128> {
+        let (min, max, sum) = match self {
+            Self::Integer(it) => (i128::from(it.min), i128::from(it.max), it.sum as u64),
+            Self::Unsigned(it) => (i128::from(it.min), i128::from(it.max), it.sum),
+            _ => return None,
+        };
+        let (lowest, highest) = (min * count as i128, max * count as i128);
+        (highest - lowest < 1 << 64).then_some(kernel::restore_sum(sum, lowest))
+    }
 }
 
 const FLOAT_RAW: u8 = 255;
@@ -158,6 +195,7 @@ fn put_floats(aggregates: &Aggregates<f64>, decimal_places: Option<DecimalPlaces
 }
 
 /// Decodes the statistics of a column of `count` values from the front of `bytes`.
+#[inline]
 pub fn take(field_type: FieldType, count: u64, bytes: &mut &[u8]) -> Result<Option<Statistics>, DecodeError> {
     Ok(match field_type {
         FieldType::Integer => {
@@ -187,7 +225,7 @@ pub fn take(field_type: FieldType, count: u64, bytes: &mut &[u8]) -> Result<Opti
 }
 
 /// Advances `bytes` as [`take`] does, and fails in the same cases, but usually without decoding anything.
-#[inline]
+#[inline(always)]
 pub(crate) fn skip(field_type: FieldType, bytes: &mut &[u8]) -> Result<(), DecodeError> {
     let length = match (field_type, *bytes) {
         (FieldType::Integer | FieldType::Unsigned, _) => short_varints_length(bytes, 5),
@@ -199,9 +237,15 @@ pub(crate) fn skip(field_type: FieldType, bytes: &mut &[u8]) -> Result<(), Decod
     };
     match length.and_then(|length| bytes.get(length..)) {
         Some(rest) => *bytes = rest,
-        None => _ = take(field_type, 0, bytes)?,
+        None => *bytes = after_statistics(field_type, bytes)?,
     }
     Ok(())
+}
+
+/// Takes `bytes` by value, so that the caller's loop can keep them in registers.
+#[inline(never)]
+fn after_statistics(field_type: FieldType, mut bytes: &[u8]) -> Result<&[u8], DecodeError> {
+    take(field_type, 0, &mut bytes).map(|_| bytes)
 }
 
 /// Returns the length of `count` varints, if they end within the next eight bytes.
@@ -317,8 +361,8 @@ mod tests {
             bytes.insert(0, first as u8);
             for field_type in (0..8).filter_map(FieldType::from_byte) {
                 let (mut skipped, mut taken) = (bytes.as_slice(), bytes.as_slice());
-                prop_assert_eq!(skip(field_type, &mut skipped), take(field_type, 1, &mut taken).map(|_| ()));
-                prop_assert_eq!(skipped, taken);
+                let skipped = skip(field_type, &mut skipped).map(|()| skipped);
+                prop_assert_eq!(skipped, take(field_type, 1, &mut taken).map(|_| taken));
             }
         }
 

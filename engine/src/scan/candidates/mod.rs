@@ -8,22 +8,24 @@ mod read;
 mod window;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 
-use hashbrown::HashMap;
+use hashbrown::HashTable;
+use smallvec::{SmallVec, smallvec};
 
-pub(crate) use self::read::read_series;
+pub(crate) use self::read::read_tag_set;
 use self::window::{Batch, Candidate, Rank, WindowCandidates};
-use super::gather::gather;
+use super::chunk::chunk_rows;
+use super::open_chunk::OpenChunk;
 use super::order_key;
 use super::projection::OutputRows;
-use super::request::{Groups, Ranking, ScanChunk, ScanGroup, Selection};
-use super::rows::{chunk_rows, pick_rows};
+use super::request::{Ranking, ScanChunk, ScanGroup, Selection};
+use super::rows::pick_rows;
 use super::window::{runs, window_bounds};
 use crate::error::Result;
-use crate::model::{Column, StringColumn, kernel, series_key};
+use crate::model::{Column, kernel, series_key};
 use crate::task::YieldBudget;
 
 /// Approximate cost in nanoseconds of storing, sorting or copying a candidate.
@@ -40,6 +42,12 @@ pub struct CandidateTable {
     batch_bytes: Rc<Cell<u64>>,
     /// The number of the series that is being added.
     series: u64,
+    /// Buffers for the order keys of the rows being added, and for the best of those rows.
+    keys: Vec<u64>,
+    best: BinaryHeap<(Rank, usize)>,
+    picks: Vec<Pick>,
+    /// The indexes of this tag set's series keys in the chunk being filled.
+    chunk_keys: HashTable<u32>,
 }
 
 /// A row that is about to become a candidate.
@@ -53,7 +61,8 @@ struct Pick {
 
 impl CandidateTable {
     pub fn new(selection: Selection, descending: bool) -> Self {
-        Self { selection, descending, windows: BTreeMap::new(), batch_bytes: Rc::default(), series: 0 }
+        let (windows, batch_bytes, keys, best, picks, chunk_keys) = Default::default();
+        Self { selection, descending, windows, batch_bytes, series: 0, keys, best, picks, chunk_keys }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -71,11 +80,12 @@ impl CandidateTable {
     /// candidates. Fails with `Error::Limit` if a window has too many.
     pub fn add_rows(&mut self, series_key: &[u8], times: &[i64], columns: &[Column]) -> Result<usize> {
         let column = &columns[self.selection.column as usize];
-        let keys = order_key::for_comparison(column);
+        order_key::replace_for_comparison(column, &mut self.keys);
         let ranker = self.ranker(series_key);
         let is_best_only = !self.selection.best_per_tags.is_empty();
         let count = if is_best_only { 1 } else { self.selection.count as usize };
-        let (mut picks, mut best) = (Vec::new(), BinaryHeap::new());
+        let (keys, picks, best) = (&self.keys, &mut self.picks, &mut self.best);
+        picks.clear();
         for run in runs(self.selection.window, 0, times) {
             let window = self.windows.entry(run.start).or_default();
             if ranker.ranking == Ranking::Distinct {
@@ -91,22 +101,24 @@ impl CandidateTable {
                 }
                 continue;
             }
-            ranker.find_best(times, &keys, column, run.rows, count, window.cutoff(self.series), &mut best);
+            ranker.find_best(times, keys, column, run.rows, count, window.cutoff(self.series), best);
             if let Some((rank, _)) = best.peek().filter(|_| is_best_only) {
                 window.series_best = Some((self.series, *rank));
             }
             picks.extend(best.drain().map(|(rank, row)| Pick { window: run.start, row, rank, index: None }));
         }
         if !picks.is_empty() {
-            self.store(series_key, times, columns, &picks)?;
+            self.store(series_key, times, columns)?;
         }
-        Ok(picks.len())
+        Ok(self.picks.len())
     }
 
-    fn store(&mut self, series_key: &[u8], times: &[i64], columns: &[Column], picks: &[Pick]) -> Result<()> {
-        let rows: Vec<usize> = picks.iter().map(|pick| pick.row).collect();
+    fn store(&mut self, series_key: &[u8], times: &[i64], columns: &[Column]) -> Result<()> {
+        let picks = &self.picks;
+        let rows: SmallVec<[usize; 8]> = picks.iter().map(|pick| pick.row).collect();
         let rows = pick_rows(times, columns, &rows);
-        let batch = Batch::new(rows, vec![0; picks.len()], vec![series_key.to_vec()], &self.batch_bytes);
+        let batch =
+            Batch::new(rows, smallvec![0; picks.len()], smallvec![series_key.to_vec()], &self.batch_bytes);
         for (pick, row) in picks.iter().zip(0..) {
             let window = self.windows.entry(pick.window).or_default();
             let candidate = Candidate { rank: pick.rank, batch: batch.clone(), row };
@@ -123,7 +135,7 @@ impl CandidateTable {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { return Ok(0) };
         let rankers: Vec<Ranker> = series_keys.iter().map(|key| self.ranker(key)).collect();
         let series_keys = series_keys.iter().map(<[u8]>::to_vec).collect();
-        let batch = Batch::new(OutputRows { times, columns }, series, series_keys, &self.batch_bytes);
+        let batch = Batch::new(OutputRows { times, columns }, series.into(), series_keys, &self.batch_bytes);
         let column = &batch.rows.columns[self.selection.column as usize];
         for (row, key) in order_key::for_comparison(column).into_iter().enumerate() {
             let time = batch.rows.times[row];
@@ -142,7 +154,23 @@ impl CandidateTable {
 
     /// Returns the candidates by time and series key, or in the reverse order if descending.
     pub async fn finish(mut self, group: &ScanGroup, yield_budget: &YieldBudget) -> Vec<ScanChunk> {
-        let (mut chunks, mut pending) = (Vec::new(), Vec::new());
+        let (mut chunk, mut chunks) = (OpenChunk::default(), VecDeque::new());
+        self.drain_into(group, yield_budget, &mut chunk, &mut chunks).await;
+        chunk.flush(&mut chunks);
+        chunks.into()
+    }
+
+    /// Moves the candidates to `chunk`, and complete chunks to `out`. The table can then take another tag
+    /// set.
+    pub(crate) async fn drain_into(
+        &mut self,
+        group: &ScanGroup,
+        yield_budget: &YieldBudget,
+        chunk: &mut OpenChunk,
+        out: &mut VecDeque<ScanChunk>,
+    ) {
+        self.chunk_keys.clear();
+        let mut count = 0;
         while let Some((_, mut window)) =
             if self.descending { self.windows.pop_last() } else { self.windows.pop_first() }
         {
@@ -153,18 +181,33 @@ impl CandidateTable {
             });
             yield_budget.consume(CANDIDATE_NS * (1 + window.candidates.len() as u64)).await;
             for candidate in window.candidates {
-                let rows_max = chunk_rows(candidate.batch.rows.columns.len());
-                pending.push(candidate);
-                if pending.len() >= rows_max {
-                    chunks.push(to_chunk(group, &std::mem::take(&mut pending)));
-                    yield_budget.consume(CANDIDATE_NS * rows_max as u64).await;
+                self.append(&candidate, chunk);
+                count += 1;
+                if count >= chunk_rows(chunk.rows.columns.len()) {
+                    chunk.end_tag_set(group, out);
+                    self.chunk_keys.clear();
+                    yield_budget.consume(CANDIDATE_NS * std::mem::take(&mut count) as u64).await;
                 }
             }
         }
-        if !pending.is_empty() {
-            chunks.push(to_chunk(group, &pending));
+        chunk.bytes = chunk.rows.bytes() as usize + chunk.keys.size();
+        chunk.end_tag_set(group, out);
+    }
+
+    fn append(&mut self, candidate: &Candidate, chunk: &mut OpenChunk) {
+        let (key, row, new) = (candidate.series_key(), candidate.row as usize, chunk.keys.len() as u32);
+        let key_at = |at: &u32| chunk.keys.get(*at as usize);
+        let entry = self.chunk_keys.entry(
+            series_key::hash(key),
+            |at| key_at(at) == key,
+            |at| series_key::hash(key_at(at)),
+        );
+        let index = *entry.or_insert(new).get();
+        if index == new {
+            chunk.keys.push(key);
         }
-        chunks
+        chunk.series.push(index);
+        chunk.rows.append(&candidate.batch.rows, row..row + 1);
     }
 
     fn ranker(&self, key: &[u8]) -> Ranker {
@@ -250,25 +293,4 @@ fn mix(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
-}
-
-fn to_chunk(group: &ScanGroup, candidates: &[Candidate]) -> ScanChunk {
-    let (mut batches, mut batch_indexes) = (Vec::new(), HashMap::new());
-    let (mut series_keys, mut key_indexes) = (StringColumn::default(), HashMap::new());
-    let (mut order, mut series) =
-        (Vec::with_capacity(candidates.len()), Vec::with_capacity(candidates.len()));
-    for candidate in candidates {
-        let batch = *batch_indexes.entry(Rc::as_ptr(&candidate.batch)).or_insert_with(|| {
-            batches.push(candidate.batch.rows.columns.as_slice());
-            batches.len() as u32 - 1
-        });
-        order.push((batch, candidate.row));
-        series.push(*key_indexes.entry(candidate.series_key()).or_insert_with(|| {
-            series_keys.push(candidate.series_key());
-            series_keys.len() as u32 - 1
-        }));
-    }
-    let times = candidates.iter().map(Candidate::time).collect();
-    let groups = Groups::one(group, candidates.len());
-    ScanChunk::Rows { groups, times, columns: gather(&batches, &order), series, series_keys }
 }

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use hashbrown::HashMap;
+use smallvec::SmallVec;
 
 use crate::error::{Error, Result};
 use crate::model::{Column, ColumnData};
@@ -27,8 +28,8 @@ const WORST: Rank = (u64::MAX, u64::MAX);
 pub(super) struct Batch {
     pub rows: OutputRows,
     /// For each row, an index into `series_keys`.
-    pub series: Vec<u32>,
-    pub series_keys: Vec<Vec<u8>>,
+    pub series: SmallVec<[u32; 4]>,
+    pub series_keys: SmallVec<[Vec<u8>; 1]>,
     /// The memory of all live batches of the table.
     total_bytes: Rc<Cell<u64>>,
 }
@@ -36,8 +37,8 @@ pub(super) struct Batch {
 impl Batch {
     pub(super) fn new(
         rows: OutputRows,
-        series: Vec<u32>,
-        series_keys: Vec<Vec<u8>>,
+        series: SmallVec<[u32; 4]>,
+        series_keys: SmallVec<[Vec<u8>; 1]>,
         total_bytes: &Rc<Cell<u64>>,
     ) -> Rc<Self> {
         let batch = Self { rows, series, series_keys, total_bytes: total_bytes.clone() };

@@ -171,10 +171,6 @@ pub(crate) fn retain_values<T: Copy>(values: &mut Vec<T>, selected: &Bitmap) {
         }
     }
     values.truncate(length);
-    // Memory budgets count lengths.
-    if length < values.capacity() / 2 {
-        *values = values.clone();
-    }
 }
 
 /// Removes the rows that are not selected.

@@ -2,29 +2,31 @@
 //! series that have the same values for the `GROUP BY` tags. A *call* is one aggregate function in the query,
 //! such as `sum(value)`.
 //!
-//! A [`PartialTable`] covers one tag set. Each `GROUP BY time` window gets an index, its *slot*, and each
-//! call keeps one mergeable state per slot. Rows, block statistics and the results of other tables can be
-//! added in any series order, but the rows of one series must arrive in time order. These rules keep the
-//! result independent of how the work was divided:
+//! A [`PartialTable`] covers one or many tag sets. Each `GROUP BY time` window of each gets an index, its
+//! *slot*, and each call keeps one mergeable state per slot. Rows, block statistics and the results of other
+//! tables can be added in any series order, but the rows of one series must arrive in time order. These rules
+//! keep the result independent of how the work was divided:
 //! * Counts and integer sums are exact.
 //! * A float sum adds up subtotals in the order in which they arrive. A subtotal covers the rows of one block
-//!   within one window and is computed by [`kernel::sum_floats`], as the sums in block statistics are.
+//!   within one window and is computed by `kernel::sum_floats`, as the sums in block statistics are.
 //! * Among equal values, `min` and `max` choose the earliest. Among values with equal timestamps, `first` and
 //!   `last` choose the largest.
 
+mod output;
+mod slots;
 mod state;
 
 use std::ops::Range;
 
-use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use self::slots::Slots;
 use self::state::{State, pick};
-use super::request::{Groups, PartialCall, PartialColumn, PartialKind, ScanChunk, ScanGroup};
-use super::rows::CHUNK_ROWS;
-use super::summary::{SummaryBuilder, WindowSummary};
+use super::open_chunk::OPEN_CHUNK_BYTES;
+use super::request::{Groups, PartialCall, PartialColumn, PartialKind};
+use super::summary::SummaryBuilder;
 use super::window::runs;
-use crate::model::{Column, FieldType, Value, Window, kernel};
+use crate::model::{Column, FieldType, Value, Window};
 use crate::task::YieldBudget;
 
 /// The number of windows merged between yield checks.
@@ -32,12 +34,18 @@ const MERGE_STEP_WINDOWS: usize = 512;
 /// Approximate cost in nanoseconds of merging one window start or one value.
 const MERGE_NS: u64 = 30;
 
-/// The size from which a chunk of summaries is complete.
-const SUMMARY_CHUNK_BYTES: usize = 256 << 10;
-/// Approximate cost in nanoseconds of finishing the summaries of a window.
-const SUMMARY_NS: u64 = 1_000;
+/// The most slots that the states have in advance.
+const SPARE_SLOTS_MAX: usize = 256;
 
-/// The partial aggregates of one tag set.
+/// The consecutive rows that fall in one window.
+struct SlotRun {
+    slot: usize,
+    rows: Range<usize>,
+    /// The first and last time of the window.
+    window: (i64, i64),
+}
+
+/// The partial aggregates of some tag sets, which are numbered from 0. Rows go to the selected one.
 pub struct PartialTable {
     window: Option<Window>,
     /// The start time reported for the single window of a query without windows.
@@ -47,12 +55,16 @@ pub struct PartialTable {
     states: Vec<State>,
     /// One builder for each call that has a summary, in the order of `calls`.
     summaries: Vec<SummaryBuilder>,
-    /// The start time of each slot's window, in order of arrival.
-    window_starts: Vec<i64>,
-    /// Maps a window's start time to its slot. Empty while `window_starts` ascends, which it usually does.
-    slots: HashMap<i64, usize>,
-    /// The most recently used slot. The next lookup is usually for the slot after it.
-    last_slot: usize,
+    slots: Slots,
+    /// The number of slots that each state has.
+    state_slots: usize,
+    /// The runs of the previous rows, which usually fit those of the next series too.
+    runs: Vec<SlotRun>,
+    /// The tag set that the slots of `runs` belong to.
+    runs_tag_set: Option<usize>,
+    /// The tag sets and the slots of the next chunk.
+    pending_groups: Groups,
+    pending_slots: Vec<usize>,
 }
 
 impl PartialTable {
@@ -69,19 +81,40 @@ impl PartialTable {
                 .zip(0..)
                 .filter_map(|(call, at)| SummaryBuilder::new(at, call.kind))
                 .collect(),
-            window_starts: Vec::new(),
-            slots: HashMap::new(),
-            last_slot: 0,
+            slots: Slots::new(),
+            state_slots: 0,
+            runs: Vec::new(),
+            runs_tag_set: None,
+            pending_groups: Groups::default(),
+            pending_slots: Vec::new(),
         }
     }
 
+    #[inline]
+    pub(crate) fn select(&mut self, tag_set: usize) {
+        self.slots.select(tag_set);
+    }
+
+    /// Removes all tag sets. Keeps the buffers if they are small, because they are no longer charged.
+    pub(crate) fn clear(&mut self, types: &[FieldType]) {
+        if self.bytes() > OPEN_CHUNK_BYTES {
+            *self = Self::new(self.window, self.range_start, &self.calls, types);
+        }
+        self.slots.clear();
+        self.states.iter_mut().for_each(|state| state.resize(0));
+        self.summaries.iter_mut().for_each(|summary| summary.clear(self.calls[summary.call].kind));
+        (self.state_slots, self.runs_tag_set) = (0, None);
+    }
+
     /// Returns the memory usage in bytes, excluding the contents of selected strings.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
         // Each window has a start time, a map entry, and a value and timestamp per call.
-        self.window_starts.len() * (8 + 20 + 17 * self.calls.len())
+        self.slots.starts.len() * (8 + 20 + 17 * self.calls.len())
             + self.summaries.iter().map(|summary| summary.bytes).sum::<usize>()
     }
 
+    #[inline]
     pub(crate) fn has_summaries(&self) -> bool {
         !self.summaries.is_empty()
     }
@@ -89,27 +122,35 @@ impl PartialTable {
     /// Aggregates rows of one series, which must be in ascending time order. Sketches also need
     /// [`Self::add_to_sketch`].
     pub fn add_rows(&mut self, times: &[i64], columns: &[Column]) {
-        let mut runs = runs(self.window, self.range_start, times);
-        loop {
-            let mut slots = [0; kernel::INTERLEAVED_RANGES];
-            let mut rows: [Range<usize>; kernel::INTERLEAVED_RANGES] = Default::default();
-            let mut count = 0;
-            for run in runs.by_ref().take(kernel::INTERLEAVED_RANGES) {
-                (slots[count], rows[count]) = (self.get_or_create_slot(run.start), run.rows);
-                count += 1;
+        if times.is_empty() {
+            return;
+        }
+        self.find_runs(times);
+        for (state, call) in self.states.iter_mut().zip(&self.calls) {
+            state.add_runs(&self.runs, times, &columns[call.column]);
+        }
+        for summary in &mut self.summaries {
+            let column = &columns[self.calls[summary.call].column];
+            self.runs.iter().for_each(|run| summary.add_rows(run.slot, times, column, run.rows.clone()));
+        }
+    }
+
+    #[inline]
+    fn find_runs(&mut self, times: &[i64]) {
+        let fits =
+            |run: &SlotRun| run.window.0 <= times[run.rows.start] && times[run.rows.end - 1] <= run.window.1;
+        if self.runs.last().is_none_or(|last| last.rows.end != times.len()) || !self.runs.iter().all(fits) {
+            self.runs.clear();
+            self.runs_tag_set = None;
+            let mut runs = runs(self.window, self.range_start, times);
+            while let Some(run) = runs.next() {
+                self.runs.push(SlotRun { slot: 0, rows: run.rows, window: (run.start, runs.window_last()) });
             }
-            if count == 0 {
-                return;
-            }
-            for (state, call) in self.states.iter_mut().zip(&self.calls) {
-                state.add_runs(&slots[..count], times, &columns[call.column], &rows);
-            }
-            for summary in &mut self.summaries {
-                let column = &columns[self.calls[summary.call].column];
-                for (slot, rows) in slots[..count].iter().zip(&rows) {
-                    summary.add_rows(*slot, times, column, rows.clone());
-                }
-            }
+        }
+        if self.runs_tag_set.replace(self.slots.selected) != Some(self.slots.selected) {
+            let before = self.slots.starts.len();
+            self.runs.iter_mut().for_each(|run| run.slot = self.slots.get_or_create(run.window.0));
+            self.add_states(before);
         }
     }
 
@@ -140,39 +181,29 @@ impl PartialTable {
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
     #[inline]
     pub(crate) fn get_or_create_slot(&mut self, start: i64) -> usize {
-        for candidate in [self.last_slot, self.last_slot + 1] {
-            if self.window_starts.get(candidate) == Some(&start) {
-                self.last_slot = candidate;
-                return candidate;
-            }
-        }
-        let new_slot = self.window_starts.len();
-        let slot = match self.slots.is_empty().then(|| self.search_ascending(start)) {
-            Some(Ok(slot)) => slot,
-            Some(Err(slot)) if slot == new_slot => slot,
-            _ => {
-                let known = self.slots.len();
-                self.slots.extend(self.window_starts[known..].iter().copied().zip(known..));
-                *self.slots.entry(start).or_insert(new_slot)
-            }
-        };
-        if slot == new_slot {
-            self.window_starts.push(start);
-            self.states.iter_mut().for_each(State::add_slot);
-            self.summaries.iter_mut().for_each(SummaryBuilder::add_slot);
-        }
-        self.last_slot = slot;
+        let (before, slot) = (self.slots.starts.len(), self.slots.get_or_create(start));
+        self.add_states(before);
         slot
     }
 
-    fn search_ascending(&self, start: i64) -> Result<usize, usize> {
-        match self.window_starts.last() {
-            Some(last) if start <= *last => self.window_starts.binary_search(&start),
-            _ => Err(self.window_starts.len()),
+    /// Makes room for the slots that were created since there were `before`.
+    #[inline]
+    fn add_states(&mut self, before: usize) {
+        let count = self.slots.starts.len();
+        if count > self.state_slots {
+            self.state_slots = count + (count / 4).min(SPARE_SLOTS_MAX);
+            self.states.iter_mut().for_each(|state| state.resize(self.state_slots));
         }
+        self.summaries.iter_mut().for_each(|summary| (before..count).for_each(|_| summary.add_slot()));
+    }
+
+    /// Returns the timestamp of the value that a call has selected so far.
+    pub(crate) fn selected_time(&self, slot: usize, call: usize) -> Option<i64> {
+        self.states[call].selected_time(slot)
     }
 
     /// Adds `count` to a `count` call.
+    #[inline]
     pub(crate) fn add_count(&mut self, slot: usize, call: usize, count: u64) {
         if let State::Count(counts) = &mut self.states[call] {
             counts[slot] = counts[slot].wrapping_add(count as i64);
@@ -180,6 +211,7 @@ impl PartialTable {
     }
 
     /// Adds a block's sum of floats, which must have been computed as the module documentation describes.
+    #[inline]
     pub(crate) fn add_float_sum(&mut self, slot: usize, call: usize, sum: f64) {
         if let State::SumFloat(totals) = &mut self.states[call] {
             totals.add(slot, |current| current + sum);
@@ -187,6 +219,7 @@ impl PartialTable {
     }
 
     /// Adds a block's exact sum of signed or unsigned integers.
+    #[inline]
     pub(crate) fn add_integer_sum(&mut self, slot: usize, call: usize, sum: i128) {
         if let State::SumInteger(totals) | State::SumUnsigned(totals) = &mut self.states[call] {
             totals.add(slot, |current| current.wrapping_add(sum));
@@ -246,12 +279,6 @@ impl PartialTable {
         }
     }
 
-    /// Reserves capacity for `windows` more windows.
-    fn reserve(&mut self, windows: usize) {
-        self.window_starts.reserve(windows);
-        self.slots.reserve(windows);
-    }
-
     /// Merges a range of windows from another table's result for the same calls.
     fn merge(&mut self, windows: &[i64], partials: &[PartialColumn], range: Range<usize>) {
         for row in range {
@@ -265,68 +292,24 @@ impl PartialTable {
         }
     }
 
-    /// Returns the chunks of the tag set: its summaries, and then its windows in scan order.
-    pub async fn into_chunks(
-        mut self,
-        group: ScanGroup,
-        descending: bool,
-        yield_budget: &YieldBudget,
-    ) -> Vec<ScanChunk> {
-        let mut chunks = Vec::with_capacity(1 + usize::from(self.has_summaries()));
-        let (mut summaries, mut bytes) = (Vec::new(), 0);
-        for builder in &mut self.summaries {
-            let call = builder.call as u32;
-            for (slot, &window) in self.window_starts.iter().enumerate() {
-                let mut cost_ns = SUMMARY_NS;
-                builder.finish_slot(slot, |summary| {
-                    cost_ns += summary.variable_cost_ns();
-                    let summary = WindowSummary { call, window, summary };
-                    bytes += summary.bytes();
-                    summaries.push(summary);
-                    if bytes >= SUMMARY_CHUNK_BYTES {
-                        let summaries = std::mem::take(&mut summaries);
-                        chunks.push(ScanChunk::Summaries { groups: Groups::one(&group, 0), summaries });
-                        bytes = 0;
-                    }
-                });
-                yield_budget.consume(cost_ns).await;
-            }
+    /// Adds the slots of a tag set to the next chunk, in scan order. Windows without any value are omitted.
+    fn queue_slots(&mut self, tag_set: usize, descending: bool) {
+        let start = self.pending_slots.len();
+        let has_value = |slot: &usize| self.states.iter().any(|state| state.is_present(*slot));
+        self.slots.append_sorted(tag_set, has_value, &mut self.pending_slots);
+        if descending {
+            self.pending_slots[start..].reverse();
         }
-        if !summaries.is_empty() {
-            chunks.push(ScanChunk::Summaries { groups: Groups::one(&group, 0), summaries });
-        }
-        let (windows, partials) = self.finish(descending);
-        match windows.len() {
-            0 => chunks.clear(),
-            1..=CHUNK_ROWS => chunks.push(ScanChunk::Partials {
-                groups: Groups::one(&group, windows.len()),
-                windows,
-                partials,
-            }),
-            length => chunks.extend((0..length).step_by(CHUNK_ROWS).map(|start| {
-                let end = length.min(start + CHUNK_ROWS);
-                ScanChunk::Partials {
-                    groups: Groups::one(&group, end - start),
-                    windows: windows[start..end].to_vec(),
-                    partials: partials.iter().map(|partial| partial.slice(start, end)).collect(),
-                }
-            })),
-        }
-        chunks
     }
 
-    /// Returns the window starts and one column per call. Windows without any value are omitted.
+    /// Returns the window starts and one column per call.
+    fn columns(&self, slots: &[usize]) -> (Vec<i64>, Vec<PartialColumn>) {
+        (pick(&self.slots.starts, slots), self.states.iter().map(|state| state.build_column(slots)).collect())
+    }
+
     fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
-        let mut order: SmallVec<[usize; 8]> = (0..self.window_starts.len())
-            .filter(|slot| self.states.iter().any(|state| state.is_present(*slot)))
-            .collect();
-        order.sort_unstable_by_key(|slot| self.window_starts[*slot]);
-        if descending {
-            order.reverse();
-        }
-        let windows = pick(&mut self.window_starts, &order);
-        let partials = self.states.iter_mut().map(|state| state.build_column(&order)).collect();
-        (windows, partials)
+        self.queue_slots(0, descending);
+        self.columns(&self.pending_slots)
     }
 }
 
@@ -347,7 +330,6 @@ pub async fn merge_partials(
     // The window length is irrelevant here because the window starts are already known.
     let mut table = PartialTable::new(None, 0, &calls, &types);
     table.summaries.clear();
-    table.reserve(parts.iter().map(|(windows, _)| windows.len()).max().unwrap_or(0));
     for (windows, partials) in parts {
         for from in (0..windows.len()).step_by(MERGE_STEP_WINDOWS) {
             let part = from..windows.len().min(from + MERGE_STEP_WINDOWS);

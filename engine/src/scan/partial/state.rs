@@ -2,12 +2,16 @@
 
 use std::ops::Range;
 
+use super::SlotRun;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, kernel};
 use crate::scan::request::{PartialColumn, PartialKind};
 
 /// Minimum total number of rows for summing the floats of several windows in one interleaved loop. For fewer
 /// rows, out-of-order execution already overlaps the separate sums.
 const INTERLEAVE_ROWS_MIN: usize = 128;
+
+/// A plain loop over at most this many rows is faster than a call of a vectorized kernel.
+const SHORT_RUN_ROWS: usize = 16;
 
 /// The state of one call, with one slot per window.
 pub(super) enum State {
@@ -27,7 +31,7 @@ pub(super) enum State {
 /// The running sum of each slot. `present` marks the slots that have received a value.
 pub(super) struct Totals<T> {
     values: Vec<T>,
-    present: Bitmap,
+    present: Vec<bool>,
 }
 
 /// The value that a selector (`min`, `max`, `first` or `last`) has chosen so far in each slot, and its
@@ -36,9 +40,9 @@ pub(super) struct SelectorState<T> {
     kind: PartialKind,
     values: Vec<T>,
     times: Vec<i64>,
-    present: Bitmap,
+    present: Vec<bool>,
     /// For `first` and `last`, whether more than one value was offered with the selected timestamp.
-    tied: Bitmap,
+    tied: Vec<bool>,
 }
 
 impl State {
@@ -57,17 +61,18 @@ impl State {
         }
     }
 
-    pub(super) fn add_slot(&mut self) {
+    /// Adds empty slots or removes the last ones.
+    pub(super) fn resize(&mut self, slots: usize) {
         match self {
-            Self::Count(counts) => counts.push(0),
+            Self::Count(counts) => counts.resize(slots, 0),
             // -0.0 is the identity of float addition: -0.0 + x == x for every x, including the sign of zero.
-            Self::SumFloat(totals) => totals.add_slot(-0.0),
-            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.add_slot(0),
-            Self::Float(selected) => selected.add_slot(0.0),
-            Self::Integer(selected) => selected.add_slot(0),
-            Self::Unsigned(selected) => selected.add_slot(0),
-            Self::Boolean(selected) => selected.add_slot(false),
-            Self::String(selected) => selected.add_slot(Vec::new()),
+            Self::SumFloat(totals) => totals.resize(slots, -0.0),
+            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.resize(slots, 0),
+            Self::Float(selected) => selected.resize(slots, 0.0),
+            Self::Integer(selected) => selected.resize(slots, 0),
+            Self::Unsigned(selected) => selected.resize(slots, 0),
+            Self::Boolean(selected) => selected.resize(slots, false),
+            Self::String(selected) => selected.resize(slots, Vec::new()),
             Self::NonNumericSum(_) => {}
         }
     }
@@ -111,26 +116,27 @@ impl State {
         }
     }
 
-    /// Calls [`Self::add_rows`] for each slot and its range of rows.
-    pub(super) fn add_runs(
-        &mut self,
-        slots: &[usize],
-        times: &[i64],
-        column: &Column,
-        rows: &[Range<usize>; kernel::INTERLEAVED_RANGES],
-    ) {
-        if let (Self::SumFloat(totals), ColumnData::Float(values), None) =
-            (&mut *self, &column.data, &column.present)
-            && slots.len() > 1
-            && rows[slots.len() - 1].end - rows[0].start >= INTERLEAVE_ROWS_MIN
-        {
-            for (slot, sum) in slots.iter().zip(kernel::sum_float_ranges(values, rows)) {
-                totals.add(*slot, |current| current + sum);
+    /// Has the effect of [`Self::add_rows`] for each run, but looks at the types only once.
+    pub(super) fn add_runs(&mut self, runs: &[SlotRun], times: &[i64], column: &Column) {
+        let has_short_runs = times.len() <= SHORT_RUN_ROWS * runs.len();
+        match (&mut *self, &column.data, &column.present) {
+            (Self::Count(counts), _, None) => {
+                runs.iter().for_each(|run| counts[run.slot] += run.rows.len() as i64)
             }
-            return;
-        }
-        for (slot, rows) in slots.iter().zip(rows) {
-            self.add_rows(*slot, times, column, rows.clone());
+            (Self::SumFloat(totals), ColumnData::Float(values), None) => totals.add_runs(runs, values),
+            (Self::SumInteger(totals), ColumnData::Integer(values), None) if has_short_runs => {
+                for run in runs {
+                    let add = |sum: i128, value: &i64| sum.wrapping_add((*value).into());
+                    totals.add(run.slot, |current| values[run.rows.clone()].iter().fold(current, add));
+                }
+            }
+            (Self::Float(current), ColumnData::Float(values), None) if has_short_runs => {
+                current.add_short_runs(runs, times, values)
+            }
+            (Self::Integer(current), ColumnData::Integer(values), None) if has_short_runs => {
+                current.add_short_runs(runs, times, values)
+            }
+            _ => runs.iter().for_each(|run| self.add_rows(run.slot, times, column, run.rows.clone())),
         }
     }
 
@@ -171,39 +177,40 @@ impl State {
         }
     }
 
+    #[inline]
     pub(super) fn is_present(&self, slot: usize) -> bool {
         match self {
             Self::Count(counts) => counts[slot] != 0,
-            Self::SumFloat(totals) => totals.present.get(slot),
-            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.present.get(slot),
-            Self::Float(selected) => selected.present.get(slot),
-            Self::Integer(selected) => selected.present.get(slot),
-            Self::Unsigned(selected) => selected.present.get(slot),
-            Self::Boolean(selected) => selected.present.get(slot),
-            Self::String(selected) => selected.present.get(slot),
+            Self::SumFloat(totals) => totals.present[slot],
+            Self::SumInteger(totals) | Self::SumUnsigned(totals) => totals.present[slot],
+            Self::Float(selected) => selected.present[slot],
+            Self::Integer(selected) => selected.present[slot],
+            Self::Unsigned(selected) => selected.present[slot],
+            Self::Boolean(selected) => selected.present[slot],
+            Self::String(selected) => selected.present[slot],
             Self::NonNumericSum(_) => false,
         }
     }
 
     /// Returns whether `first` or `last` saw several values with the selected timestamp.
-    fn is_tied(&self, slot: usize) -> bool {
+    pub(super) fn is_tied(&self, slot: usize) -> bool {
         match self {
-            Self::Float(selected) => selected.tied.get(slot),
-            Self::Integer(selected) => selected.tied.get(slot),
-            Self::Unsigned(selected) => selected.tied.get(slot),
-            Self::Boolean(selected) => selected.tied.get(slot),
-            Self::String(selected) => selected.tied.get(slot),
+            Self::Float(selected) => selected.tied[slot],
+            Self::Integer(selected) => selected.tied[slot],
+            Self::Unsigned(selected) => selected.tied[slot],
+            Self::Boolean(selected) => selected.tied[slot],
+            Self::String(selected) => selected.tied[slot],
             _ => false,
         }
     }
 
     pub(super) fn mark_tied(&mut self, slot: usize) {
         match self {
-            Self::Float(selected) => selected.tied.set(slot, true),
-            Self::Integer(selected) => selected.tied.set(slot, true),
-            Self::Unsigned(selected) => selected.tied.set(slot, true),
-            Self::Boolean(selected) => selected.tied.set(slot, true),
-            Self::String(selected) => selected.tied.set(slot, true),
+            Self::Float(selected) => selected.tied[slot] = true,
+            Self::Integer(selected) => selected.tied[slot] = true,
+            Self::Unsigned(selected) => selected.tied[slot] = true,
+            Self::Boolean(selected) => selected.tied[slot] = true,
+            Self::String(selected) => selected.tied[slot] = true,
             _ => {}
         }
     }
@@ -218,11 +225,11 @@ impl State {
             Self::String(selected) => (&selected.times, &selected.present),
             _ => return None,
         };
-        present.get(slot).then(|| times[slot])
+        present[slot].then(|| times[slot])
     }
 
-    /// Builds the result column, with one row for each slot in `order`. The state is unusable afterward.
-    pub(super) fn build_column(&mut self, order: &[usize]) -> PartialColumn {
+    /// Builds the result column, with one row for each slot in `order`.
+    pub(super) fn build_column(&self, order: &[usize]) -> PartialColumn {
         let bits = || order.iter().map(|slot| self.is_present(*slot));
         let present = bits().any(|is_present| !is_present).then(|| Bitmap::from_iter(bits()));
         let (data, times) = match self {
@@ -231,21 +238,21 @@ impl State {
             Self::SumInteger(totals) => totals.split(order, |sum| sum as i64, ColumnData::Integer),
             Self::SumUnsigned(totals) => totals.split(order, |sum| sum as u64, ColumnData::Unsigned),
             Self::Float(current) => {
-                (ColumnData::Float(pick(&mut current.values, order)), pick(&mut current.times, order))
+                (ColumnData::Float(pick(&current.values, order)), pick(&current.times, order))
             }
             Self::Integer(current) => {
-                (ColumnData::Integer(pick(&mut current.values, order)), pick(&mut current.times, order))
+                (ColumnData::Integer(pick(&current.values, order)), pick(&current.times, order))
             }
             Self::Unsigned(current) => {
-                (ColumnData::Unsigned(pick(&mut current.values, order)), pick(&mut current.times, order))
+                (ColumnData::Unsigned(pick(&current.values, order)), pick(&current.times, order))
             }
             Self::Boolean(current) => {
-                (ColumnData::Boolean(pick(&mut current.values, order)), pick(&mut current.times, order))
+                (ColumnData::Boolean(pick(&current.values, order)), pick(&current.times, order))
             }
             Self::String(current) => {
                 let mut strings = StringColumn::default();
                 order.iter().for_each(|slot| strings.push(&current.values[*slot]));
-                (ColumnData::String(strings), pick(&mut current.times, order))
+                (ColumnData::String(strings), pick(&current.times, order))
             }
             Self::NonNumericSum(field_type) => {
                 let values = Column::absent(*field_type, order.len());
@@ -257,38 +264,50 @@ impl State {
     }
 }
 
-/// Returns the values of the slots in `order`. Takes the vector if it needs no change and wastes little
-/// capacity.
-pub(super) fn pick<T: Copy>(values: &mut Vec<T>, order: &[usize]) -> Vec<T> {
-    if values.capacity() - values.len() < 8 && order.iter().copied().eq(0..values.len()) {
-        return std::mem::take(values);
-    }
+/// Returns the values of the slots in `order`.
+pub(super) fn pick<T: Copy>(values: &[T], order: &[usize]) -> Vec<T> {
     order.iter().map(|slot| values[*slot]).collect()
 }
 
 impl<T: Copy + Default> Totals<T> {
     fn new() -> Self {
-        Self { values: Vec::new(), present: Bitmap::default() }
+        Self { values: Vec::new(), present: Vec::new() }
     }
 
-    fn add_slot(&mut self, neutral: T) {
-        self.values.push(neutral);
-        self.present.push(false);
+    fn resize(&mut self, slots: usize, neutral: T) {
+        self.values.resize(slots, neutral);
+        self.present.resize(slots, false);
     }
 
     #[inline]
     pub(super) fn add(&mut self, slot: usize, add: impl FnOnce(T) -> T) {
         self.values[slot] = add(self.values[slot]);
-        self.present.set(slot, true);
+        self.present[slot] = true;
     }
 
     /// Returns the totals in the given slot order. Slots without a value hold zero, which is how a [`Column`]
     /// stores absent rows.
-    fn values_in_order(&mut self, order: &[usize]) -> Vec<T> {
-        for slot in order.iter().filter(|slot| !self.present.get(**slot)) {
-            self.values[*slot] = T::default();
+    fn values_in_order(&self, order: &[usize]) -> Vec<T> {
+        order.iter().map(|slot| if self.present[*slot] { self.values[*slot] } else { T::default() }).collect()
+    }
+}
+
+impl Totals<f64> {
+    fn add_runs(&mut self, runs: &[SlotRun], values: &[f64]) {
+        for runs in runs.chunks(kernel::INTERLEAVED_RANGES) {
+            if runs[runs.len() - 1].rows.end - runs[0].rows.start < INTERLEAVE_ROWS_MIN {
+                for run in runs {
+                    // This is the order in which `kernel::sum_floats` adds so few values.
+                    let sum = values[run.rows.clone()].iter().fold(-0.0, |sum, value| sum + value);
+                    self.add(run.slot, |current| current + sum);
+                }
+                continue;
+            }
+            let rows = std::array::from_fn(|at| runs.get(at).map_or(0..0, |run| run.rows.clone()));
+            for (run, sum) in runs.iter().zip(kernel::sum_float_ranges(values, &rows)) {
+                self.add(run.slot, |current| current + sum);
+            }
         }
-        pick(&mut self.values, order)
     }
 }
 
@@ -308,30 +327,24 @@ impl Totals<i128> {
     }
 }
 
-impl<T: PartialOrd> SelectorState<T> {
+impl<T: PartialOrd + Clone> SelectorState<T> {
     fn new(kind: PartialKind) -> Self {
-        Self {
-            kind,
-            values: Vec::new(),
-            times: Vec::new(),
-            present: Bitmap::default(),
-            tied: Bitmap::default(),
-        }
+        Self { kind, values: Vec::new(), times: Vec::new(), present: Vec::new(), tied: Vec::new() }
     }
 
-    fn add_slot(&mut self, zero: T) {
-        self.values.push(zero);
-        self.times.push(0);
-        self.present.push(false);
-        self.tied.push(false);
+    fn resize(&mut self, slots: usize, zero: T) {
+        self.values.resize(slots, zero);
+        self.times.resize(slots, 0);
+        self.present.resize(slots, false);
+        self.tied.resize(slots, false);
     }
 
     #[inline]
     pub(super) fn offer(&mut self, slot: usize, time: i64, value: T) {
-        if matches!(self.kind, PartialKind::First | PartialKind::Last) && self.present.get(slot) {
+        if matches!(self.kind, PartialKind::First | PartialKind::Last) && self.present[slot] {
             let is_tie = time == self.times[slot];
             if is_tie || self.could_win_at(slot, time, time) {
-                self.tied.set(slot, is_tie);
+                self.tied[slot] = is_tie;
             }
         }
         if self.could_win(slot, &value, time, time) {
@@ -342,11 +355,11 @@ impl<T: PartialOrd> SelectorState<T> {
     fn set(&mut self, slot: usize, time: i64, value: T) {
         self.values[slot] = value;
         self.times[slot] = time;
-        self.present.set(slot, true);
+        self.present[slot] = true;
     }
 
     pub(super) fn could_win_at(&self, slot: usize, earliest: i64, latest: i64) -> bool {
-        !self.present.get(slot)
+        !self.present[slot]
             || match self.kind {
                 PartialKind::First => earliest <= self.times[slot],
                 PartialKind::Last => latest >= self.times[slot],
@@ -356,7 +369,7 @@ impl<T: PartialOrd> SelectorState<T> {
 
     #[inline]
     pub(super) fn could_win(&self, slot: usize, value: &T, earliest: i64, latest: i64) -> bool {
-        if !self.present.get(slot) {
+        if !self.present[slot] {
             return true;
         }
         let (current, current_time) = (&self.values[slot], self.times[slot]);
@@ -380,6 +393,41 @@ fn is_nan<T: PartialOrd>(value: &T) -> bool {
 }
 
 impl<T: kernel::Scalar> SelectorState<T> {
+    fn add_short_runs(&mut self, runs: &[SlotRun], times: &[i64], values: &[T]) {
+        let offer =
+            |this: &mut Self, run: &SlotRun, row: usize| this.offer(run.slot, times[row], values[row]);
+        match self.kind {
+            PartialKind::Min => self.add_extremes(runs, times, values, |a, b| a < b),
+            PartialKind::Max => self.add_extremes(runs, times, values, |a, b| a > b),
+            PartialKind::First => runs.iter().for_each(|run| offer(self, run, run.rows.start)),
+            _ => runs.iter().for_each(|run| offer(self, run, run.rows.end - 1)),
+        }
+    }
+
+    #[inline]
+    fn add_extremes(
+        &mut self,
+        runs: &[SlotRun],
+        times: &[i64],
+        values: &[T],
+        is_better: impl Fn(T, T) -> bool,
+    ) {
+        for SlotRun { slot, rows, .. } in runs {
+            let (mut best_row, mut best) = (rows.start, values[rows.start]);
+            if is_nan(&best) {
+                self.add_rows(*slot, times, values, None, rows.clone());
+                continue;
+            }
+            for (row, &value) in rows.clone().zip(&values[rows.clone()]) {
+                best_row = std::hint::select_unpredictable(is_better(value, best), row, best_row);
+                best = if is_better(value, best) { value } else { best };
+            }
+            if self.could_win(*slot, &best, times[best_row], times[best_row]) {
+                self.set(*slot, times[best_row], best);
+            }
+        }
+    }
+
     #[inline]
     fn add_rows(
         &mut self,
@@ -390,7 +438,7 @@ impl<T: kernel::Scalar> SelectorState<T> {
         rows: Range<usize>,
     ) {
         let is_min_or_max = matches!(self.kind, PartialKind::Min | PartialKind::Max);
-        if is_min_or_max && present.is_none() && self.present.get(slot) {
+        if is_min_or_max && present.is_none() && self.present[slot] {
             // Most series do not improve on the window's current minimum or maximum, so compute the best
             // value first, and search for its row only if it can win.
             let Some((earliest, latest)) = rows.clone().next().zip(rows.clone().next_back()) else { return };

@@ -1,5 +1,6 @@
 use super::*;
 use crate::model::ColumnData;
+use crate::model::kernel;
 use proptest::prelude::*;
 
 const KINDS: [PartialKind; 6] = [

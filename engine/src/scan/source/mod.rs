@@ -6,15 +6,20 @@
 //! without reading their data.
 
 mod cached;
+mod list;
 mod open;
 mod read;
 mod remaining;
+mod run;
 mod series;
+mod statistics;
 mod tombstones;
+mod unread;
 
 use std::cell::{OnceCell, RefCell};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::ops::Deref;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
@@ -30,16 +35,19 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::TagMatcher;
-use crate::model::{FieldType, Rows, TagFilter, TimeRange, Value};
+use crate::model::{Rows, TagFilter, TimeRange};
 use crate::shard::CacheView;
 use crate::task::YieldBudget;
-use crate::tsm::{
-    BlockEntry, ChunkTable, FieldId, FileMeasurement, LazyBlockList, SeriesFingerprint, TsmReader,
-};
+use crate::tsm::{BlockEntry, ChunkTable, FieldPositions, FileMeasurement, SeriesFingerprint, TsmReader};
 
+pub(crate) use self::list::Listed;
 pub(crate) use self::open::{FEW_FILES, PAGE_BYTES, ShardFiles};
+pub(crate) use self::read::StoredRows;
+pub(crate) use self::run::{SeriesInSource, SeriesLocation, SeriesRef, SeriesRun};
 pub(crate) use self::series::SeriesStream;
+pub(crate) use self::statistics::BlockStatistics;
 pub use self::tombstones::FileTombstones;
+pub(crate) use self::unread::UnreadBlock;
 
 /// The sources of one shard. Cheap to clone.
 pub struct ShardSources<D: Disk> {
@@ -85,50 +93,12 @@ impl<D: Disk> FileSource<D> {
     }
 }
 
-/// Identifies a series within one source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SeriesInSource {
-    /// The source's number.
-    pub source: u32,
-    /// The series' index among the series of that source.
-    pub position: u32,
-}
-
 /// A series and its location in each source, oldest source first.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct MatchedSeries {
     /// The canonical series key.
     pub key: Vec<u8>,
-    pub locations: SmallVec<[SeriesLocation; 1]>,
-}
-
-/// The location of a series in one source.
-#[derive(Debug, Clone)]
-pub(crate) struct SeriesLocation {
-    pub occurrence: SeriesInSource,
-    /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
-    pub blocks: Option<LazyBlockList>,
-}
-
-impl MatchedSeries {
-    /// Returns the memory usage in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + 64 + size_of::<SeriesLocation>() * self.locations.len() + self.blocks_bytes()
-    }
-
-    /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
-    pub(crate) fn blocks_bytes(&self) -> usize {
-        self.locations
-            .iter()
-            .filter_map(|location| location.blocks.as_ref())
-            .map(LazyBlockList::memory_bytes)
-            .sum()
-    }
-
-    /// Drops the block indexes. They are looked up again when needed.
-    pub(crate) fn drop_blocks(&mut self) {
-        self.locations.iter_mut().for_each(|location| location.blocks = None);
-    }
+    pub locations: Vec<SeriesLocation>,
 }
 
 /// A block of one series in one source that has been listed but not yet read.
@@ -147,13 +117,34 @@ enum BlockData {
     Cached(Rc<Rows>),
     /// Cache rows within the block's time range, which are copied only when the block is read.
     CachedLazy { position: SeriesIndex },
+    /// The result of a merge, whose rows are in the [`UnreadBlock`].
+    Merged,
     File {
         /// `entries` holds the listed blocks of the series in this file, and this block is `entries[at]`. The
         /// scan also needs `entries[at + 1..end]`, so those blocks may be prefetched.
-        entries: Rc<[BlockEntry]>,
+        entries: Entries,
         at: u32,
         end: u32,
     },
+}
+
+/// The listed blocks of a series in one file. A single one needs no allocation.
+#[derive(Debug, Clone)]
+enum Entries {
+    One(BlockEntry),
+    Many(Rc<[BlockEntry]>),
+}
+
+impl Deref for Entries {
+    type Target = [BlockEntry];
+
+    #[inline]
+    fn deref(&self) -> &[BlockEntry] {
+        match self {
+            Self::One(entry) => std::slice::from_ref(entry),
+            Self::Many(entries) => entries,
+        }
+    }
 }
 
 /// A hint that the caller reads `rows` rows from one end of the series first, and may then stop.
@@ -176,20 +167,6 @@ pub(crate) struct BlockListing {
     pub tombstones: Vec<Mask>,
 }
 
-/// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
-/// source does not store it.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ColumnStats {
-    pub field_type: FieldType,
-    /// The number of rows that have a value.
-    pub count: usize,
-    pub min: Option<Value>,
-    pub max: Option<Value>,
-    pub sum: Option<Value>,
-    pub first: Option<Value>,
-    pub last: Option<Value>,
-}
-
 /// Which blocks of each series the caller expects to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccessPattern {
@@ -201,6 +178,9 @@ pub(crate) enum AccessPattern {
     Newest,
 }
 
+/// A scan keeps buffers up to this size between chunks without a charge.
+pub(crate) const UNCHARGED_BYTES_MAX: usize = 32 << 10;
+
 /// With at most this many series per measurement, testing the keys is cheaper than reading a tag page.
 const FEW_SERIES: usize = 16;
 
@@ -209,9 +189,6 @@ const INPUT_NS: u64 = 500;
 
 /// Approximate cost in nanoseconds of listing one block.
 const LIST_BLOCK_NS: u64 = 100;
-
-/// Approximate cost in nanoseconds of listing a series that has one block.
-const LIST_ONLY_BLOCK_NS: u64 = 500;
 
 /// Approximate cost in nanoseconds of skipping to the newest blocks in an index page.
 const LIST_NEWEST_NS: u64 = 2_000;
@@ -223,7 +200,7 @@ pub(crate) struct Sources<D: Disk> {
     /// True if any file stores row versions. A version identifies the write that produced a row; for equal
     /// timestamps, the higher version wins.
     has_versions: bool,
-    /// The fields that the scan reads. Only these have statistics, and reading exactly these is fastest.
+    /// The fields that the scan reads. A field's *position* is its index in this list.
     scanned_fields: Vec<Vec<u8>>,
     /// The bytes of index pages that the scan may hold per file, if it cannot hold whole pages.
     page_share: Option<usize>,
@@ -235,6 +212,8 @@ pub(crate) struct Sources<D: Disk> {
     chunk_table: RefCell<ChunkTable>,
     /// Never borrowed across an await.
     cache_reader: RefCell<SeriesReader>,
+    /// The rows that were last copied from a cache. The buffers are reused once nothing else refers to them.
+    cached_rows: RefCell<Rc<Rows>>,
     pub yield_budget: YieldBudget,
 }
 
@@ -242,8 +221,8 @@ enum Source<D: Disk> {
     File {
         file: FileSource<D>,
         columns: Rc<FileMeasurement>,
-        /// The sorted IDs of [`Sources::scanned_fields`].
-        scanned_ids: OnceCell<Vec<FieldId>>,
+        /// The columns of [`Sources::scanned_fields`].
+        positions: OnceCell<FieldPositions>,
     },
     Cache(CacheView),
 }
@@ -350,11 +329,19 @@ impl<D: Disk> Sources<D> {
 
     /// Returns a time range that contains all rows of the occurrence's source, and therefore of the series in
     /// it.
+    #[inline]
     pub(crate) fn span(&self, occurrence: SeriesInSource) -> TimeRange {
         match &self.sources[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
             Source::File { file, .. } => file.span(),
         }
+    }
+
+    /// Returns a time range that contains all rows of all sources.
+    pub(crate) fn total_span(&self) -> TimeRange {
+        let spans =
+            (0..self.sources.len() as u32).map(|source| self.span(SeriesInSource { source, position: 0 }));
+        spans.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::ALL)
     }
 
     /// Lists the blocks of a series in one source that overlap `time`. With a `hint`, the listing may stop
@@ -376,10 +363,6 @@ impl<D: Disk> Sources<D> {
                 let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
                 let entries: Rc<[BlockEntry]> = match (&location.blocks, newest) {
-                    (Some(lazy_blocks), _) if let Some(block) = file.reader.only_block(lazy_blocks)? => {
-                        self.yield_budget.consume(LIST_ONLY_BLOCK_NS).await;
-                        Rc::new([block])
-                    }
                     (Some(lazy_blocks), Some(rows)) => {
                         let newest = file.reader.list_newest_blocks(lazy_blocks, time, rows).await?;
                         self.yield_budget.consume(LIST_NEWEST_NS).await;
@@ -388,7 +371,7 @@ impl<D: Disk> Sources<D> {
                     }
                     (Some(lazy_blocks), None) => {
                         let blocks = file.reader.list_blocks(lazy_blocks, time).await?;
-                        self.yield_budget.consume(LIST_BLOCK_NS * blocks.len() as u64).await;
+                        self.yield_budget.consume(INPUT_NS + LIST_BLOCK_NS * blocks.len() as u64).await;
                         blocks.into()
                     }
                     (None, _) => {
@@ -406,7 +389,11 @@ impl<D: Disk> Sources<D> {
                         time_max: entries[at].max_time,
                         rows: entries[at].rows as usize,
                         source,
-                        data: BlockData::File { entries: entries.clone(), at: at as u32, end: end as u32 },
+                        data: BlockData::File {
+                            entries: Entries::Many(entries.clone()),
+                            at: at as u32,
+                            end: end as u32,
+                        },
                     })
                     .collect();
                 Ok(BlockListing {
@@ -470,14 +457,6 @@ impl<D: Disk> Sources<D> {
 }
 
 impl Block {
-    /// Returns the block's rows if they are already in memory, or else the block itself.
-    pub(crate) fn into_rows(self) -> std::result::Result<Rows, Self> {
-        match self.data {
-            BlockData::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
-            data => Err(Self { data, ..self }),
-        }
-    }
-
     /// Returns the memory of the listed block, including rows that were copied from a cache.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + if let BlockData::Cached(rows) = &self.data { rows.bytes() } else { 0 }
@@ -493,7 +472,7 @@ impl Block {
     /// Returns the size of the block on disk, or 0 for a cache block.
     pub(crate) fn file_bytes(&self) -> u64 {
         match &self.data {
-            BlockData::Cached(_) | BlockData::CachedLazy { .. } => 0,
+            BlockData::Cached(_) | BlockData::CachedLazy { .. } | BlockData::Merged => 0,
             BlockData::File { entries, at, .. } => entries[*at as usize].data_length,
         }
     }

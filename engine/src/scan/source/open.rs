@@ -132,6 +132,7 @@ impl<D: Disk> Sources<D> {
             charge: budget.charge(),
             chunk_table: RefCell::default(),
             cache_reader: RefCell::default(),
+            cached_rows: RefCell::default(),
             yield_budget: YieldBudget::new(),
         };
         // The previous file's measurement, and what the scan keeps of it.
@@ -162,7 +163,7 @@ impl<D: Disk> Sources<D> {
                     this.reserved_bytes += bytes as u64;
                 }
                 this.has_versions |= file.reader.meta().has_versions;
-                this.sources.push(Source::File { file, columns, scanned_ids: OnceCell::new() });
+                this.sources.push(Source::File { file, columns, positions: OnceCell::new() });
             }
             this.sources.extend(shard.cache_in(time).cloned().map(Source::Cache));
         }
@@ -181,7 +182,7 @@ impl<D: Disk> Sources<D> {
         let index = if owns_index || reader.is_cache_overcommitted() { reader.index_bytes() } else { 0 };
         let cursor = if share == 0 { 0 } else { CURSOR_BYTES + share.min(reader.page_bytes()) };
         let tombstones = file.tombstones.as_ref().map_or(0, FileTombstones::heap_bytes);
-        FILE_BYTES + index + cursor + tombstones + size_of::<u32>() * self.scanned_fields.len()
+        FILE_BYTES + index + cursor + tombstones + size_of::<(u32, u32)>() * self.scanned_fields.len()
     }
 
     fn needed_columns(&self, all: &Rc<FileMeasurement>) -> Rc<FileMeasurement> {

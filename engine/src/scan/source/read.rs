@@ -1,10 +1,16 @@
-//! Reads the statistics and the rows of listed blocks.
+//! Reads the rows of listed blocks.
 
-use super::{Block, BlockData, ColumnStats, Source, Sources};
+use std::borrow::Cow;
+use std::ops::Range;
+use std::rc::Rc;
+
+use hashbrown::HashMap;
+
+use super::{Block, BlockData, LimitHint, Source, Sources, UnreadBlock};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{Column, Field, Rows, TimeRange, Value, versions};
-use crate::tsm::{ColumnSelection, ColumnSummary, FileColumn, Statistics};
+use crate::model::{Column, Field, FieldType, Rows, TimeRange, versions};
+use crate::tsm::{ColumnSelection, FileColumn};
 
 /// Approximate cost in nanoseconds of reading one column of a block. Each value adds one nanosecond.
 const COLUMN_READ_NS: u64 = 60;
@@ -12,92 +18,122 @@ const COLUMN_READ_NS: u64 = 60;
 /// A read of more fields than this may yield between decoding the columns and naming them.
 const UNINTERRUPTED_FIELDS_MAX: usize = 256;
 
-impl<D: Disk> Sources<D> {
-    /// Returns the statistics of a column of an unread block. Returns `None` if they are unavailable, and
-    /// `Some(None)` if the block does not have the column.
-    pub(crate) fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
-        let (BlockData::File { entries, at, .. }, Source::File { file, columns, scanned_ids }) =
-            (&block.data, &self.sources[block.source as usize])
-        else {
-            return None;
-        };
-        let entry = &entries[*at as usize];
-        let mut ids = columns.ids(field);
-        let Some(first_id) = ids.next() else { return Some(None) };
-        let selection =
-            ColumnSelection::Fields(scanned_ids.get_or_init(|| columns.sorted_ids(&self.scanned_fields)));
-        if !selection.contains(first_id) {
-            return None;
+/// Rows of one series with their stored types. A scan reuses the buffers from block to block.
+#[derive(Default)]
+pub(crate) struct StoredRows {
+    pub times: Vec<i64>,
+    /// By position. A field that the rows do not have is empty.
+    pub columns: Vec<Column>,
+    /// Takes the place of `columns` if a field has several types.
+    pub mixed: Option<Rows>,
+    by_name: HashMap<Vec<u8>, usize>,
+    /// The position that each column of the previous [`Rows`] had.
+    recent: Vec<usize>,
+}
+
+impl StoredRows {
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        let columns = self.mixed.as_ref().map_or(&self.columns, |rows| &rows.columns);
+        8 * self.times.len() + columns.iter().map(Column::bytes).sum::<usize>()
+    }
+
+    /// Copies a range of `rows`. `names` are the scanned fields.
+    pub(crate) fn copy_from(&mut self, rows: &Rows, range: Range<usize>, names: &[Vec<u8>]) {
+        self.times.clear();
+        self.times.extend_from_slice(&rows.times[range.clone()]);
+        if rows.has_mixed_types() {
+            self.mixed = Some(rows.slice(range.start, range.end));
+            return;
         }
-        let mut table = self.chunk_table.borrow_mut();
-        // On corruption, the caller falls back to reading the block, which reports the error.
-        let summaries = file.reader.selected_summaries(&mut table, entry, selection).ok()?;
-        let (mut next_id, mut found) = (Some(first_id), None);
-        while let Some(id) = next_id {
-            let first = summaries.partition_point(|summary| summary.field < id);
-            for summary in summaries[first..].iter().take_while(|summary| summary.field == id) {
-                // If the field has several types in this block, the rows must be read.
-                if found.replace(summary).is_some() {
-                    return None;
+        self.replace_columns(&rows.fields, names, |at, column| {
+            column.reset(rows.columns[at].field_type());
+            column.append_range(&rows.columns[at], range.clone());
+            column.drop_full_bitmap();
+        });
+    }
+
+    /// Calls `fill` with the index and the destination of each of `fields` that is scanned.
+    fn replace_columns(
+        &mut self,
+        fields: &[Field],
+        names: &[Vec<u8>],
+        mut fill: impl FnMut(usize, &mut Column),
+    ) {
+        self.columns.iter_mut().for_each(Column::clear);
+        self.recent.resize(fields.len(), 0);
+        for (at, (field, position)) in fields.iter().zip(&mut self.recent).enumerate() {
+            if names.get(*position) != Some(&field.name) {
+                if self.by_name.is_empty() {
+                    self.by_name.extend(names.iter().cloned().zip(0..));
                 }
+                let Some(found) = self.by_name.get(&field.name) else { continue };
+                *position = *found;
             }
-            next_id = ids.next();
+            fill(at, &mut self.columns[*position]);
         }
-        Some(found.map(ColumnStats::from_summary))
+    }
+}
+
+impl<D: Disk> Sources<D> {
+    /// Moves the next rows of a block to `out`, in ascending order. There may be none. Only the columns at
+    /// the positions in `fields` are valid afterward. Returns false if the block must be
+    /// [loaded](Self::load).
+    pub(crate) fn try_read(
+        &self,
+        unread: &mut UnreadBlock,
+        fields: &[usize],
+        limit: LimitHint,
+        out: &mut StoredRows,
+    ) -> Result<bool> {
+        let (names, time) = (&self.scanned_fields, unread.time);
+        out.mixed = None;
+        if out.columns.len() != names.len() {
+            out.columns.resize(names.len(), Column::empty(FieldType::Float));
+        }
+        if let Some(rows) = unread.loaded.as_mut().and_then(Rc::get_mut)
+            && limit.narrow(time.rows_of(&rows.times)).len() == rows.len()
+            && !rows.has_mixed_types()
+        {
+            std::mem::swap(&mut out.times, &mut rows.times);
+            out.replace_columns(&rows.fields, names, |at, column| {
+                std::mem::swap(column, &mut rows.columns[at])
+            });
+            unread.loaded = None;
+            unread.finish();
+            return Ok(true);
+        }
+        if let (Some(rows), _) | (None, BlockData::Cached(rows)) = (&unread.loaded, &unread.block.data) {
+            out.copy_from(rows, limit.narrow(time.rows_of(&rows.times)), names);
+        } else if !self.read_from_memory(&unread.block, time, fields, limit, out)? {
+            return Ok(false);
+        }
+        self.yield_budget.record((COLUMN_READ_NS + unread.block.rows as u64 / 2) * (fields.len() as u64 + 1));
+        match out.times.len() {
+            count if count == limit.rows => {
+                unread.time = limit.after(time, out.times[0], out.times[count - 1])
+            }
+            _ => unread.finish(),
+        }
+        Ok(true)
     }
 
-    /// Returns the first or last value of a column of an unread file block, provided that every row has a
-    /// value. Returns `None` if the statistics are insufficient, and `Some(None)` if the block does not have
-    /// the column.
-    pub(crate) fn edge_value(&self, block: &Block, field: &[u8], is_last: bool) -> Option<Option<Value>> {
-        let Some(stats) = self.column_stats(block, field)? else { return Some(None) };
-        if stats.count != block.rows {
-            return None;
-        }
-        Some(Some(if is_last { stats.last } else { stats.first }?))
-    }
-
-    /// Returns the first or last row of a block whose rows were already copied from the cache.
-    pub(crate) fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
-        let BlockData::Cached(rows) = &block.data else { return None };
-        let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
-        Some(rows.slice(at, at + 1))
-    }
-
-    /// Returns the first or last row of a block without reading it, or `None` if that is not possible.
-    pub(crate) fn edge_row(&self, block: &Block, field_names: &[Vec<u8>], is_last: bool) -> Option<Rows> {
-        if let Some(row) = self.cached_edge_row(block, is_last) {
-            return Some(row);
-        }
-        let time = if is_last { block.time_max } else { block.time_min };
-        let mut rows = Rows { times: vec![time], fields: Vec::new(), columns: Vec::new() };
-        for name in field_names {
-            let Some(value) = self.edge_value(block, name, is_last)? else { continue };
-            rows.fields.push(Field { name: name.clone(), field_type: value.field_type() });
-            rows.columns.push(Column::from_value(&value));
-        }
-        (!rows.fields.is_empty()).then_some(rows)
-    }
-
-    /// Returns the minimum and maximum of a block's column as floats, for pruning. Returns `None` if they are
-    /// unknown or inexact, as for integers beyond 2^53.
-    pub(crate) fn bounds(&self, block: &Block, field: &[u8]) -> Option<(f64, f64)> {
-        let stats = self.column_stats(block, field)??;
-        let exact = |value: Value| match value {
-            Value::Float(value) => Some(value),
-            Value::Integer(value) if value.unsigned_abs() < 1 << 53 => Some(value as f64),
-            Value::Unsigned(value) if value < 1 << 53 => Some(value as f64),
-            _ => None,
+    /// Reads the fields at these positions, so that [`try_read`](Self::try_read) succeeds for them.
+    pub(crate) async fn load(&self, unread: &mut UnreadBlock, fields: &[usize]) -> Result<()> {
+        let names = match fields.len() == self.scanned_fields.len() {
+            true => Cow::Borrowed(&self.scanned_fields),
+            false => Cow::Owned(fields.iter().map(|at| self.scanned_fields[*at].clone()).collect()),
         };
-        Some((exact(stats.min?)?, exact(stats.max?)?))
+        unread.loaded = Some(Rc::new(self.read(&unread.block, &names).await?));
+        Ok(())
     }
 
     /// Reads the given fields of a block.
     pub(crate) async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
-        let rows = match self.read_from_memory(block, field_names)? {
-            Some(rows) => rows,
-            None => Box::pin(self.read_block(block, field_names)).await?,
-        };
+        self.account_for(Box::pin(self.read_block(block, field_names)).await?).await
+    }
+
+    async fn account_for(&self, rows: Rows) -> Result<Rows> {
         let _charge = self.charge.for_working_copies(rows.bytes() as u64)?;
         self.yield_budget
             .consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1))
@@ -107,9 +143,13 @@ impl<D: Disk> Sources<D> {
 
     /// Reads a block that will be merged with others. Unlike [`read`](Self::read), this includes the row
     /// versions if any source has them.
-    pub(crate) async fn read_to_merge(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
+    pub(crate) async fn read_to_merge(&self, block: &Block) -> Result<Rows> {
+        let field_names = self.scanned_fields.as_slice();
         if !self.has_versions {
-            return self.read(block, field_names).await;
+            return match self.read_named_from_memory(block)? {
+                Some(rows) => self.account_for(rows).await,
+                None => self.read(block, field_names).await,
+            };
         }
         let mut rows =
             self.read(block, &[field_names, &versions::column_names_for(field_names)].concat()).await?;
@@ -119,26 +159,51 @@ impl<D: Disk> Sources<D> {
         Ok(rows)
     }
 
-    /// Reads the scanned fields of a file block, if that needs neither I/O nor a yield.
-    fn read_from_memory(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Option<Rows>> {
-        let (BlockData::File { entries, at, .. }, Source::File { file, columns: listed, scanned_ids }) =
-            (&block.data, &self.sources[block.source as usize])
-        else {
-            return Ok(None);
+    fn read_named_from_memory(&self, block: &Block) -> Result<Option<Rows>> {
+        let names = &self.scanned_fields;
+        let mut out = StoredRows {
+            columns: vec![Column::empty(FieldType::Float); names.len()],
+            ..StoredRows::default()
         };
-        if field_names.len() > UNINTERRUPTED_FIELDS_MAX || field_names != self.scanned_fields {
+        if !self.read_from_memory(
+            block,
+            TimeRange::ALL,
+            &Vec::from_iter(0..names.len()),
+            LimitHint::NONE,
+            &mut out,
+        )? {
             return Ok(None);
         }
-        let ids = scanned_ids.get_or_init(|| listed.sorted_ids(field_names));
-        let (mut fields, mut columns) = (Vec::with_capacity(ids.len()), Vec::with_capacity(ids.len()));
-        let add = |id, column: Column| {
-            let Some(FileColumn { name, .. }) = listed.column(id) else { return };
-            fields.push(Field { name: name.clone(), field_type: column.field_type() });
-            columns.push(column);
-        };
-        let (table, entry) = (&mut self.chunk_table.borrow_mut(), &entries[*at as usize]);
-        let times = file.reader.read_from_memory(table, entry, ColumnSelection::Fields(ids), add)?;
-        Ok(times.map(|times| Rows { times, fields, columns }))
+        let present = names.iter().zip(&out.columns).filter(|(_, column)| !column.is_empty());
+        let fields =
+            present.map(|(name, it)| Field { name: name.clone(), field_type: it.field_type() }).collect();
+        out.columns.retain(|column| !column.is_empty());
+        Ok(Some(Rows { times: out.times, fields, columns: out.columns }))
+    }
+
+    /// Reads from a file block, if that needs neither I/O nor a yield.
+    #[inline]
+    fn read_from_memory(
+        &self,
+        block: &Block,
+        time: TimeRange,
+        fields: &[usize],
+        limit: LimitHint,
+        out: &mut StoredRows,
+    ) -> Result<bool> {
+        let Some((reader, mut known)) = self.file_block(block) else { return Ok(false) };
+        let edge = if limit.descending { block.time_max } else { block.time_min };
+        if limit.rows == 1
+            && time.contains(edge)
+            && known.read_edge(fields, limit.descending, &mut out.columns)
+        {
+            out.times.clear();
+            out.times.push(edge);
+            return Ok(true);
+        }
+        let (narrow, out) = (|rows| limit.narrow(rows), (&mut out.times, out.columns.as_mut_slice()));
+        Ok(fields.len() <= UNINTERRUPTED_FIELDS_MAX
+            && reader.read_from_memory(&mut known.table, known.entry, fields, time, narrow, out)?)
     }
 
     async fn read_block(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
@@ -165,42 +230,9 @@ impl<D: Disk> Sources<D> {
                 }
                 Ok(rows)
             }
-            (BlockData::File { .. }, Source::Cache(_))
+            (BlockData::Merged, _)
+            | (BlockData::File { .. }, Source::Cache(_))
             | (BlockData::CachedLazy { .. }, Source::File { .. }) => Ok(Rows::default()),
         }
-    }
-}
-
-impl ColumnStats {
-    fn from_summary(summary: &ColumnSummary) -> Self {
-        let mut stats = Self {
-            field_type: summary.field_type,
-            count: summary.count as usize,
-            min: None,
-            max: None,
-            sum: None,
-            first: None,
-            last: None,
-        };
-        macro_rules! fill {
-            ($extent:expr, $value:expr) => {{
-                stats.min = Some($value($extent.min));
-                stats.max = Some($value($extent.max));
-                stats.sum = Some($value($extent.sum));
-                stats.first = Some($value($extent.first));
-                stats.last = Some($value($extent.last));
-            }};
-        }
-        match &summary.statistics {
-            Some(Statistics::Float(extent)) => fill!(extent, Value::Float),
-            Some(Statistics::Integer(extent)) => fill!(extent, Value::Integer),
-            Some(Statistics::Unsigned(extent)) => fill!(extent, Value::Unsigned),
-            Some(Statistics::Boolean(extent)) => {
-                fill!(extent, Value::Boolean);
-                stats.sum = None;
-            }
-            None => {}
-        }
-        stats
     }
 }

@@ -8,9 +8,7 @@
 
 use std::collections::VecDeque;
 
-use smallvec::SmallVec;
-
-use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, Source, Sources};
+use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, SeriesRun, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesIndex;
@@ -26,9 +24,7 @@ pub(crate) struct SeriesStream<D: Disk> {
     matcher: TagMatcher,
     /// The cost of matching one key.
     match_cost: MatchCost,
-    /// The next series of each source, grouped by key because sources usually have the same series.
-    /// In descending key order.
-    heads: Vec<MatchedSeries>,
+    heads: Heads,
     /// A buffer that is reused for each index entry read from a file.
     entry: SeriesEntry,
     /// The required value of the stored tag `_name`.
@@ -85,6 +81,11 @@ pub(super) enum SeriesInput<D: Disk> {
     End,
 }
 
+/// A run ends at this size, so that its index entries are still in the processor's cache when they are used.
+const RUN_BYTES: usize = 32 << 10;
+/// Approximate cost in nanoseconds of finding a series in one source.
+const SERIES_NS: u64 = 100;
+
 /// Number of keys read per batch for selected positions, roughly the series of one index page.
 const KEY_BATCH_SIZE: usize = 128;
 /// If memory is short, a batch has one key for this many bytes of the file's share.
@@ -99,13 +100,42 @@ impl<D: Disk> SeriesInput<D> {
         let mut prefix = series_key::escape_measurement(measurement);
         let untagged_key = prefix.clone();
         prefix.push(b',');
-        let fingerprint_builder = cached_fingerprint.is_none().then(Box::default);
+        let fingerprint_builder =
+            (cached_fingerprint.is_none() && file.reader.has_room_for_fingerprint()).then(Box::default);
         Self::All {
             cursor: Box::new(file.reader.cursor(&untagged_key)),
             untagged_key: Some(untagged_key),
             prefix,
             fingerprint_builder,
         }
+    }
+
+    /// Passes the next series to `visit` if it is at hand, and returns whether it was.
+    #[inline]
+    fn try_next(
+        &mut self,
+        sources: &Sources<D>,
+        source: u32,
+        visit: impl FnOnce(&[u8], SeriesLocation),
+    ) -> bool {
+        let locate =
+            |position, blocks| SeriesLocation { occurrence: SeriesInSource { source, position }, blocks };
+        match (self, &sources.sources[source as usize]) {
+            (Self::All { cursor, untagged_key: None, prefix, fingerprint_builder: None }, _) => {
+                let Some((key, position, blocks)) = cursor.next_in_page(prefix) else { return false };
+                visit(key, locate(position, Some(blocks)));
+            }
+            (Self::Cache { positions, next }, Source::Cache(cache)) => {
+                let Some(&position) = positions.get(*next).filter(|at| cache.row_count(**at) > 0) else {
+                    return false;
+                };
+                cache.prefetch(&positions[*next..]);
+                *next += 1;
+                cache.with_key(position, |key| visit(key, locate(position, None)));
+            }
+            _ => return false,
+        }
+        true
     }
 
     #[cold]
@@ -137,26 +167,76 @@ impl<D: Disk> SeriesStream<D> {
         Ok(stream)
     }
 
-    /// Skips the series whose stored tag `_name` has another value. A tag filter cannot test that tag.
+    /// Omits from runs the series whose stored tag `_name` has another value. No tag filter can test it.
     pub(crate) fn with_name_tag(self, name_tag: Option<Vec<u8>>) -> Self {
         Self { name_tag, ..self }
     }
 
+    /// Returns the next series. Scans use [`next_run`](Self::next_run).
     pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<MatchedSeries>> {
-        while let Some(MatchedSeries { key, mut locations }) = self.heads.pop() {
-            for location in &locations {
-                let source = location.occurrence.source;
-                if !matches!(self.inputs[source as usize], SeriesInput::End) {
-                    self.advance(sources, source).await?;
-                }
-            }
-            let name_tag = || series_key::tag_value(&key, MEASUREMENT).unwrap_or_default();
-            if self.name_tag.as_deref().is_none_or(|value| name_tag() == value) {
-                locations.sort_unstable_by_key(|location| location.occurrence);
-                return Ok(Some(MatchedSeries { key, locations }));
+        let Some(mut series) = self.heads.series.pop() else { return Ok(None) };
+        for location in &series.locations {
+            if !self.try_advance(sources, location.occurrence.source) {
+                self.advance(sources, location.occurrence.source).await?;
             }
         }
-        Ok(None)
+        sources.yield_budget.consume(SERIES_NS * series.locations.len() as u64).await;
+        series.locations.sort_unstable_by_key(|location| location.occurrence);
+        Ok(Some(series))
+    }
+
+    /// Replaces `run` with the next series, until it exceeds `bytes_max`. Returns false at the end.
+    pub(crate) async fn next_run(
+        &mut self,
+        sources: &Sources<D>,
+        bytes_max: usize,
+        run: &mut SeriesRun,
+    ) -> Result<bool> {
+        let bytes_max = if sources.page_share.is_some() { 0 } else { bytes_max.min(RUN_BYTES) };
+        run.clear();
+        while run.bytes() <= bytes_max
+            && let Some(mut series) = self.heads.series.pop()
+        {
+            let (locations, length) = (series.locations.as_mut_slice(), run.len());
+            locations.sort_unstable_by_key(|location| location.occurrence);
+            let name_tag = || series_key::tag_value(&series.key, MEASUREMENT).unwrap_or_default();
+            if self.name_tag.as_deref().is_none_or(|value| name_tag() == value) {
+                let take = |it: &mut SeriesLocation| SeriesLocation { blocks: it.blocks.take(), ..*it };
+                run.push(&series.key, locations.iter_mut().map(take));
+            }
+            // The series of the only remaining source need no merge.
+            if let ([only], true) = (&*locations, self.heads.series.is_empty() && self.takes_all(sources)) {
+                let source = only.occurrence.source;
+                let input = &mut self.inputs[source as usize];
+                while run.bytes() <= bytes_max
+                    && input.try_next(sources, source, |key, it| run.push(key, [it]))
+                {}
+            }
+            for location in &*locations {
+                if !self.try_advance(sources, location.occurrence.source) {
+                    self.advance(sources, location.occurrence.source).await?;
+                }
+            }
+            sources.yield_budget.consume(SERIES_NS * (locations.len() + run.len() - length) as u64).await;
+            self.heads.spare = Some(series);
+        }
+        Ok(run.len() > 0)
+    }
+
+    /// Returns whether the stream returns every series of its inputs, with its block index.
+    fn takes_all(&self, sources: &Sources<D>) -> bool {
+        matches!(self.matcher, TagMatcher::Constant(true))
+            && sources.page_share.is_none()
+            && self.name_tag.is_none()
+    }
+
+    /// Does the work of [`advance`](Self::advance) if that needs no waiting, and returns whether it did.
+    #[inline]
+    fn try_advance(&mut self, sources: &Sources<D>, source: u32) -> bool {
+        let takes_all = self.takes_all(sources);
+        let (input, mirrors) = (&mut self.inputs[source as usize], &self.mirrors[source as usize]);
+        matches!(input, SeriesInput::End)
+            || takes_all && input.try_next(sources, source, |key, it| self.heads.add(key, it, mirrors))
     }
 
     /// Adds the next matching series of a source to `heads`.
@@ -185,7 +265,7 @@ impl<D: Disk> SeriesStream<D> {
                     let is_match = cache.with_key(position, |key| {
                         let is_match = matcher.matches_key(key);
                         if is_match {
-                            add_head(heads, key, location, &[]);
+                            heads.add(key, location, &[]);
                         }
                         is_match
                     });
@@ -238,7 +318,7 @@ impl<D: Disk> SeriesStream<D> {
                         keeps_blocks = !is_parking && matches!(self.matcher, TagMatcher::Constant(true));
                     }
                     let location = SeriesLocation { occurrence, blocks: keeps_blocks.then_some(lazy_blocks) };
-                    add_head(&mut self.heads, &series.key, location, mirrors);
+                    self.heads.add(&series.key, location, mirrors);
                     if !is_parking {
                         return Ok(());
                     }
@@ -255,7 +335,7 @@ impl<D: Disk> SeriesStream<D> {
                 if let Some(key) = keys.pop_front() {
                     let occurrence = SeriesInSource { source, position: positions[*next] };
                     *next += 1;
-                    add_head(&mut self.heads, &key, SeriesLocation { occurrence, blocks: None }, mirrors);
+                    self.heads.add(&key, SeriesLocation { occurrence, blocks: None }, mirrors);
                     return Ok(());
                 }
             }
@@ -266,17 +346,29 @@ impl<D: Disk> SeriesStream<D> {
     }
 }
 
-/// Records a source's next series in `heads`, along with its location in each mirror of that source.
-fn add_head(heads: &mut Vec<MatchedSeries>, key: &[u8], location: SeriesLocation, mirrors: &[MirrorFile]) {
-    let position = location.occurrence.position;
-    let at = heads.binary_search_by(|head| key.cmp(&head.key)).unwrap_or_else(|at| {
-        heads.insert(
-            at,
-            MatchedSeries { key: key.to_vec(), locations: SmallVec::with_capacity(1 + mirrors.len()) },
-        );
-        at
-    });
-    let locations = &mut heads[at].locations;
-    locations.push(location);
-    mirrors.iter().for_each(|mirror| locations.push(mirror.locate(position)));
+/// The next series of each source, grouped by key because sources usually have the same series.
+#[derive(Default)]
+struct Heads {
+    /// In descending key order.
+    series: Vec<MatchedSeries>,
+    /// An earlier series, whose buffers are reused.
+    spare: Option<MatchedSeries>,
+}
+
+impl Heads {
+    /// Records a source's next series, along with its location in each mirror of that source.
+    fn add(&mut self, key: &[u8], location: SeriesLocation, mirrors: &[MirrorFile]) {
+        let position = location.occurrence.position;
+        let at = self.series.binary_search_by(|head| key.cmp(&head.key)).unwrap_or_else(|at| {
+            let mut series = self.spare.take().unwrap_or_default();
+            key.clone_into(&mut series.key);
+            series.locations.clear();
+            series.locations.reserve_exact(1 + mirrors.len());
+            self.series.insert(at, series);
+            at
+        });
+        let locations = &mut self.series[at].locations;
+        locations.push(location);
+        locations.extend(mirrors.iter().map(|mirror| mirror.locate(position)));
+    }
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::codec::CompressionTier;
 use crate::disk::sim::SimDisk;
-use crate::model::{Column, SeriesKey};
+use crate::model::{Column, FieldType, SeriesKey, Value};
 use crate::task::set_preemption_check;
 use crate::tsm::{BlockCache, TsmWriter};
 

@@ -107,6 +107,17 @@ impl SummaryBuilder {
         Some(Self { call, slots, bytes: 0 })
     }
 
+    /// Removes all slots.
+    pub(super) fn clear(&mut self, kind: PartialKind) {
+        self.bytes = 0;
+        match &mut self.slots {
+            Slots::Moments { moments, .. } => moments.clear(),
+            Slots::Values(collectors) => collectors.clear(),
+            Slots::Segments(segments) => segments.clear(),
+            Slots::Sketches(sketches) => *sketches = SketchSlots::new(kind == PartialKind::SketchUnion),
+        }
+    }
+
     pub(super) fn add_slot(&mut self) {
         self.bytes += size_of::<ValueCollector>() + size_of::<WindowSummary>();
         match &mut self.slots {

@@ -61,8 +61,9 @@ proptest! {
         every in proptest::option::of(1..40i64),
         count in 1..4u32,
     ) {
+        let block_rows = if dense_steps.is_some() { 40 } else { BLOCK_ROWS };
         case.steps = dense_steps.unwrap_or(case.steps);
-        let sources = block_on(build_shards(&case.steps));
+        let sources = block_on(build_shards_with_block_rows(&case.steps, block_rows));
         let window = every.map(|every| Window::Fixed { every, offset: 0 });
         for ranking in RANKINGS {
             let selection = Selection { window, column: 1, ranking, count, best_per_tags: vec![], seed: 0 };

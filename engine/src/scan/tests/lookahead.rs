@@ -12,7 +12,7 @@ fn lookahead_order(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> 
         keyed.push((last.insert(row.1.clone(), at), row.1.clone(), row.clone()));
     }
     keyed.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
-    let time_of = |at: usize| rows::directed_time(rows[at].0, descending);
+    let time_of = |at: usize| context::directed_time(rows[at].0, descending);
     keyed.into_iter().map(|(before, _, row)| (before.map(time_of), row)).collect()
 }
 

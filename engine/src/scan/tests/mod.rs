@@ -3,6 +3,7 @@
 mod candidates;
 mod lookahead;
 mod partials;
+mod runs;
 mod schema;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use futures_lite::future::block_on;
 use proptest::prelude::*;
 
 use super::request::*;
+use super::rows::TOP_ROWS_MAX;
 use super::source::{FileSource, FileTombstones};
 use super::*;
 use crate::codec::CompressionTier;
@@ -383,6 +385,20 @@ impl Case {
 /// Tag sets in order, each with its rows: (time, series key, fields).
 type Expected = Vec<(Vec<Vec<u8>>, Vec<(i64, Vec<u8>, BTreeMap<&'static str, Value>)>)>;
 
+/// Makes the shards look live: their sources overlap, but rarely for any one series.
+fn write_nearly_in_order(steps: &mut [Step]) {
+    let count = steps.len();
+    for (at, step) in steps.iter_mut().enumerate() {
+        match step {
+            Step::Write(write) if write.time % 32 != 0 => {
+                write.time = (at * 110 / count + 2 * write.series) as i64
+            }
+            Step::Delete(host, _) if *host > 0 => *step = Step::Snapshot,
+            _ => {}
+        }
+    }
+}
+
 fn case_strategy() -> impl Strategy<Value = Case> {
     (
         prop::collection::vec(step_strategy(), 0..200),
@@ -394,7 +410,10 @@ fn case_strategy() -> impl Strategy<Value = Case> {
         prop::sample::select(vec![0u64, 1, 3, 50, TOP_ROWS_MAX + 1]),
         prop::sample::select(vec![1_000u64, 10_000, 40_000, 1 << 20]),
     )
-        .prop_map(|(steps, (a, b), condition, tag_filter, dimensions, descending, limit, budget)| {
+        .prop_map(|(mut steps, (a, b), condition, tag_filter, dimensions, descending, limit, budget)| {
+            if b % 2 == 0 {
+                write_nearly_in_order(&mut steps);
+            }
             let time = if a % 3 == 0 { (i64::MIN + 2, i64::MAX) } else { (a.min(b), a.max(b)) };
             Case { steps, time, condition, tag_filter, dimensions, descending, limit, budget }
         })

@@ -132,6 +132,22 @@ impl<D: Disk> SeriesCursor<D> {
         Ok(Some(LazyBlockList { page, entries, continuation }))
     }
 
+    /// Returns the key, position and entries of the next series, if its key starts with `prefix` and it is
+    /// not the last of the current page. Otherwise returns `None`, and [`next_lazy`](Self::next_lazy)
+    /// continues.
+    #[inline]
+    pub(crate) fn next_in_page(&mut self, prefix: &[u8]) -> Option<(&[u8], u32, LazyBlockList)> {
+        let page = self.page.as_ref().filter(|_| self.start_key.is_empty())?;
+        // Decoding a key a second time gives the same key.
+        let (entries, next) = page.decode_series(self.offset, &mut self.key).ok()??;
+        if next >= page.series_end() || !self.key.starts_with(prefix) {
+            return None;
+        }
+        let position = page.first_position + self.index_in_page;
+        (self.offset, self.index_in_page) = (next, self.index_in_page + 1);
+        Some((&self.key, position, LazyBlockList { page: page.clone(), entries, continuation: None }))
+    }
+
     /// Skips the remaining entries of the last series in the current page. Returns their location if the
     /// series continues in later pages.
     async fn skip_continuation(&mut self, series: &SeriesEntry) -> Result<Option<Rc<Continuation>>> {

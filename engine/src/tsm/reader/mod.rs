@@ -3,6 +3,7 @@
 //! block cache.
 
 mod access;
+mod block_list;
 mod blocks;
 mod chunk_table;
 mod cursor;
@@ -15,7 +16,6 @@ mod tag_values;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use self::access::Access;
@@ -24,7 +24,7 @@ use super::block_cache::{BlockCache, CacheEntry};
 use super::catalog::FileMeasurement;
 use super::evictable::{Charged, Slot};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
-use super::index::{BlockEntry, IndexPage, NewestBlocks, TopLevel, decompress_page};
+use super::index::{BlockEntry, IndexPage, TopLevel, decompress_page};
 use super::key_set::{FingerprintCache, SeriesFingerprint};
 use super::open_file::OpenFile;
 use super::schema::{Schema, TagPageEntry};
@@ -37,11 +37,13 @@ use crate::codec::DecodeError;
 use crate::codec::varint::expect_end;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::model::{FieldType, TimeRange};
+use crate::model::FieldType;
 use crate::postings::{self, Positions};
 use crate::task::YieldBudget;
 
-pub(crate) use chunk_table::ChunkTable;
+use block_list::Continuation;
+pub use block_list::LazyBlockList;
+pub(crate) use chunk_table::{ChunkTable, FieldPositions, TableColumn};
 pub use cursor::SeriesCursor;
 pub use tag_values::TagValues;
 
@@ -166,43 +168,6 @@ pub struct SeriesEntry {
     pub blocks: Vec<BlockEntry>,
 }
 
-/// A series' block entries, still encoded in their index pages. It is cheap to clone and keeps up to two
-/// pages in memory.
-#[derive(Debug, Clone)]
-pub struct LazyBlockList {
-    page: Rc<IndexPage>,
-    entries: Range<usize>,
-    /// Set if the entries continue in later pages.
-    continuation: Option<Rc<Continuation>>,
-}
-
-/// The remaining block entries of a series that does not end in the page in which it starts.
-#[derive(Debug)]
-struct Continuation {
-    /// Indexes of the intermediate pages, which contain only this series.
-    intermediate_pages: Range<usize>,
-    /// The page in which the series ends.
-    page: Rc<IndexPage>,
-    entries: Range<usize>,
-}
-
-impl LazyBlockList {
-    /// Returns the size of the pages that this keeps in memory.
-    pub(crate) fn page_bytes(&self) -> usize {
-        self.page.memory_bytes() + self.continuation.as_ref().map_or(0, |rest| rest.page.memory_bytes())
-    }
-
-    /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let bytes_per_series = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
-        let rest = self
-            .continuation
-            .as_ref()
-            .map_or(0, |rest| size_of::<Continuation>() + bytes_per_series(&rest.page));
-        bytes_per_series(&self.page) + rest
-    }
-}
-
 /// The metadata of one column of a block.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnSummary {
@@ -309,10 +274,12 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Records the file as corrupt and returns the corresponding error.
+    #[cold]
     pub fn corrupted(&self, offset: u64, description: &str) -> Error {
         self.inner.corrupted(offset, description)
     }
 
+    #[inline]
     fn or_corrupt<T>(&self, offset: u64, result: Result<T, DecodeError>) -> Result<T> {
         result.map_err(|error| self.corrupted(offset, error.0))
     }
@@ -408,69 +375,13 @@ impl<D: Disk> TsmReader<D> {
         Ok(Rc::new(page))
     }
 
-    /// Returns the block of a series that has exactly one in this file.
-    pub(crate) fn only_block(&self, lazy: &LazyBlockList) -> Result<Option<BlockEntry>> {
-        let LazyBlockList { page, entries, continuation: None } = lazy else { return Ok(None) };
-        self.or_corrupt(page.offset, page.only_block(entries.clone()))
-    }
-
-    /// Decodes a series' block entries. Intermediate pages outside `time` are skipped, but individual blocks
-    /// are not filtered.
-    pub(crate) async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
-        let mut blocks = Vec::new();
-        let LazyBlockList { page, entries, continuation } = lazy;
-        self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
-        let Some(continuation) = continuation else { return Ok(blocks) };
-        for at in continuation.intermediate_pages.clone() {
-            let entry = &self.index.top.pages[at];
-            if entry.max_time < time.start || entry.min_time >= time.end {
-                continue;
-            }
-            let page = self.page(at).await?;
-            let mut key = Vec::new();
-            let step = self.or_corrupt(page.offset, page.decode_series(page.series_start(), &mut key))?;
-            let Some((entries, _)) = step.filter(|_| key == entry.key) else {
-                return Err(self.corrupted(page.offset, "index page: continuation key mismatch"));
-            };
-            self.or_corrupt(page.offset, page.blocks(entries, &mut blocks))?;
-        }
-        self.or_corrupt(
-            continuation.page.offset,
-            continuation.page.blocks(continuation.entries.clone(), &mut blocks),
-        )?;
-        Ok(blocks)
-    }
-
-    /// Returns the newest blocks that overlap `time`, enough to total `rows` rows. It may return more blocks
-    /// than necessary.
-    pub(crate) async fn list_newest_blocks(
-        &self,
-        lazy: &LazyBlockList,
-        time: TimeRange,
-        rows: usize,
-    ) -> Result<NewestBlocks> {
-        let LazyBlockList { page, entries, continuation } = lazy;
-        let Some(continuation) = continuation else {
-            return self.or_corrupt(page.offset, page.newest_blocks(entries.clone(), time, rows));
-        };
-        let newest = self.or_corrupt(
-            continuation.page.offset,
-            continuation.page.newest_blocks(continuation.entries.clone(), time, rows),
-        )?;
-        let row_count: usize = newest.blocks.iter().map(|block| block.rows as usize).sum();
-        if row_count < rows || newest.blocks.is_empty() {
-            return Ok(NewestBlocks { blocks: self.list_blocks(lazy, time).await?, older: None });
-        }
-        // The blocks in all earlier pages are older than the ones found.
-        let start = self.index.top.pages[continuation.intermediate_pages.start - 1].min_time;
-        let end = newest.older.map_or(newest.blocks[0].min_time, |older| older.end);
-        let older = TimeRange::new(start, end);
-        Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
-    }
-
     /// Returns the fingerprint (a hash of the keys) of a measurement's series, if an earlier scan cached it.
     pub(crate) fn series_fingerprint(&self, measurement: &[u8]) -> Option<SeriesFingerprint> {
         self.inner.index.get()?.fingerprints.get(measurement)
+    }
+
+    pub(crate) fn has_room_for_fingerprint(&self) -> bool {
+        self.inner.index.get().is_some_and(|index| index.fingerprints.has_room())
     }
 
     /// Caches the fingerprint computed by a scan over all series of a measurement.

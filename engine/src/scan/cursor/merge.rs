@@ -1,8 +1,8 @@
-//! Reads selected columns of one series in time order. Newer files and the cache override older files, and
-//! deleted rows are removed.
+//! Merges the sources of a series that overlap or have tombstones. Newer files and the cache override older
+//! files, and deleted rows are removed.
 //!
 //! Each source (a TSM file or a shard's cache) that contains the series provides one *input*: a sequence of
-//! non-overlapping blocks in time order. [`Cursor::next`] picks the input with the earliest next row:
+//! non-overlapping blocks in time order. [`Merge::next`] picks the input with the earliest next row:
 //! 1. If its block ends before every other input begins and no tombstone overlaps it, the block is returned
 //!    unread. The caller can use its statistics, read only some columns, or skip it.
 //! 2. Otherwise the overlapping inputs are read and merged, up to the time at which the first of their blocks
@@ -16,40 +16,23 @@
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
-use super::rows::directed_time;
-use super::source::{Block, BlockList, LimitHint, SeriesInSource, SeriesLocation, Sources};
 use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{Rows, TimeRange, split_for_merge};
+use crate::scan::context::directed_time;
+use crate::scan::source::{BlockList, LimitHint, SeriesLocation, Sources, UnreadBlock};
 
 /// With more sources than this, a cursor has inputs only for those that it has reached and not yet passed.
 const EAGER_INPUTS_MAX: usize = 16;
 
-/// The next part of a series, returned by [`Cursor::next`].
-pub(crate) enum CursorItem {
-    /// A block that no other source or tombstone overlaps. Read it with [`Cursor::read`].
-    Unread(UnreadBlock),
-    /// Rows within the time range that are not deleted. Never empty.
-    Rows(Rows),
-}
-
-/// A block that has not been read yet. See [`CursorItem::Unread`].
-pub(crate) struct UnreadBlock {
-    /// Identifies the input that the block came from, for [`Cursor::put_back`].
-    pub occurrence: SeriesInSource,
-    pub block: Block,
-    /// True if all of the block's rows are within the cursor's time range.
-    pub is_fully_in_range: bool,
-}
-
 /// Iterates over one series of a scan. Holds at most one decoded block per input.
-pub(crate) struct Cursor {
+pub(super) struct Merge {
     inputs: Vec<CursorInput>,
     /// The sources that have no input yet, with the one that starts first at the end.
     waiting: Vec<(TimeRange, SeriesLocation)>,
-    /// The time range left to read. [`Cursor::advance_past`] narrows it.
+    /// The time range left to read. [`Merge::advance_past`] narrows it.
     time: TimeRange,
     descending: bool,
     /// A hint for how many rows the caller will need.
@@ -111,10 +94,10 @@ fn directed_start(span: TimeRange, descending: bool) -> i64 {
     if descending { !(span.end - 1) } else { span.start }
 }
 
-impl Cursor {
+impl Merge {
     /// Creates a cursor over the series' locations, skipping sources that do not overlap `time`. `rows_hint`
     /// is the number of rows after which the caller may stop.
-    pub(crate) fn new<D: Disk>(
+    pub(super) fn new<D: Disk>(
         sources: &Sources<D>,
         locations: impl IntoIterator<Item = SeriesLocation>,
         time: TimeRange,
@@ -140,7 +123,7 @@ impl Cursor {
 
     /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
     /// `None` at the end.
-    pub(crate) async fn bound<D: Disk>(
+    pub(super) async fn bound<D: Disk>(
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
@@ -164,7 +147,7 @@ impl Cursor {
 
     /// Returns the memory of the blocks and rows that the cursor holds. Only an input's next block can have
     /// been copied from a cache.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         let input_bytes = |input: &CursorInput| {
             let blocks = input.blocks.as_ref().and_then(|blocks| blocks.split_last());
             blocks.map_or(0, |(next, later)| next.memory_bytes() + size_of_val(later))
@@ -174,8 +157,8 @@ impl Cursor {
         self.inputs.iter().map(input_bytes).chain(pending).sum::<usize>() as u64
     }
 
-    /// See [`Block::drop_copy`].
-    pub(crate) fn drop_copies(&mut self) {
+    /// See [`UnreadBlock::drop_copy`].
+    pub(super) fn drop_copies(&mut self) {
         for input in &mut self.inputs {
             if let Some(block) = input.blocks.as_mut().and_then(|blocks| blocks.last_mut()) {
                 block.drop_copy(input.location.occurrence);
@@ -184,15 +167,17 @@ impl Cursor {
     }
 
     /// Returns the next item, or `None` at the end.
-    pub(crate) async fn next<D: Disk>(
+    pub(super) async fn next<D: Disk>(
         &mut self,
         sources: &Sources<D>,
         key: &[u8],
         fields: &[Vec<u8>],
-    ) -> Result<Option<CursorItem>> {
+    ) -> Result<Option<UnreadBlock>> {
         loop {
             if let Some(rows) = self.pending_merges.pop() {
-                return Ok(Some(CursorItem::Rows(Box::pin(merge_rows(rows, &sources.yield_budget)).await)));
+                return Ok(Some(UnreadBlock::merged(
+                    Box::pin(merge_rows(rows, &sources.yield_budget)).await,
+                )));
             }
             let Some((input, _, block_end)) = self.next_input() else { return Ok(None) };
             let overlapping_inputs: Vec<usize> = (0..self.inputs.len())
@@ -215,16 +200,16 @@ impl Cursor {
                 if let Some(item) = self.take_non_overlapping(input) {
                     return Ok(Some(item));
                 }
-                self.read_head(input, sources, fields).await?;
+                self.read_head(input, sources).await?;
                 if let Some(rows) = self.inputs[input].head.take() {
-                    return Ok(Some(CursorItem::Rows(rows)));
+                    return Ok(Some(UnreadBlock::merged(rows)));
                 }
                 continue;
             }
             if self.rows_hint == 1
-                && let Some(row) = self.take_first_row(input, &overlapping_inputs, sources, fields)
+                && let Some(row) = self.take_first_row(input, &overlapping_inputs, sources)
             {
-                return Ok(Some(CursorItem::Rows(row)));
+                return Ok(Some(UnreadBlock::merged(row)));
             }
             let mut merge_inputs = overlapping_inputs;
             merge_inputs.push(input);
@@ -232,7 +217,7 @@ impl Cursor {
             let mut is_all_read = true;
             for at in &merge_inputs {
                 is_all_read &= self.inputs[*at].head.is_some();
-                self.read_head(*at, sources, fields).await?;
+                self.read_head(*at, sources).await?;
             }
             // Reading can shrink a block because of tombstones or the time range, so recheck the overlap
             // before merging.
@@ -242,37 +227,12 @@ impl Cursor {
         }
     }
 
-    /// Reads the rows of an unread block that are within the time range.
-    pub(crate) async fn read<D: Disk>(
-        &self,
-        sources: &Sources<D>,
-        unread: &UnreadBlock,
-        fields: &[Vec<u8>],
-    ) -> Result<Rows> {
-        let mut rows = sources.read(&unread.block, fields).await?;
-        if !unread.is_fully_in_range {
-            rows.retain_range(self.time);
-        }
-        Ok(rows)
-    }
-
-    /// Puts a partly consumed block from [`next`](Self::next) back into the cursor. Iteration continues with
-    /// the rows after the timestamp `resume` in the cursor's direction. The cursor must not have been used
-    /// to find other rows in between.
-    pub(crate) fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
-        self.advance_past(resume);
-        let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
-        if let Some(blocks) = input.and_then(|input| input.blocks.as_mut()) {
-            blocks.push(unread.block);
-        }
-    }
-
     /// Returns the index of the input whose next row may come first, and the start and end of that input's
     /// [`CursorInput::extent`]. Also discards blocks that are no longer in the time range.
     fn next_input(&mut self) -> Option<(usize, i64, i64)> {
         let time = self.time;
         for input in &mut self.inputs {
-            // Drop leading blocks that are out of range because `put_back` narrowed the range.
+            // Drop leading blocks that are out of range because `advance_past` narrowed the range.
             while input.head.is_none()
                 && let Some(blocks) = &mut input.blocks
                 && blocks
@@ -349,7 +309,7 @@ impl Cursor {
 
     /// Takes the next block of input `at`, which no other input overlaps, without reading it. Returns `None`
     /// if a tombstone overlaps the block or it is already decoded.
-    fn take_non_overlapping(&mut self, at: usize) -> Option<CursorItem> {
+    fn take_non_overlapping(&mut self, at: usize) -> Option<UnreadBlock> {
         let time = self.time;
         let input = &mut self.inputs[at];
         if input.head.is_none()
@@ -357,19 +317,7 @@ impl Cursor {
         {
             let span = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
             if !input.tombstones.iter().any(|mask| mask.time.overlaps(&span)) {
-                let is_fully_in_range = time.start <= span.start && span.end <= time.end;
-                let block = match block.rows {
-                    1 if is_fully_in_range => match block.into_rows() {
-                        Ok(rows) => return Some(CursorItem::Rows(rows)),
-                        Err(block) => block,
-                    },
-                    _ => block,
-                };
-                return Some(CursorItem::Unread(UnreadBlock {
-                    occurrence: input.location.occurrence,
-                    block,
-                    is_fully_in_range,
-                }));
+                return Some(UnreadBlock::new(block, input.location.occurrence.position, time));
             }
             if let Some(blocks) = &mut input.blocks {
                 blocks.push(block);
@@ -380,13 +328,7 @@ impl Cursor {
 
     /// Returns only the first row of an input's next block, if that row is known without reading the block
     /// and all `others` start later.
-    fn take_first_row<D: Disk>(
-        &mut self,
-        at: usize,
-        others: &[usize],
-        sources: &Sources<D>,
-        fields: &[Vec<u8>],
-    ) -> Option<Rows> {
+    fn take_first_row<D: Disk>(&mut self, at: usize, others: &[usize], sources: &Sources<D>) -> Option<Rows> {
         let start_time =
             |at: usize| self.inputs[at].extent(self.time, self.descending).map(|extent| extent.0);
         let first = start_time(at)?;
@@ -399,7 +341,7 @@ impl Cursor {
         if !is_edge || input.tombstones.iter().any(|mask| mask.time.contains(time)) {
             return None;
         }
-        let row = sources.edge_row(block, fields, self.descending)?;
+        let row = sources.edge_row(block, self.descending)?;
         self.advance_past(time);
         Some(row)
     }
@@ -415,18 +357,13 @@ impl Cursor {
 
     /// Reads the input's next block into `head`, unless `head` is already set. `head` stays `None` if all of
     /// the block's rows are deleted or out of range.
-    async fn read_head<D: Disk>(
-        &mut self,
-        at: usize,
-        sources: &Sources<D>,
-        fields: &[Vec<u8>],
-    ) -> Result<()> {
+    async fn read_head<D: Disk>(&mut self, at: usize, sources: &Sources<D>) -> Result<()> {
         let input = &mut self.inputs[at];
         if input.head.is_some() {
             return Ok(());
         }
         let Some(block) = input.blocks.as_mut().and_then(BlockList::pop) else { return Ok(()) };
-        let mut rows = sources.read_to_merge(&block, fields).await?;
+        let mut rows = sources.read_to_merge(&block).await?;
         rows.retain_range(self.time);
         let input = &mut self.inputs[at];
         input.tombstones.iter().for_each(|mask| mask.apply(&mut rows));
