@@ -26,7 +26,8 @@ impl RunLimit {
     pub(super) fn new(plan: &Plan, scan: &MeasurementScan, limits: Limits) -> Option<Self> {
         let copies_strings = plan.fill == Fill::Previous
             && (0..plan.inputs.len()).any(|input| plan.input_type(input) == FieldType::String);
-        if plan.dimensions.is_empty() || copies_strings {
+        // `max-select-point` must not count series that the reader never asks for.
+        if plan.dimensions.is_empty() || copies_strings || limits.points_max > 0 {
             return None;
         }
         let cells = match limits.budget_bytes {

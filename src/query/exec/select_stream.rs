@@ -220,7 +220,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     }
                     self.context.consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows).await?;
                 }
-                count_points(partials.run.as_ref(), partials.windows.len(), &self.context)?;
+                self.context.count_points(windows)?;
                 state.run = partials.run;
             }
             InputBatch::Truncated { time, windows, .. } => {
@@ -234,7 +234,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
             }
             InputBatch::Rows(batch) => {
-                count_points(batch.run.as_ref(), batch.times.len(), &self.context)?;
+                self.context.count_points(batch.times.len() as u64)?;
                 if plan.calls.is_empty() {
                     let splits = rows::splits(batch.run.as_ref()).to_vec();
                     state.run = batch.run;
@@ -401,11 +401,6 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.output.push(self.plan, batch);
         Ok(())
     }
-}
-
-/// Counts one series at a time, so that an error reports the same total however they were batched.
-fn count_points(run: Option<&Groups>, rows: usize, context: &QueryContext) -> Result<()> {
-    rows::ranges(rows::splits(run), rows).try_for_each(|rows| context.count_points(rows.len() as u64))
 }
 
 /// Returns the error of a query that needs more than the prefix of a subquery that fills `windows` windows.

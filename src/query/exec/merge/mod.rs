@@ -35,6 +35,8 @@ pub(crate) struct MergedScan<S> {
     tie_merger: Option<(ScanGroup, TieMerger)>,
     /// The group that [`Self::next`] returned last. More of its rows may follow, so it cannot join a run.
     open_group: Option<ScanGroup>,
+    /// The number of groups in all runs so far.
+    groups_in_runs: usize,
 }
 
 /// A chunk of merged output.
@@ -66,6 +68,7 @@ impl<S: ChunkStream> MergedScan<S> {
             tie_order: None,
             tie_merger: None,
             open_group: None,
+            groups_in_runs: 0,
         }
     }
 

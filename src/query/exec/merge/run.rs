@@ -17,6 +17,8 @@ use crate::source::ChunkStream;
 
 /// The most cursors that a run inspects, summed over its groups. Each takes about 20 ns.
 const VISITS_MAX: usize = 16 << 10;
+/// Runs start at this length and double, so that little is computed for a reader that stops early.
+const FIRST_RUN_GROUPS: usize = 128;
 
 impl<S: ChunkStream> MergedScan<S> {
     /// Returns a run of rows, if the next group can begin one. All cursors must be loaded.
@@ -66,7 +68,8 @@ impl<S: ChunkStream> MergedScan<S> {
             return None;
         }
         let (mut run, mut order, mut members) = (Groups::default(), Vec::new(), Vec::new());
-        for _ in 0..limit.series.min(VISITS_MAX / self.cursors.len()) {
+        let groups_max = limit.series.min(FIRST_RUN_GROUPS + self.groups_in_runs);
+        for _ in 0..groups_max.min(VISITS_MAX / self.cursors.len()) {
             self.find_earliest(&mut members);
             let cursors = || members.iter().map(|at| &self.cursors[*at]);
             let (start, rows) = (order.len(), cursors().map(|cursor| cursor.rows().len()).sum::<usize>());
@@ -87,6 +90,7 @@ impl<S: ChunkStream> MergedScan<S> {
             }
             members.iter().for_each(|at| self.cursors[*at].skip_group());
         }
+        self.groups_in_runs += run.len();
         (!run.is_empty()).then_some((run, order))
     }
 
