@@ -74,7 +74,8 @@ impl CoreMain {
         let error_text = |error: tidemark_engine::Error| error.to_string();
         let registry =
             Rc::new(ServiceRegistry { recent_warnings: self.recent_warnings, ..ServiceRegistry::default() });
-        let Sockets { http: http_socket, unix, rpc: rpc_socket, inputs: input_sockets } = self.sockets;
+        let Sockets { http: http_socket, unix, rpc: rpc_socket, inputs: input_sockets, early_datagrams } =
+            self.sockets;
         let (request_bytes, monitors_peers) = (self.memory.rpc_requests, self.setup.endpoint.core() == 0);
         let dispatcher = RpcDispatcher::new(&self.meta_rpc_channel);
         let listener = rpc_socket.map(SocketListener::tcp).transpose();
@@ -144,6 +145,7 @@ impl CoreMain {
             }
         }
 
+        early_datagrams.discard(cores, input_sockets.iter()).await;
         let certificates = ActiveCertificates::new(self.certificates);
         let handed_over = core.connections.clone();
         let stop = accept::start_listening(&services, &http, handed_over, http_socket, unix, &certificates)?;

@@ -43,6 +43,12 @@ type Creation = (flume::Sender<()>, flume::Receiver<()>);
 #[derive(Default)]
 pub(crate) struct InputSockets(Vec<(Section, OwnedFd, Creation)>);
 
+impl InputSockets {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &OwnedFd> {
+        self.0.iter().map(|(_, socket, _)| socket)
+    }
+}
+
 /// A configuration section by its index, such as `Udp(1)` for the second `[[udp]]` section.
 #[derive(Clone)]
 enum Section {

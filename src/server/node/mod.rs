@@ -14,6 +14,7 @@ pub mod cluster_commands;
 mod control;
 mod core_main;
 mod drain_period;
+mod early_datagrams;
 mod inputs;
 pub(crate) mod process;
 mod registry;

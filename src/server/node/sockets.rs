@@ -7,6 +7,7 @@ use tidemark_config::Config;
 use tidemark_net::socket::system;
 
 use super::bind_retry::{BIND_TIMEOUT, Transport, bind_listener, wait_until_free};
+use super::early_datagrams::EarlyDatagrams;
 use super::{bootstrap, inputs};
 
 /// A core's sockets, bound but not yet listening.
@@ -17,6 +18,7 @@ pub(crate) struct Sockets {
     /// The socket for RPCs from other nodes. It is bound by `rpc_listener::bind`, not by [`bind`].
     pub rpc: Option<OwnedFd>,
     pub inputs: inputs::InputSockets,
+    pub(super) early_datagrams: EarlyDatagrams,
 }
 
 /// Binds every core's sockets and returns them with the HTTP address. They do not listen yet, so that during
@@ -40,8 +42,9 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
         sockets[0].unix =
             Some(socket.map_err(|error| format!("failed to bind Unix socket {}: {error}", path.display()))?);
     }
+    let early_datagrams = EarlyDatagrams::default();
     for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
-        core.inputs = inputs;
+        (core.inputs, core.early_datagrams) = (inputs, early_datagrams.clone());
     }
     Ok((sockets, http_address))
 }

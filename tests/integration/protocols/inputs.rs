@@ -39,6 +39,35 @@ fn points_wait_for_the_database_at_startup() {
 }
 
 #[test]
+fn datagram_from_during_the_startup_does_not_replace_a_later_write() {
+    let (first, udp) = (Node::start_member(""), free_port());
+    let keys = "enabled = true\ndatabase = \"db\"\nbatch-size = 1\nbind-address = \"127.0.0.1";
+    let configuration = format!("[engine]\ncores = 2\n[[udp]]\n{keys}:{udp}\"\n");
+    let mut second =
+        Node::start_member_at("127.0.0.1", free_port(), &first.bind_address, &configuration, |_| {});
+    first.client().query_until("", "SHOW DATABASES", r#"["db"]"#);
+    second.stop();
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
+    socket.connect(("127.0.0.1", udp)).expect("failed to connect");
+    // A peer that does not respond holds up the startup.
+    first.signal(libc::SIGSTOP);
+    second.spawn();
+    wait_until("a datagram is queued", || {
+        socket.send(b"m v=1 1").is_ok() && matches!(socket.take_error(), Ok(None))
+    });
+    second.signal(libc::SIGSTOP);
+    first.signal(libc::SIGCONT);
+    let status = |node: &Node, method, path, body| {
+        node.client().try_request(method, path, &[], body).map(|it| it.status)
+    };
+    assert_eq!(status(&first, "POST", "/write?db=db&consistency=any", &b"m v=20 1"[..]), Some(204));
+    second.signal(libc::SIGCONT);
+    wait_until("the node is ready", || status(&second, "GET", "/ready", b"") == Some(200));
+    socket.send(b"m v=300 2").expect("failed to send");
+    second.client().query_until("db", "SELECT sum(v) FROM m", "[[0,320]]");
+}
+
+#[test]
 fn graphite_accepts_tcp_and_udp() {
     let (tcp, udp) = (free_port(), free_port());
     let node = Node::start(&format!(
