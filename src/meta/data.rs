@@ -8,6 +8,7 @@ use tidemark_engine::model::{
 };
 
 use crate::catch_up::CatchUp;
+use crate::former_names::FormerName;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
@@ -62,6 +63,8 @@ pub struct ClusterMeta {
     pub unconfirmed_types: Arc<BTreeSet<(NodeId, ShardGroupId)>>,
     /// The timestamp of the newest delete that freed field types on each node.
     pub last_type_resets: BTreeMap<NodeId, u64>,
+    /// The last names that policies have lost, oldest first.
+    pub former_names: Arc<Vec<FormerName>>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
@@ -345,6 +348,7 @@ impl ClusterMeta {
     /// Removes what the tools of release b23b4cde cannot decode.
     pub fn reduce_to_level_4(&mut self) {
         self.repositories.clear();
+        self.former_names = Arc::default();
         for report in &mut Arc::make_mut(&mut self.losses).reports {
             if matches!(report.cause, LossCause::MisdirectedWrites | LossCause::WrongClock) {
                 report.cause = LossCause::DroppedHints;

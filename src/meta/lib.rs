@@ -21,6 +21,7 @@ mod container_id;
 pub mod data;
 pub mod directory_kind;
 mod error;
+mod former_names;
 mod groups;
 pub mod identity;
 mod lease;
@@ -55,6 +56,7 @@ pub use data::{
     SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
+pub use former_names::name_hash;
 pub use groups::ShardGroups;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use recovery::Recovery;

@@ -42,7 +42,9 @@ pub const DEFAULT_REPLICAS_MAX: u32 = 3;
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     meta.index += 1;
     let removed = removals::of_command(meta, command);
+    let databases = meta.databases.clone();
     let outcome = dispatch(meta, command)?;
+    meta.record_former_names(&databases);
     removals::record(meta, removed);
     Ok(outcome)
 }

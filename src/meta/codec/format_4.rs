@@ -10,6 +10,7 @@ use tidemark_engine::{binary_enum, binary_struct};
 use crate::catch_up::{CatchUp, ExistingResults};
 use crate::command::{DropTarget, RunProgress};
 use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, RepositoryPlace, Rewind};
+use crate::former_names::FormerName;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 use crate::restored_query::RestoredQuery;
@@ -46,11 +47,13 @@ struct Tail {
     repositories: Vec<RepositoryPlace>,
     /// The `catch_up` of each continuous query run, in order.
     catch_ups: Vec<Option<CatchUp>>,
+    former_names: Arc<Vec<FormerName>>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_catch_ups = self.catch_ups.iter().any(Option::is_some);
+        let has_names = !self.former_names.is_empty();
+        let has_catch_ups = self.catch_ups.iter().any(Option::is_some) || has_names;
         let has_repositories = !self.repositories.is_empty() || has_catch_ups;
         let has_rewinds = self.rewinds.iter().any(Option::is_some) || has_repositories;
         let has_types =
@@ -83,6 +86,9 @@ impl BinaryCodec for Tail {
         if has_catch_ups {
             self.catch_ups.put(out);
         }
+        if has_names {
+            self.former_names.put(out);
+        }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
@@ -96,6 +102,7 @@ impl BinaryCodec for Tail {
             rewinds: take_if_present(bytes)?,
             repositories: take_if_present(bytes)?,
             catch_ups: take_if_present(bytes)?,
+            former_names: take_if_present(bytes)?,
         })
     }
 }
@@ -193,6 +200,7 @@ impl Additions {
                 rewinds: meta.continuous_query_runs.iter().map(|run| run.rewind.clone()).collect(),
                 repositories: meta.repositories.clone(),
                 catch_ups: meta.continuous_query_runs.iter().map(|run| run.catch_up.clone()).collect(),
+                former_names: Arc::clone(&meta.former_names),
             },
         }
     }
@@ -202,6 +210,7 @@ impl Additions {
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
         (meta.recoveries, meta.repositories) = (Arc::new(self.tail.recoveries), self.tail.repositories);
         Arc::make_mut(&mut meta.unconfirmed_types).extend(self.tail.unconfirmed_types);
+        meta.former_names = self.tail.former_names;
         meta.last_type_resets.extend(self.tail.last_type_resets);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;

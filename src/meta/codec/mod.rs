@@ -160,7 +160,8 @@ format_3_struct!(ClusterMeta {
     topology,
     recoveries,
     unconfirmed_types,
-    last_type_resets
+    last_type_resets,
+    former_names
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
