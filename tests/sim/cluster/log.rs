@@ -41,9 +41,9 @@ pub fn anti_entropy_difference() -> Option<String> {
     DIFFERENCE.take()
 }
 
-/// Returns a runtime on `machine` whose tasks log as `node`.
-pub fn labeled_runtime(machine: &SimMachine, node: usize) -> Runtime {
-    Runtime::new(Rc::new(Labeled { machine: machine.clone(), node }))
+/// Returns a runtime on `machine` whose tasks log as `node`. Each power loss changes its boot id.
+pub fn labeled_runtime(machine: &SimMachine, node: usize, power_losses: u64) -> Runtime {
+    Runtime::new(Rc::new(Labeled { machine: machine.clone(), node, power_losses }))
 }
 
 struct Log {
@@ -91,6 +91,7 @@ impl Subscriber for Log {
 struct Labeled {
     machine: SimMachine,
     node: usize,
+    power_losses: u64,
 }
 
 impl RuntimeBackend for Labeled {
@@ -118,7 +119,7 @@ impl RuntimeBackend for Labeled {
     }
 
     fn uptime(&self) -> Option<Uptime> {
-        self.machine.uptime()
+        self.machine.uptime().map(|it| Uptime { boot_id: it.boot_id + (self.power_losses << 32), ..it })
     }
 
     fn random(&self) -> u64 {

@@ -117,6 +117,7 @@ pub fn with_large_stack(test: impl FnOnce() + Send + 'static) {
 
 fn run_seed(seed: u64, scenario: Scenario, options: &Options) -> Rc<Run> {
     let run = Run::new(seed, scenario, options);
+    run.world.simulation.set_boot_id(1);
     let _log = log::capture(&run.world.simulation, options.log_level);
     let simulate = || run.world.simulation.block_on(Rc::clone(&run).execute());
     if catch_unwind(AssertUnwindSafe(simulate)).is_err() {

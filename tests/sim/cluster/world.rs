@@ -43,6 +43,7 @@ struct NodeSlot {
     roles_of: usize,
     zone: Option<usize>,
     has_started: bool,
+    power_losses: u64,
     clock_ahead_ns: i64,
     /// The subnet from which the node opens connections: 1 or 2. It listens in subnet 0.
     source_subnet: u8,
@@ -109,6 +110,7 @@ impl World {
             roles_of: node_index,
             zone: None,
             has_started: false,
+            power_losses: 0,
             clock_ahead_ns: 0,
             source_subnet: 1,
             process: None,
@@ -149,7 +151,8 @@ impl World {
                 ..MemberConfig::new(&self.network, address(node_index), join.join(","))
             }
         };
-        let (runtime, disk) = (log::labeled_runtime(&machine, node_index), self.disk(node_index));
+        let runtime = log::labeled_runtime(&machine, node_index, self.power_losses(node_index));
+        let disk = self.disk(node_index);
         let exited = async { Err(exit.recv_async().await.unwrap_or_default()) };
         let starting = Box::pin(Node::start_with_topology(&runtime, &disk, cores, Topology::Cluster(config)));
         let started = self.simulation.runtime().timeout(START_TIMEOUT, or(exited, starting)).await;
@@ -189,6 +192,11 @@ impl World {
         process.machine.kill();
         let slot = &mut self.slots.borrow_mut()[node_index];
         slot.disk = if is_power_loss { slot.disk.crash() } else { slot.disk.kill() };
+        slot.power_losses += u64::from(is_power_loss);
+    }
+
+    pub(super) fn power_losses(&self, node_index: usize) -> u64 {
+        self.slots.borrow()[node_index].power_losses
     }
 
     /// Returns a running node for a clean shutdown, after which the caller must [`kill`](Self::kill) it.

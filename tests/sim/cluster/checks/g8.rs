@@ -1,6 +1,7 @@
 //! G8: `SHOW LOSS` covers every acknowledged write that is gone, within the limits of decision 014.
 
-use tidemark_meta::{LossCause, ShardInfo};
+use tidemark::write::Consistency::{Any, One};
+use tidemark_meta::{LossCause, LossReport, ShardInfo};
 
 use super::Verdict;
 use crate::cluster::audit::Audit;
@@ -30,18 +31,32 @@ pub fn check_no_false_reports(run: &Run) -> Verdict {
         || run.scenario.faults.contains(&Fault::DeleteHints)
         || run.timeline.borrow().episodes.iter().any(|episode| episode.fault.destroys_data());
     let has_clock_step = run.timeline.borrow().episodes.iter().any(|it| it.fault == Fault::ClockSteps);
-    let has_drop = run.history.borrow().operations.iter().any(|it| matches!(it.action, Action::DropDatabase));
-    let is_explained = |cause| match cause {
-        LossCause::WrongClock => has_clock_step,
-        // A node that is cut off goes on writing to the database that another has replaced.
-        LossCause::MisdirectedWrites => has_drop,
+    let reboots: u64 = run.nodes().map(|node| run.world.power_losses(node)).sum();
+    let (audit, history) = (run.audit.borrow(), run.history.borrow());
+    let has_drop = history.operations.iter().any(|it| matches!(it.action, Action::DropDatabase));
+    let is_explained = |report: &LossReport| match report.cause {
+        // A second reboot can end a generation of the clock before it is compared.
+        LossCause::WrongClock => reboots > u64::from(!has_clock_step),
+        LossCause::MisdirectedWrites => has_drop && is_of_dropped_writes(&audit, &history, report),
         _ => false,
     };
-    let audit = run.audit.borrow();
-    match audit.meta.losses.reports.iter().find(|it| !is_explained(it.cause)) {
+    match audit.meta.losses.reports.iter().find(|it| !is_explained(it)) {
         Some(report) if !may_lose_data => Err(format!("no fault explains {report:?}")),
         _ => Ok(()),
     }
+}
+
+/// Returns whether every reported shard group has been dropped, and the node wrote to its time range at a
+/// level that needs no lease.
+fn is_of_dropped_writes(audit: &Audit, history: &History, report: &LossReport) -> bool {
+    report.shards.iter().all(|lost| {
+        audit.meta.live_shards().all(|(_, shard)| shard.id != lost.id)
+            && history.points().any(|written| {
+                matches!(written.write.action, Action::Write { level: Any | One, .. })
+                    && audit.id_of(written.write.node).is_none_or(|id| id == report.node)
+                    && lost.time.contains(written.point.key.time())
+            })
+    })
 }
 
 fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {

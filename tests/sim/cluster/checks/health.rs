@@ -72,16 +72,17 @@ fn refuses_writes(run: &Run, node: usize) -> bool {
 
 /// Returns whether a list gives one of `nodes` as a cause, or says that it comes from an outdated view.
 fn blames(run: &Run, client: &Client, problems: &[(String, String)], nodes: &[usize]) -> bool {
-    // A node that reaches no one cannot tell whose link has failed.
-    let is_alone = nodes == [client.node] && !refuses_writes(run, client.node);
     let meta = client.running.node.cores().view().current();
+    // One of two nodes cannot tell whose link has failed.
+    let may_blame_peer = meta.nodes.len() == 2 && nodes == [client.node] && !refuses_writes(run, client.node);
     let ids = Vec::from_iter(nodes.iter().filter_map(|node| run.audit.borrow().id_of(*node)));
     let is_affected = |name: &str| ids.iter().any(|id| node_name(&meta, *id) == name);
     ids.iter().any(|id| meta.node(*id).is_none())
         || problems.iter().any(|(kind, names)| match kind.as_str() {
             "fenced" | "isolated" => true,
             "data_loss" | "corruption" | "shards_unavailable" | "shards_under_replicated" => false,
-            _ => is_alone || names.split(',').any(is_affected),
+            "node_unreachable" if may_blame_peer => true,
+            _ => names.split(',').any(is_affected),
         })
 }
 
