@@ -172,3 +172,36 @@ fn write_under_an_outdated_name_is_reported() {
         });
     }
 }
+
+#[test]
+fn write_is_reported_if_its_name_meant_another_policy_in_between() {
+    const AWAY: &str = "ALTER DATABASE db RENAME TO old";
+    const BACK: &str = "ALTER DATABASE old RENAME TO db";
+    const NEW_DEFAULT: &str = "CREATE RETENTION POLICY raw ON db DURATION 0s REPLICATION 3 DEFAULT";
+    fn check(before_write: &[&str], after_write: &[&str], is_reported: bool) {
+        let (before_write, after_write) = (before_write.join(";"), after_write.join(";"));
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let first = node(&world, 0);
+            // What the name meant before the partition does not count.
+            cells(&first, &format!("{AWAY}; CREATE DATABASE db; DROP DATABASE db; {BACK}")).await;
+            let in_partition = async {
+                cells(&first, &before_write).await;
+                node(&world, 2).write(0, "m v=1i 1").await.expect("write failed");
+                cells(&first, &after_write).await;
+                world.kill(2, true);
+            };
+            world.partition(&world.links_of(2), in_partition).await;
+            world.start(2, 1).await.expect("failed to start the node");
+            wait_ms(&world, 10_000).await;
+            let listed = cells(&first, "SHOW LOSS").await;
+            assert_eq!(listed.contains("misdirected writes"), is_reported, "{before_write}: {listed}");
+        });
+    }
+    check(&[AWAY], &[BACK], false);
+    check(&[AWAY, "CREATE DATABASE db"], &["ALTER DATABASE db RENAME TO new"], true);
+    check(&[NEW_DEFAULT], &["ALTER RETENTION POLICY autogen ON db DEFAULT"], true);
+    // The log is compacted, so the node catches up from a snapshot.
+    let many = ["ALTER RETENTION POLICY autogen ON db DURATION 0s"; 2_100].join(";");
+    check(&[AWAY, "CREATE DATABASE db"], &["DROP DATABASE db", BACK, &many], true);
+}

@@ -4,7 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark::write::Consistency::{All, One, Quorum};
+use tidemark_engine::task::join::join_all;
 
+use self::Step::{Kill, PowerOff, Start, Write};
 use crate::cluster::{NODES, World};
 use crate::field_types::cells;
 use crate::outages::{node, start_stable_cluster};
@@ -88,9 +90,11 @@ fn later_write_of_a_cut_off_node_survives_a_delete_if_versions_lead_the_wall_clo
         simulate_cluster(async move |world| {
             world.simulation.set_boot_id(1);
             start_written_cluster(&world).await;
-            world.kill(1, true);
+            (0..NODES).for_each(|index| world.kill(index, true));
             world.set_clock(1, 60_000);
-            start(&world, 1).await;
+            for index in [1, 0, 2] {
+                start(&world, index).await;
+            }
             world.set_clock(1, 0);
             sleep(&world, 20).await;
             match is_clean {
@@ -136,7 +140,7 @@ fn node_that_reboots_cut_off_does_not_run_ahead() {
 
 #[test]
 fn writes_of_a_cut_off_node_are_reported_only_if_its_clock_was_wrong() {
-    let cases = [-20_000, 0, 20_000].into_iter().flat_map(|clock_ms| [(clock_ms, false), (clock_ms, true)]);
+    let cases = [-30, 0, 30].into_iter().flat_map(|clock_ms| [(clock_ms, false), (clock_ms, true)]);
     for (clock_ms, is_restarted) in cases {
         simulate_cluster(async move |world| {
             world.simulation.set_boot_id(1);
@@ -215,7 +219,7 @@ fn start_of_a_peer_after_a_step_of_all_clocks_is_no_loss() {
 fn wrong_clock_is_reported_if_the_partition_ends_during_a_restart() {
     // The partition ends during the first exchange, the wait for the ceiling, or later.
     let delays = |clock_ms| [100, 450, 700, 1_500, 3_000].map(|delay_ms| (clock_ms, delay_ms));
-    for (clock_ms, delay_ms) in [-20_000, 0, 20_000].into_iter().flat_map(delays) {
+    for (clock_ms, delay_ms) in [-30, 0, 30].into_iter().flat_map(delays) {
         simulate_cluster(async move |world| {
             let runtime = world.simulation.runtime();
             world.simulation.set_boot_id(1);
@@ -286,6 +290,85 @@ fn clean_restart_without_peers_neither_waits_nor_goes_back() {
             assert!(elapsed_ms < 2_000, "the start took {elapsed_ms} ms");
             let now = world.simulation.runtime().wall_ns() as u64 + 1_000_000;
             assert!((before..now).contains(&node(&world, 2).cores().start_timestamp()));
+        });
+    }
+}
+
+/// What happens on either side of a partition that cuts off the node at index 2. Clocks are set in ms.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Kill(&'static [usize]),
+    PowerOff(&'static [usize]),
+    Start(&'static [usize], i64),
+    Write,
+}
+
+fn check_report(in_partition: &[Step], afterward: &[Step], is_reported: bool) {
+    let (in_partition, afterward) = (in_partition.to_vec(), afterward.to_vec());
+    simulate_cluster(async move |world| {
+        let run = async |steps: &[Step]| {
+            for step in steps {
+                sleep(&world, 6).await;
+                match *step {
+                    Kill(nodes) => nodes.iter().for_each(|index| world.kill(*index, false)),
+                    PowerOff(nodes) => nodes.iter().for_each(|index| world.kill(*index, true)),
+                    Start(nodes, clock_ms) => {
+                        nodes.iter().for_each(|index| world.set_clock(*index, clock_ms));
+                        join_all(nodes.iter().map(|index| start(&world, *index)).collect()).await;
+                    }
+                    Write => {
+                        _ = node(&world, 2)
+                            .write_with_consistency(One, 0, "m v=1i 1")
+                            .await
+                            .expect("write failed")
+                    }
+                }
+            }
+        };
+        world.simulation.set_boot_id(1);
+        start_stable_cluster(&world, 3).await;
+        world.partition(&world.links_of(2), run(&in_partition)).await;
+        run(&afterward).await;
+        sleep(&world, 20).await;
+        let listed = cells(&node(&world, 0), "SHOW LOSS").await;
+        assert_eq!(listed.contains("wrong clock"), is_reported, "{in_partition:?}, {afterward:?}: {listed}");
+    });
+}
+
+#[test]
+fn wrong_clock_is_reported_although_it_is_corrected_before_the_nodes_meet() {
+    for side in [&[2][..], &[0, 1]] {
+        for stop in [Kill(side), PowerOff(side)] {
+            check_report(&[PowerOff(side), Start(side, -50), Write, stop, Start(side, 0)], &[], true);
+            check_report(&[PowerOff(side), Start(side, -50), Write, stop], &[Start(side, 0)], true);
+        }
+    }
+}
+
+#[test]
+fn ordinary_restarts_are_no_loss_whatever_the_system_clocks_say() {
+    for clock_ms in [-2_000, 2_000] {
+        let (one, others) = (&[2], &[0, 1]);
+        check_report(&[Write, Kill(one), Start(one, clock_ms), Write], &[], false);
+        check_report(&[Write, Kill(others), Start(others, clock_ms), Write], &[], false);
+        check_report(&[Write, PowerOff(one)], &[Start(one, clock_ms), Write], false);
+        // The last node to stop and the first to start take writes alone.
+        let cold_start = [Start(one, 0), Write, PowerOff(one), Start(one, clock_ms), Write, Start(others, 0)];
+        check_report(&[PowerOff(others), Write, PowerOff(one)], &cold_start, false);
+    }
+}
+
+#[test]
+fn reboot_in_a_partition_allows_for_system_clocks_that_were_already_fast() {
+    for fast in [&[2][..], &[0, 1]] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            fast.iter().for_each(|index| world.set_clock(*index, 2_000));
+            sleep(&world, 5).await;
+            world.kill(2, true);
+            world.partition(&world.links_of(2), start(&world, 2)).await;
+            let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().0);
+            assert!(own.abs_diff(peer) < 10_000_000, "{fast:?}: {own} and {peer}");
         });
     }
 }

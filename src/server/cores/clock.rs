@@ -1,8 +1,8 @@
 //! The hybrid logical clock (HLC) that versions batches and deletes. Of two writes to a point, the greater
 //! version wins on every node.
 //!
-//! All cores of a node share one clock: monotonic time plus an offset. It starts at wall-clock time and
-//! advances whenever the node observes a later timestamp, in its WALs at startup or from other nodes. A
+//! All cores of a node share one clock: monotonic time plus an offset. A single node starts it at wall-clock
+//! time. It advances whenever the node observes a later timestamp, in its WALs or from other nodes. A
 //! causally later operation therefore gets a greater version, even across restarts and wall-clock changes.
 //! Two cores may issue the same timestamp concurrently; the core index in the upper bits of the version's
 //! node field breaks the tie.
@@ -10,13 +10,14 @@
 use tidemark_engine::model::Version;
 use tidemark_runtime::SharedAtomics;
 
+use super::clock_history::{ClockHistory, Generation};
+
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.
 const NODE_BITS: u32 = 48;
 
-/// Clocks that differ by more than this count as wrong, and the writes that they may misorder are reported.
-/// A right clock can be off by less after a reboot, because hardware clocks count whole seconds.
-pub(crate) const CLOCK_ERROR_MAX_NS: u64 = 1_000_000_000;
+/// Writes that are closer than this have no guaranteed order, so clocks may differ by as much.
+pub(crate) const CLOCK_ERROR_MAX_NS: u64 = 10_000_000;
 
 /// The clock state that all cores of a node share.
 #[derive(Clone)]
@@ -27,19 +28,25 @@ pub(super) struct SharedClock {
     /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
     /// resolution is milliseconds on some machines.
     last_issued: SharedAtomics,
-    /// Per core, the latest timestamp at which two running nodes are known to have had different clocks.
+    /// Per core, the fields of the [`ClockHistory`].
+    generations: SharedAtomics,
     mismatches: SharedAtomics,
+    /// One value: see [`Clock::tolerance_ns`].
+    tolerance_ns: SharedAtomics,
 }
 
 impl SharedClock {
     pub(crate) fn new(cores: usize) -> Self {
-        let [offsets, last_issued, mismatches] = std::array::from_fn(|_| SharedAtomics::new(cores));
-        Self { offsets, last_issued, mismatches }
+        let [offsets, last_issued, generations, mismatches] =
+            std::array::from_fn(|_| SharedAtomics::new(cores));
+        let tolerance_ns = SharedAtomics::new(1);
+        tolerance_ns.set(0, u64::MAX);
+        Self { offsets, last_issued, generations, mismatches, tolerance_ns }
     }
 }
 
 /// One core's handle to the node's clock.
-pub(super) struct Clock {
+pub(crate) struct Clock {
     shared: SharedClock,
     core: usize,
     node: u64,
@@ -48,11 +55,8 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    pub(crate) fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
-        let clock =
-            Self { shared, core, node, wall_origin_ns: wall_ns.saturating_sub_unsigned(monotonic_ns) };
-        clock.observe(wall_ns.max(0) as u64, monotonic_ns);
-        clock
+    pub(super) fn new(shared: SharedClock, core: usize, node: u64, wall_ns: i64, monotonic_ns: u64) -> Self {
+        Self { shared, core, node, wall_origin_ns: wall_ns.saturating_sub_unsigned(monotonic_ns) }
     }
 
     /// Advances the clock so that all later timestamps are greater than `timestamp`.
@@ -71,19 +75,40 @@ impl Clock {
 
     /// Returns whether `timestamp` is further ahead than a right clock could be.
     pub(crate) fn is_far_behind(&self, timestamp: u64, monotonic_ns: u64) -> bool {
-        timestamp.saturating_sub(self.now(monotonic_ns)) > CLOCK_ERROR_MAX_NS
+        timestamp.saturating_sub(self.now(monotonic_ns)) > self.tolerance_ns()
+    }
+
+    /// Returns how far this clock may be behind another without a mismatch. It is unlimited until it is set.
+    pub(crate) fn tolerance_ns(&self) -> u64 {
+        self.shared.tolerance_ns.get(0)
+    }
+
+    /// Records that the clock has been set from a reading that was at most `age_ns` old.
+    pub(crate) fn record_accuracy(&self, age_ns: u64) {
+        self.shared.tolerance_ns.set(0, self.tolerance_ns().min(CLOCK_ERROR_MAX_NS + age_ns));
     }
 
     pub(crate) fn wall_set_back_ns(&self, wall_ns: i64, monotonic_ns: u64) -> u64 {
         self.wall_origin_ns.saturating_add_unsigned(monotonic_ns).saturating_sub(wall_ns).max(0) as u64
     }
 
-    pub(crate) fn last_mismatch(&self) -> u64 {
-        self.shared.mismatches.max()
+    pub(crate) fn history(&self) -> ClockHistory {
+        let generation = Generation { id: self.shared.generations.max() };
+        ClockHistory { generation, last_mismatch: self.shared.mismatches.max() }
+    }
+
+    /// Adds the history of a clock that this one has just observed.
+    pub(crate) fn merge_history(&self, other: ClockHistory, monotonic_ns: u64) {
+        let own = self.history().generation;
+        if own.skips_to(other.generation) {
+            self.record_mismatch(self.now(monotonic_ns));
+        }
+        self.record_mismatch(other.last_mismatch);
+        self.shared.generations.set(self.core, own.max(other.generation).id);
     }
 
     pub(crate) fn record_mismatch(&self, timestamp: u64) {
-        self.shared.mismatches.set(self.core, timestamp.max(self.last_mismatch()));
+        self.shared.mismatches.set(self.core, timestamp.max(self.shared.mismatches.max()));
     }
 
     fn now(&self, monotonic_ns: u64) -> u64 {
@@ -99,6 +124,7 @@ mod tests {
     fn versions_increase_across_cores_and_clock_regressions() {
         let shared = SharedClock::new(2);
         let [core_0, core_1] = [0, 1].map(|core| Clock::new(shared.clone(), core, 7, 1_000, 10));
+        core_0.observe(1_000, 10);
         let first = core_0.next(20);
         assert!(first.0 > 1_000);
         assert!(core_1.next(21) > first && core_0.next(21) > first);

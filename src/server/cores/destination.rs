@@ -1,8 +1,7 @@
 //! The destination of an [unconfirmed write](super::unconfirmed_writes), and its form on disk.
 
-use tidemark_engine::model::binary::encode;
-use tidemark_engine::model::{RetentionPolicyId, ShardId, TimeRange, series_key};
-use tidemark_meta::{ClusterMeta, LostShard, ShardGroupInfo};
+use tidemark_engine::model::{RetentionPolicyId, ShardId, TimeRange};
+use tidemark_meta::{ClusterMeta, LostShard, ShardGroupInfo, name_hash};
 
 pub(super) const DIR: &str = "unconfirmed-writes";
 
@@ -18,11 +17,10 @@ pub struct Destination {
     first_shard: ShardId,
     start: i64,
     end: i64,
-}
-
-/// An empty `policy` stands for the default one.
-fn name_hash(database: &str, policy: &str) -> u64 {
-    series_key::hash(&encode(&(database.to_owned(), policy.to_owned())))
+    /// No version of the points is lower.
+    pub(super) timestamp: u64,
+    /// The node's metadata index at the time.
+    index: u64,
 }
 
 impl Destination {
@@ -30,14 +28,24 @@ impl Destination {
         names: (&str, &str),
         policy: RetentionPolicyId,
         group: &ShardGroupInfo,
+        timestamp: u64,
+        index: u64,
     ) -> Option<Self> {
         let (first_shard, TimeRange { start, end }) = (group.shards.first()?.id, group.range());
-        Some(Self { name_hash: name_hash(names.0, names.1), policy, first_shard, start, end })
+        Some(Self {
+            name_hash: name_hash(names.0, names.1),
+            policy,
+            first_shard,
+            start,
+            end,
+            timestamp,
+            index,
+        })
     }
 
     pub(super) fn path(&self) -> String {
-        let Self { name_hash, policy, first_shard, start, end } = self;
-        format!("{DIR}/{name_hash}_{}_{}_{start}_{end}", policy.0, first_shard.0)
+        let Self { name_hash, policy, first_shard, start, end, timestamp, index } = self;
+        format!("{DIR}/{name_hash}_{}_{}_{start}_{end}_{timestamp}_{index}", policy.0, first_shard.0)
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
@@ -48,6 +56,8 @@ impl Destination {
             first_shard: ShardId(parts.next()?.parse().ok()?),
             start: parts.next()?.parse().ok()?,
             end: parts.next()?.parse().ok()?,
+            timestamp: parts.next()?.parse().ok()?,
+            index: parts.next()?.parse().ok()?,
         })
     }
 
@@ -56,20 +66,26 @@ impl Destination {
         group.shards.first().is_some_and(|shard| shard.id == self.first_shard)
     }
 
-    /// Returns the policy that has the name in `meta`.
-    fn intended_policy(&self, meta: &ClusterMeta) -> Option<RetentionPolicyId> {
-        meta.databases.iter().find_map(|database| {
-            let mut names = database.retention_policies.iter().map(|it| it.name.as_str()).chain([""]);
-            let name = names.find(|name| name_hash(&database.name, name) == self.name_hash)?;
-            Some(database.retention_policy(name)?.id)
-        })
+    /// Returns whether the checks of this destination also find whatever is wrong with `later`.
+    pub(super) fn covers(&self, later: &Self) -> bool {
+        *self
+            == Self {
+                timestamp: self.timestamp.min(later.timestamp),
+                index: self.index.min(later.index),
+                ..*later
+            }
     }
 
-    /// Returns the row to report, if the name now belongs to another policy.
+    /// Returns the row to report, unless the name is known to have meant no other policy since the write.
     pub(super) fn loss(&self, meta: &ClusterMeta) -> Option<LostShard> {
-        let intended = self.intended_policy(meta)?;
-        let (database, policy) = meta.policy_by_id(self.policy).or_else(|| meta.policy_by_id(intended))?;
-        (intended != self.policy).then(|| LostShard {
+        let named = match meta.policies_named_since(self.name_hash, self.index) {
+            Some(named) if named.iter().all(|policy| *policy == self.policy) => return None,
+            Some(named) => named,
+            None => Vec::from_iter(meta.policy_named(self.name_hash)),
+        };
+        let (database, policy) =
+            [self.policy].into_iter().chain(named).find_map(|id| meta.policy_by_id(id))?;
+        Some(LostShard {
             id: self.first_shard,
             database: database.name.clone(),
             retention_policy: policy.name.clone(),

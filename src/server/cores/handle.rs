@@ -103,6 +103,10 @@ impl Cores {
         let schema_change_base = runtime.random() >> 16;
         endpoint.gauges.schema_changes.set(endpoint.core, schema_change_base);
         let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
+        let clock = Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns);
+        if view.current().nodes.len() < 2 {
+            clock.observe(wall_ns.max(0) as u64, monotonic_ns);
+        }
         let inner = Inner {
             index: endpoint.core,
             mailboxes: endpoint.senders.clone(),
@@ -115,7 +119,7 @@ impl Cores {
             counters: Counters::default(),
             gauges: endpoint.gauges.clone(),
             schema_change_base,
-            clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
+            clock,
             promise_wanted: Cell::default(),
             recovered_until: Cell::default(),
             in_flight: InFlightWrites::default(),
@@ -220,8 +224,8 @@ impl Cores {
     /// Advances the HLC so that all later versions have a timestamp greater than `timestamp`.
     pub(crate) fn observe_timestamp(&self, timestamp: u64) {
         let monotonic_ns = self.0.runtime.monotonic_ns();
-        if self.0.clock.is_far_behind(timestamp, monotonic_ns) && self.start_timestamp() != 0 {
-            self.record_clock_mismatch(timestamp);
+        if self.0.clock.is_far_behind(timestamp, monotonic_ns) {
+            self.0.clock.record_mismatch(timestamp);
         }
         self.0.clock.observe(timestamp, monotonic_ns);
     }
@@ -231,20 +235,14 @@ impl Cores {
         self.0.clock.observe(timestamp, self.0.runtime.monotonic_ns());
     }
 
-    /// Returns how far the system clock has been set back since the HLC started from it.
+    /// Returns how far the system clock has been set back since the process started.
     pub(crate) fn wall_set_back_ns(&self) -> u64 {
         let monotonic_ns = self.0.runtime.monotonic_ns();
         self.0.clock.wall_set_back_ns(self.0.runtime.wall_ns(), monotonic_ns)
     }
 
-    /// Returns the latest timestamp at which the HLCs of any two running nodes are known to have differed by
-    /// more than [`CLOCK_ERROR_MAX_NS`](super::CLOCK_ERROR_MAX_NS), or 0.
-    pub(crate) fn last_clock_mismatch(&self) -> u64 {
-        self.0.clock.last_mismatch()
-    }
-
-    pub(crate) fn record_clock_mismatch(&self, timestamp: u64) {
-        self.0.clock.record_mismatch(timestamp);
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.0.clock
     }
 
     /// Records the HLC timestamp at which this run of the node started, which separates its versions from

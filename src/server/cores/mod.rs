@@ -16,6 +16,7 @@ mod calls;
 mod cancellation;
 mod client;
 mod clock;
+pub(crate) mod clock_history;
 mod copies;
 pub(crate) mod counters;
 pub(crate) mod destination;

@@ -2,10 +2,10 @@
 //!
 //! Writes at `any` and `one` need no metadata lease, so their node may have missed a rename. Before such a
 //! write is acknowledged, its destination is recorded as an empty directory, whose creation is atomic. Once
-//! the node has the lease, it resolves the name again and reports a difference.
+//! the node has the lease, it reports those whose name has meant another policy in the meantime.
 //!
-//! It also reports the destinations if the nodes' clocks turn out to have differed, because the writes may
-//! then be misordered with writes and deletes on other nodes. That covers both sides of a partition, since
+//! It also reports those that precede a [mismatch](super::clock_history) of the clocks, because the writes
+//! may be misordered with writes and deletes on other nodes. That covers both sides of a partition, since
 //! only one has the lease. The directories are removed after both checks.
 
 use std::collections::BTreeSet;
@@ -29,9 +29,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// A status that a peer returns this long after the lease has returned shows its clock. It spans two polls.
 const CLOCK_EXCHANGE_NS: u64 = 2_000_000_000;
 
-/// An empty directory among the destinations, which marks them all as written with a wrong clock.
-const WRONG_CLOCK: &str = "wrong-clock";
-
 /// Records the destinations of a write. Returns `None` after the write timeout.
 pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Option<()> {
     let (reply, recorded) = flume::bounded(1);
@@ -42,28 +39,19 @@ pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Opt
     cores.runtime().timeout(cores.write_timeout(), request).await?
 }
 
-/// Starts the task that records and checks destinations, including those of earlier processes, to which
-/// `was_clock_wrong` refers. So does any clock mismatch after `last_saved`, their last saved timestamp.
-pub(crate) async fn start<D: Disk>(
-    cores: &Cores,
-    disk: &D,
-    last_saved: u64,
-    was_clock_wrong: bool,
-) -> Result<()> {
+/// Starts the task that records and checks destinations, including those of earlier processes. It must
+/// precede the initialization of the clock, so that a mismatch that is found then has a later timestamp.
+pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D) -> Result<()> {
     let entries = disk.list(DIR).await?;
-    let mut checker = Checker {
+    let checker = Checker {
         cores: cores.clone(),
         disk: disk.clone(),
         pending: entries.iter().filter_map(|entry| Destination::parse(&entry.name)).collect(),
         checked: BTreeSet::new(),
-        pending_since: last_saved,
-        is_clock_wrong: entries.iter().any(|entry| entry.name == WRONG_CLOCK),
         unconfirmed_ns: cores.runtime().monotonic_ns(),
         logged: Vec::new(),
     };
-    if was_clock_wrong && !checker.pending.is_empty() {
-        checker.mark_wrong_clock().await;
-    }
+    checker.pending.iter().for_each(|destination| cores.observe_timestamp(destination.timestamp));
     cores.runtime().spawn(Priority::Control, checker.run());
     Ok(())
 }
@@ -71,14 +59,10 @@ pub(crate) async fn start<D: Disk>(
 struct Checker<D> {
     cores: Cores,
     disk: D,
-    /// Has at most two entries for each shard group and name that it has had.
+    /// Only the first writes to each shard group and name add entries, which cover the later ones.
     pending: BTreeSet<Destination>,
     /// The pending destinations whose names have been checked. They wait for the comparison of the clocks.
     checked: BTreeSet<Destination>,
-    /// A clock mismatch after this timestamp concerns the pending writes.
-    pending_since: u64,
-    /// Set from such a mismatch until it is reported.
-    is_clock_wrong: bool,
     /// The monotonic time at which the node last lacked the lease.
     unconfirmed_ns: u64,
     /// The findings of the last check, which are not logged again.
@@ -90,7 +74,7 @@ impl<D: Disk> Checker<D> {
         let requests = self.cores.admission().unconfirmed_writes.receiver.clone();
         loop {
             let tick = async {
-                match self.pending.is_empty() && !self.is_clock_wrong {
+                match self.pending.is_empty() {
                     true => std::future::pending().await,
                     false => self.cores.runtime().sleep(CHECK_INTERVAL).await,
                 }
@@ -109,13 +93,12 @@ impl<D: Disk> Checker<D> {
     /// A failed or stalled disk does not fail the write, which other replicas may have stored.
     async fn save(&mut self, mut destinations: Vec<Destination>) {
         self.unconfirmed_ns = self.cores.runtime().monotonic_ns();
-        if self.pending.is_empty() {
-            // The write got its version before it was stored.
-            let timeout_ns = self.cores.write_timeout().as_nanos() as u64;
-            self.pending_since = self.cores.next_version().0.saturating_sub(timeout_ns);
-        }
-        destinations.iter().for_each(|destination| _ = self.checked.remove(destination));
-        destinations.retain(|destination| self.pending.insert(*destination));
+        destinations.retain(|new| {
+            let earlier = self.pending.range(..=*new).next_back().filter(|earlier| earlier.covers(new));
+            let destination = *earlier.unwrap_or(new);
+            self.checked.remove(&destination);
+            self.pending.insert(destination)
+        });
         let saving = async {
             for destination in destinations {
                 self.disk.create_dir_all(&destination.path()).await?;
@@ -133,17 +116,13 @@ impl<D: Disk> Checker<D> {
 
     /// Reports what is wrong with the writes. They stay pending without a leader, and during an upgrade.
     async fn check(&mut self) {
-        let has_compared_clocks = self.has_compared_clocks();
-        if self.cores.last_clock_mismatch() > self.pending_since {
-            self.mark_wrong_clock().await;
-        }
         if !self.cores.has_lease() {
             self.unconfirmed_ns = self.cores.runtime().monotonic_ns();
             return;
         }
         self.check_names().await;
-        if has_compared_clocks
-            && (!self.is_clock_wrong || self.report_wrong_clock().await)
+        if self.has_compared_clocks()
+            && self.check_clock().await
             && let Err(error) = self.forget_checked().await
         {
             tracing::warn!(%error, "failed to clear checked writes; the next startup checks them again");
@@ -158,37 +137,24 @@ impl<D: Disk> Checker<D> {
             || self.cores.cluster_progress().last_contact_ns.iter().any(is_recent)
     }
 
-    async fn mark_wrong_clock(&mut self) {
-        if std::mem::replace(&mut self.is_clock_wrong, true) {
-            return;
-        }
-        tracing::warn!("this node has accepted writes while its clock differed from others; see SHOW LOSS");
-        let marker = format!("{DIR}/{WRONG_CLOCK}");
-        if let Err(error) = self.within_step(self.disk.create_dir_all(&marker)).await {
-            tracing::warn!(%error, "failed to record a possible loss on disk");
-        }
-    }
-
-    /// Returns whether the report has been committed.
-    async fn report_wrong_clock(&mut self) -> bool {
+    /// Returns false if a report is due but has not been committed.
+    async fn check_clock(&self) -> bool {
         let (meta, runtime) = (self.cores.view().current(), self.cores.runtime());
-        if meta.feature_level < LossCause::WRONG_CLOCK_LEVEL {
-            return false;
+        let mismatch = self.cores.clock().history().last_mismatch;
+        let affected = Vec::from_iter(self.checked.iter().filter(|it| it.timestamp < mismatch));
+        if affected.is_empty() || meta.feature_level < LossCause::WRONG_CLOCK_LEVEL {
+            return affected.is_empty();
         }
-        let written =
-            meta.live_shards().filter(|(group, _)| self.pending.iter().any(|it| it.is_group(group)));
+        let written = meta.live_shards().filter(|(group, _)| affected.iter().any(|it| it.is_group(group)));
         let shards = written.map(|(_, shard)| shard.id).collect();
-        let (node, now, reported_at) =
-            (NodeId(self.cores.node()), runtime.wall_ns(), self.cores.next_version().0);
+        let (node, now) = (NodeId(self.cores.node()), runtime.wall_ns());
         let report =
             self.cores.propose(Command::ReportLoss { node, cause: LossCause::WrongClock, shards, now });
-        if !matches!(runtime.timeout(STEP_TIMEOUT, report).await, Some(Ok(_))) {
-            return false;
+        let is_reported = matches!(runtime.timeout(STEP_TIMEOUT, report).await, Some(Ok(_)));
+        if is_reported {
+            tracing::warn!("this node has accepted writes while the clocks may have differed; see SHOW LOSS");
         }
-        (self.is_clock_wrong, self.pending_since) = (false, reported_at);
-        // If this fails, the next startup repeats the report at worst.
-        let _ = self.within_step(self.disk.remove_dir(&format!("{DIR}/{WRONG_CLOCK}"))).await;
-        true
+        is_reported
     }
 
     async fn check_names(&mut self) {

@@ -422,7 +422,10 @@ impl<B: Backend> Writer<B> {
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
-        let unconfirmed = self.backend.may_be_misdirected(request).then(|| request.destinations(&batches));
+        let unconfirmed = self
+            .backend
+            .may_be_misdirected(request)
+            .then(|| request.destinations(&batches, timestamp, self.backend.metadata().index));
         let mut first_error = None;
         for (result, lines) in self.backend.write(batches, consistency).await.into_iter().zip(&lines) {
             router.may_be_stored |= match result {

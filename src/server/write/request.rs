@@ -76,10 +76,18 @@ impl WriteRequest<'_> {
     }
 
     /// Pairs the names of this resolved request with the shard group of each batch.
-    pub(super) fn destinations(&self, batches: &[RoutedBatch]) -> Vec<Destination> {
+    pub(super) fn destinations(
+        &self,
+        batches: &[RoutedBatch],
+        timestamp: u64,
+        index: u64,
+    ) -> Vec<Destination> {
         let names = (self.database, self.retention_policy);
         let policy = self.destination_id.and_then(|id| id.retention_policy);
-        batches.iter().filter_map(|batch| Destination::new(names, policy?, &batch.group)).collect()
+        batches
+            .iter()
+            .filter_map(|batch| Destination::new(names, policy?, &batch.group, timestamp, index))
+            .collect()
     }
 
     #[cold]

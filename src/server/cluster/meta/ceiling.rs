@@ -14,7 +14,8 @@ use tidemark_engine::{Result, binary_struct};
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
-use crate::cores::Cores;
+use crate::cores::clock_history::ClockHistory;
+use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
 /// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
 const DIR: &str = "ceiling";
@@ -30,12 +31,12 @@ const MARGIN_NS: u64 = 2_000_000_000;
 /// The lead of release b23b4cde, which does not record it.
 const UNSTATED_LEAD_NS: u64 = 30_000_000_000;
 
-/// A smaller change of a [`Header`] is not saved. Writes that are closer than this have no guaranteed order.
-const DRIFT_MAX_NS: u64 = 10_000_000;
+/// A smaller change of a [`Header`] is not saved.
+const DRIFT_MAX_NS: u64 = CLOCK_ERROR_MAX_NS / 2;
 
 /// Covers a clock that was set to any time zone. A greater offset more likely comes from clocks that were
 /// reset, and must not be added once they are right again.
-const OFFSET_MAX_NS: u64 = 86_400_000_000_000;
+const OFFSET_MAX_NS: i64 = 86_400_000_000_000;
 
 /// Size at which the journal is replaced by its last record: after 256 records.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
@@ -48,10 +49,12 @@ struct Header {
     boot: Option<Boot>,
     /// How far the HLC was ahead of both this node's system clock and the median one of a majority. Either
     /// alone would make the node run ahead: after its slow clock is corrected, or while its fast one is not.
-    offset_ns: u64,
+    /// If the HLC was behind this node's clock, it is that negative difference.
+    offset_ns: i64,
     /// How far the system clock has been set back during this boot. The next boot may start as fast as this
     /// one, so adding this part of the offset would increase the HLC's lead with every reboot.
     set_back_ns: u64,
+    history: ClockHistory,
 }
 
 /// A boot of the machine.
@@ -62,7 +65,7 @@ struct Boot {
     timestamp: u64,
 }
 
-binary_struct!(Header { lead_ns, boot, offset_ns, set_back_ns });
+binary_struct!(Header { lead_ns, boot, offset_ns, set_back_ns, history });
 binary_struct!(Boot { id, timestamp });
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -78,7 +81,7 @@ impl Ceiling {
     }
 
     /// Returns what the HLC read when this ceiling was saved.
-    pub(crate) fn saved_at(self) -> u64 {
+    pub(super) fn saved_at(self) -> u64 {
         self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
     }
 
@@ -92,34 +95,36 @@ impl Ceiling {
                 Header { offset_ns: header.offset_ns, ..Header::default() }
             }
             _ => {
-                Header { offset_ns: header.offset_ns.saturating_sub(header.set_back_ns), ..Header::default() }
+                let reduced_ns = header.offset_ns.saturating_sub_unsigned(header.set_back_ns).max(0);
+                Header { offset_ns: header.offset_ns.min(reduced_ns), ..Header::default() }
             }
         }
     }
 
-    /// Returns a timestamp that the previous process's HLC would have reached, even with a wrong clock now.
-    pub(super) fn reached(self, runtime: &Runtime) -> u64 {
-        self.current_header(runtime).boot.map_or(self.saved_at(), |_| self.extrapolate(runtime))
+    pub(super) fn history(self) -> ClockHistory {
+        self.header.unwrap_or_default().history
     }
 
-    /// Returns what the HLC would read now if the node had kept running. After a reboot, this relies on the
-    /// system clock.
-    pub(super) fn extrapolate(self, runtime: &Runtime) -> u64 {
-        let Header { boot, offset_ns, .. } = self.current_header(runtime);
-        let by_system_clock = (runtime.wall_ns().max(0) as u64).saturating_add(offset_ns);
+    /// Returns what the HLC would read now if the node had kept running, or `None` after a reboot.
+    pub(super) fn continued(self, runtime: &Runtime) -> Option<u64> {
         // A container's time namespace can shift the uptime by any amount.
-        let limit = by_system_clock.saturating_add(CLOCK_SKEW_MAX_NS);
-        let by_uptime = boot.zip(runtime.uptime()).map(|(boot, up)| boot.timestamp.saturating_add(up.ns));
-        by_uptime.map_or(by_system_clock, |timestamp| timestamp.min(limit))
+        let limit = self.estimated(runtime).max(runtime.wall_ns().max(0) as u64) + CLOCK_SKEW_MAX_NS;
+        Some(self.current_header(runtime).boot?.timestamp.saturating_add(runtime.uptime()?.ns).min(limit))
+    }
+
+    /// Estimates the same from the system clock.
+    pub(super) fn estimated(self, runtime: &Runtime) -> u64 {
+        runtime.wall_ns().saturating_add(self.current_header(runtime).offset_ns).max(0) as u64
     }
 }
 
 /// Returns the current [`Header::offset_ns`], which is `saved_ns` unless a majority's clocks contradict that.
-fn measure_offset(cores: &Cores, saved_ns: u64) -> u64 {
+fn measure_offset(cores: &Cores, saved_ns: i64) -> i64 {
     let Some(origin) = cores.cluster_progress().median_time_origin else { return saved_ns };
     let (now, runtime) = (cores.next_version().0, cores.runtime());
     let (median, own) = (origin.after(runtime.monotonic_ns()), runtime.wall_ns());
-    let offset_from = |time: i64| now.saturating_sub(time.max(own).max(0) as u64).min(OFFSET_MAX_NS);
+    let lead_over = |time: i64| (now as i64).saturating_sub(time);
+    let offset_from = |median: i64| lead_over(median).clamp(0, OFFSET_MAX_NS).min(lead_over(own));
     let (least, greatest) = (offset_from(median.latest), offset_from(median.earliest));
     if saved_ns.clamp(least, greatest).abs_diff(saved_ns) > DRIFT_MAX_NS { greatest } else { saved_ns }
 }
@@ -157,33 +162,38 @@ pub(crate) fn start<D: Disk>(cores: &Cores, disk: D, loaded: Ceiling) -> LocalFu
 }
 
 async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &flume::Receiver<()>) {
-    let (mut journal, mut has_failed, mut saved_boot) = (None, false, None);
+    let (mut journal, mut has_failed) = (None, false);
     let inherited = loaded.current_header(cores.runtime());
-    let (mut saved_offset_ns, mut saved_set_back_ns) = (inherited.offset_ns, inherited.set_back_ns);
-    let measure_set_back = |saved_ns: u64| {
+    let mut saved_header = Header { boot: None, ..inherited };
+    // Returns the HLC and a header that keeps the saved values unless they have drifted.
+    let measure = |saved: Header| {
+        let (now, boot) = read_clock(cores);
+        let timestamp = |boot: Option<Boot>| boot.map_or(0, |boot| boot.timestamp);
+        let has_drifted = timestamp(boot).saturating_sub(timestamp(saved.boot)) > DRIFT_MAX_NS;
         let set_back_ns = inherited.set_back_ns.saturating_add(cores.wall_set_back_ns());
-        if set_back_ns.abs_diff(saved_ns) > DRIFT_MAX_NS { set_back_ns } else { saved_ns }
+        let is_set_back = set_back_ns.abs_diff(saved.set_back_ns) > DRIFT_MAX_NS;
+        let header = Header {
+            lead_ns: LEAD_NS,
+            boot: if has_drifted { boot } else { saved.boot },
+            offset_ns: measure_offset(cores, saved.offset_ns),
+            set_back_ns: if is_set_back { set_back_ns } else { saved.set_back_ns },
+            history: cores.clock().history(),
+        };
+        (now, header)
     };
     loop {
         let meta = cores.view().current();
         let (has_peers, next_index) = (meta.nodes.len() > 1, meta.index + 1);
         drop(meta);
-        let (now, boot) = read_clock(cores);
-        let timestamp = |boot: Option<Boot>| boot.map_or(0, |boot| boot.timestamp);
-        let has_drifted = timestamp(boot).saturating_sub(timestamp(saved_boot)) > DRIFT_MAX_NS;
+        let (now, header) = measure(saved_header);
         let is_due = cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(MARGIN_NS);
-        let offset_ns = measure_offset(cores, saved_offset_ns);
-        let set_back_ns = measure_set_back(saved_set_back_ns);
-        let has_changed = has_drifted || (offset_ns, set_back_ns) != (saved_offset_ns, saved_set_back_ns);
-        if has_peers && (is_due || has_changed) {
-            let boot = if has_drifted { boot } else { saved_boot };
+        if has_peers && (is_due || header != saved_header) {
             let ceiling = now.saturating_add(LEAD_NS);
-            let header = Header { lead_ns: LEAD_NS, boot, offset_ns, set_back_ns };
             let saved = save(disk, &mut journal, ceiling, header).await;
             match &saved {
                 Ok(()) => {
                     cores.set_hlc_upper_bound(ceiling);
-                    (saved_boot, saved_offset_ns, saved_set_back_ns) = (boot, offset_ns, set_back_ns);
+                    saved_header = header;
                 }
                 Err(_) if has_failed => {}
                 Err(error) => {
@@ -210,11 +220,9 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &f
     if cores.hlc_upper_bound() > 0 {
         // This comes first, so that every promise precedes the reading of the clock.
         cores.set_hlc_upper_bound(0);
-        let (now, boot) = read_clock(cores);
-        let offset_ns = measure_offset(cores, saved_offset_ns);
-        let header = Header { lead_ns: 0, boot, offset_ns, set_back_ns: measure_set_back(saved_set_back_ns) };
+        let (now, header) = measure(Header { boot: None, ..saved_header });
         // If this fails, the previous ceiling remains valid.
-        let _ = save(disk, &mut journal, now, header).await;
+        let _ = save(disk, &mut journal, now, Header { lead_ns: 0, ..header }).await;
     }
 }
 
@@ -280,7 +288,8 @@ mod tests {
         futures_lite::future::block_on(async {
             let (disk, mut journal) = (SimDisk::new(1), None);
             let boot = Some(Boot { id: 4, timestamp: 5 });
-            let header = Header { lead_ns: LEAD_NS, boot, offset_ns: 6, set_back_ns: 7 };
+            let header =
+                Header { lead_ns: LEAD_NS, boot, offset_ns: -6, set_back_ns: 7, ..Header::default() };
             for ceiling in 1..=600 {
                 save(&disk, &mut journal, ceiling, header).await.expect("failed to save the ceiling");
                 assert!(disk.used_bytes() <= JOURNAL_BYTES_MAX);

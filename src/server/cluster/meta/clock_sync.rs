@@ -1,29 +1,26 @@
-//! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
+//! Sets the hybrid logical clock (HLC) of a new process.
 //!
-//! A node promises its peers that it will send no write below some timestamp, and replicas then refuse such
-//! writes. A node that started with its clock behind would break that promise. Before serving, a node
-//! therefore adopts the clock of any peer whose clock is initialized, and passes its own saved [`Ceiling`].
+//! The process continues the clock of the previous one unless the machine has rebooted, and adopts the clock
+//! of any peer that has one. Only if it can do neither does it use system time, which starts a new
+//! [generation](crate::cores::clock_history).
 //!
-//! The clock never jumps to a ceiling that is still in the future. The node's writes would then outlive later
-//! deletes on other nodes, and its deletes would remove their later writes. Nor may it fall behind the peers'
-//! clocks, so a node that reaches none of them [extrapolates](Ceiling::extrapolate) its saved clock.
+//! It then waits for its saved [`Ceiling`] to pass, because it has promised to send no write below that. If
+//! it jumped there instead, its writes would outlive later deletes on other nodes.
 //!
-//! Only clocks that may have versioned writes are compared. A new process starts at system time, which can be
-//! ahead of all running HLCs without any fault, because they ignore steps of the system clock.
-//!
-//! [`RpcMethod::SyncClock`]: the request is the caller's timestamp and the one that its previous process has
-//! [reached](Ceiling::reached), as varints. Release b23b4cde omits the second. The response is the peer's
-//! timestamp from before the request, or `None` if its clock is not initialized yet.
+//! [`RpcMethod::SyncClock`]: the request is a [`Request`]. The response is `None` if the peer's clock is not
+//! set yet, or else its timestamp and [`ClockHistory`]. Release b23b4cde sends only the first field of each.
 
 use std::cell::RefCell;
 use std::time::Duration;
 
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
 use super::ceiling::Ceiling;
 use super::raft_transport::MetaService;
 use crate::cluster::{Nodes, RpcMethod};
+use crate::cores::clock_history::{ClockHistory, Generation};
 use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
@@ -32,30 +29,69 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 /// The reason that clients get with their 503.
 const NO_PEER: &str = "no peer responds, so it waits up to 30 s for its saved clock ceiling to pass";
 
-/// Initializes the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node
-/// ID). Returns true if a peer's clock shows that the previous process may have had a wrong one.
+/// Two clocks drift apart by at most 200 ppm, twice the tolerance of a cheap crystal.
+const ELAPSED_PER_DRIFT: u64 = 5_000;
+
+/// The caller's own clock. It leaves out what it has adopted, or two peers could become equal through it
+/// without noticing that they differed.
+#[derive(Clone, Copy)]
+struct Request {
+    /// The same as `previous`, or an estimate that has versioned nothing yet.
+    timestamp: u64,
+    /// A timestamp that the previous process's clock has reached by now, and its generation.
+    previous: u64,
+    generation: Generation,
+    /// How far that clock can have drifted since it was saved.
+    drift_ns: u64,
+}
+
+binary_struct!(Request { timestamp, previous, generation, drift_ns });
+
+impl Request {
+    /// Observes the caller's previous clock on the peer, or the peer's on the caller. Whichever is behind
+    /// records the mismatch. A clock that both once shared may have drifted while the caller was down.
+    fn compare(self, cores: &Cores, timestamp: u64, peer: Generation) {
+        let drift_ns = if peer == self.generation { self.drift_ns } else { 0 };
+        cores.observe_timestamp(timestamp.saturating_sub(drift_ns));
+        cores.observe_unused_timestamp(timestamp);
+    }
+}
+
+/// Sets the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node ID).
 pub(crate) async fn initialize(
     cores: &Cores,
     nodes: &dyn Nodes,
     meta_service: &MetaService,
     ceiling: Ceiling,
     waiting_for: &RefCell<Option<String>>,
-) -> bool {
+) {
+    let (clock, runtime) = (cores.clock(), cores.runtime());
     let meta = meta_service.meta_with_current_addresses();
     // These have certainly passed, but a peer that has just started may not know that.
     let removals = meta.removals.iter().map(|removal| removal.version.0);
     cores.observe_timestamp(removals.fold(ceiling.saved_at(), u64::max));
     let others = meta.nodes.into_iter().filter(|node| node.id.0 != cores.node());
     let addresses: Vec<String> = others.map(|node| node.tcp_address).collect();
-    let before = ceiling.extrapolate(cores.runtime());
-    let peer_clock = exchange(cores, nodes, &addresses, ceiling).await;
-    let (has_peer, after) = (peer_clock.is_some(), ceiling.extrapolate(cores.runtime()));
-    if !has_peer {
-        cores.observe_timestamp(after);
-        waiting_for.replace(Some(NO_PEER.to_owned()));
+    let is_continued = resume(cores, ceiling);
+    let origin = || cores.next_version().0.saturating_sub(runtime.monotonic_ns());
+    let (previous_origin, generation) = (origin(), ceiling.history().generation);
+    let exchange_with_all = async |own_origin: u64| {
+        let [timestamp, previous] =
+            [own_origin, previous_origin].map(|it| it.saturating_add(runtime.monotonic_ns()));
+        let drift_ns = previous.saturating_sub(ceiling.saved_at()) / ELAPSED_PER_DRIFT;
+        let request = Request { timestamp, previous, generation, drift_ns };
+        let exchanges = addresses.iter().map(|it| exchange(cores, nodes, it, request, is_continued));
+        join_all(exchanges.collect()).await.into_iter().flatten().max()
+    };
+    let round_trip_ns = exchange_with_all(previous_origin).await;
+    let (has_peer, mut own_origin, mut history) = (round_trip_ns.is_some(), previous_origin, clock.history());
+    if !has_peer && !is_continued {
+        cores.observe_unused_timestamp(ceiling.estimated(runtime));
+        (own_origin, history.generation) = (origin(), generation.next(runtime.random()));
     }
-    let origin = || cores.next_version().0.saturating_sub(cores.runtime().monotonic_ns());
-    let resumed = origin();
+    history.generation = history.generation.max(Generation::FIRST);
+    clock.merge_history(history, runtime.monotonic_ns());
+    waiting_for.replace((!has_peer).then(|| NO_PEER.to_owned()));
     // A rolling upgrade would otherwise wait up to 30 s for each node.
     if !(has_peer && ceiling.is_from_previous_release()) {
         wait_until(cores, ceiling.timestamp).await;
@@ -63,14 +99,22 @@ pub(crate) async fn initialize(
     waiting_for.take();
     meta_service.enable_clock_sync(cores);
     // If two nodes start concurrently, this second exchange lets the later one see the other's clock.
-    exchange(cores, nodes, &addresses, ceiling).await;
-    let expected = before.saturating_sub(CLOCK_ERROR_MAX_NS)..=after.saturating_add(CLOCK_ERROR_MAX_NS);
-    match peer_clock {
-        Some(timestamp) => !expected.contains(&timestamp),
-        // Whichever message made the first contact since, the node that was behind has jumped. If that was
-        // the peer, its status reports the mismatch.
-        None => origin().saturating_sub(resumed) > CLOCK_ERROR_MAX_NS,
+    clock.record_accuracy(exchange_with_all(own_origin).await.or(round_trip_ns).unwrap_or(0));
+}
+
+/// Continues the previous process's clock. After a reboot, keeps only its last mismatch and returns false.
+fn resume(cores: &Cores, ceiling: Ceiling) -> bool {
+    let (clock, found) = (cores.clock(), cores.next_version().0);
+    clock.record_mismatch(ceiling.history().last_mismatch);
+    let Some(timestamp) = ceiling.continued(cores.runtime()) else { return false };
+    cores.observe_unused_timestamp(timestamp);
+    clock.merge_history(ceiling.history(), cores.runtime().monotonic_ns());
+    clock.record_accuracy(0);
+    // The files or the metadata have a version from a clock that is ahead.
+    if found.saturating_sub(timestamp) > CLOCK_ERROR_MAX_NS {
+        clock.record_mismatch(found);
     }
+    true
 }
 
 /// Waits until the clock has passed the ceiling. That takes at most its lead, even if the wall clock was set
@@ -84,31 +128,37 @@ async fn wait_until(cores: &Cores, ceiling: u64) {
     cores.observe_timestamp(ceiling);
 }
 
-/// Sends this node's timestamp to the peers and observes theirs. Returns the greatest, if any peer has one.
-async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String], ceiling: Ceiling) -> Option<u64> {
-    let exchange_with = async |address: &String| {
-        let request = nodes.call_at(
-            address.clone(),
-            RpcMethod::SyncClock,
-            encode(&(cores.next_version().0, ceiling.reached(cores.runtime()))),
-            RPC_TIMEOUT,
-        );
-        let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
-        decode_prefix::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
-    };
-    join_all(addresses.iter().map(exchange_with).collect()).await.into_iter().flatten().max()
+/// Exchanges clocks with a peer. Returns the round trip in nanoseconds, if the peer has a clock.
+async fn exchange(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    address: &str,
+    request: Request,
+    is_continued: bool,
+) -> Option<u64> {
+    let (runtime, sent_ns) = (cores.runtime(), cores.runtime().monotonic_ns());
+    let call = nodes.call_at(address.to_owned(), RpcMethod::SyncClock, encode(&request), RPC_TIMEOUT);
+    let response = runtime.timeout(RPC_TIMEOUT, call).await?.ok()?;
+    let timestamp = decode_prefix::<Option<u64>>(&response).ok()??;
+    let (_, history) = decode_prefix::<(Option<u64>, ClockHistory)>(&response).unwrap_or_default();
+    request.compare(cores, timestamp, history.generation);
+    // The reboot has ended a generation that this peer never saw.
+    if !is_continued && request.generation.is_new_to(history.generation) {
+        cores.clock().record_mismatch(cores.next_version().0);
+    }
+    cores.clock().merge_history(history, runtime.monotonic_ns());
+    Some(runtime.monotonic_ns() - sent_ns)
 }
 
 /// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
 /// request cannot be decoded.
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let timestamp = decode_prefix(body).ok()?;
-    let previous = decode_prefix::<(u64, u64)>(body).map_or(0, |(_, previous)| previous);
     Some(encode(&cores.map(|cores| {
-        let own = cores.next_version().0;
-        // The caller may have extrapolated from a shifted uptime, so its estimate alone moves no clock.
-        cores.observe_timestamp(previous.min(timestamp));
+        if let Ok(request) = decode_prefix::<Request>(body) {
+            request.compare(cores, request.previous, cores.clock().history().generation);
+        }
         cores.observe_unused_timestamp(timestamp);
-        own
+        (cores.next_version().0, cores.clock().history())
     })))
 }

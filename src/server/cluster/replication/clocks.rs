@@ -6,6 +6,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 
+use crate::cores::clock_history::ClockHistory;
 use crate::cores::{Cores, TimeBounds};
 
 /// A reading that took longer is discarded, because this process may have been paused since.
@@ -14,18 +15,19 @@ const ROUND_TRIP_MAX_NS: u64 = 5_000_000_000;
 /// A reading outlasts a restart of its node, but a dead node's wrong clock does not delay retention for long.
 const READING_TTL_NS: u64 = 600_000_000_000;
 
-/// A node's system clock, steady clock and [last mismatch](Cores::last_clock_mismatch). It ends a message,
+/// A node's system clock, its steady clock, and the history and tolerance of its HLC. It ends a message,
 /// where nodes below feature level 5 omit it.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(crate) struct ClockReading(Option<(i64, i64, u64)>);
+pub(crate) struct ClockReading(Option<(i64, i64, (ClockHistory, u64))>);
 
 impl ClockReading {
     pub(super) fn now(cores: &Cores) -> Self {
-        Self(Some((cores.runtime().wall_ns(), cores.runtime().steady_ns(), cores.last_clock_mismatch())))
+        let hlc = (cores.clock().history(), cores.clock().tolerance_ns());
+        Self(Some((cores.runtime().wall_ns(), cores.runtime().steady_ns(), hlc)))
     }
 
-    pub(super) fn last_mismatch(self) -> u64 {
-        self.0.map_or(0, |(_, _, timestamp)| timestamp)
+    pub(super) fn hlc(self) -> Option<(ClockHistory, u64)> {
+        self.0.map(|(_, _, hlc)| hlc)
     }
 }
 
@@ -126,7 +128,12 @@ mod tests {
     fn clocks(hours: &[(i64, i64)]) -> MemberClocks {
         let mut clocks = MemberClocks::default();
         for (node, (wall, steady)) in (1..).zip(hours) {
-            clocks.record(NodeId(node), ClockReading(Some((wall * HOUR, steady * HOUR, 0))), 0, 0);
+            clocks.record(
+                NodeId(node),
+                ClockReading(Some((wall * HOUR, steady * HOUR, Default::default()))),
+                0,
+                0,
+            );
         }
         clocks
     }
@@ -161,7 +168,7 @@ mod tests {
     #[test]
     fn delayed_old_and_removed_readings_do_not_count() {
         let mut clocks = clocks(&[(5, 5), (9, 9)]);
-        clocks.record(NodeId(1), ClockReading(Some((0, 0, 0))), 0, ROUND_TRIP_MAX_NS + 1);
+        clocks.record(NodeId(1), ClockReading(Some(Default::default())), 0, ROUND_TRIP_MAX_NS + 1);
         clocks.prune(&[NodeId(1)], 0);
         assert_eq!(clocks.origin(), Some(TimeBounds::exactly(5 * HOUR)));
         clocks.prune(&[NodeId(1)], READING_TTL_NS);
@@ -170,7 +177,7 @@ mod tests {
 
     #[test]
     fn reading_is_optional_at_the_end_of_a_message() {
-        let reading = ClockReading(Some((1, 2, 3)));
+        let reading = ClockReading(Some((1, 2, (ClockHistory::default(), 3))));
         assert_eq!(decode_exact(&encode(&reading)).ok(), Some(reading));
         assert_eq!(decode_exact(&[]).ok(), Some(ClockReading(None)));
     }

@@ -111,17 +111,20 @@ pub(crate) async fn peer_status(
     node: NodeId,
     request: &StatusRequest,
 ) -> Option<ReplicationStatus> {
-    let requested_at = cores.next_version().0;
+    let (requested_at, requested_ns) = (cores.next_version().0, cores.runtime().monotonic_ns());
     // The call's own timeout does not include the time that it takes to connect.
     let call = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT);
     let response = cores.runtime().timeout(STATUS_TIMEOUT, call).await?;
     let status = decode_prefix::<Option<ReplicationStatus>>(&response.ok()?).ok()??;
     cores.observe_timestamp(status.clock);
+    let (clock, now_ns) = (cores.clock(), cores.runtime().monotonic_ns());
+    let (history, tolerance_ns) = status.time_of_day.hlc().unwrap_or((clock.history(), CLOCK_ERROR_MAX_NS));
     // A peer that was behind either still is, or has recorded a mismatch when it caught up.
-    if requested_at.saturating_sub(status.clock) > CLOCK_ERROR_MAX_NS {
-        cores.record_clock_mismatch(requested_at);
+    if requested_at.saturating_sub(status.clock) > tolerance_ns {
+        clock.record_mismatch(requested_at);
     }
-    cores.record_clock_mismatch(status.time_of_day.last_mismatch());
+    clock.merge_history(history, now_ns);
+    clock.record_accuracy(now_ns - requested_ns);
     Some(status)
 }
 
@@ -190,11 +193,11 @@ mod tests {
     #[test]
     fn status_of_the_last_release_has_normal_availability() {
         // The last release sends neither of the two last fields.
-        let time_of_day = decode_prefix(&[0, 0, 0]).expect("failed to decode a clock reading");
+        let time_of_day = decode_prefix(&[0; 5]).expect("failed to decode a clock reading");
         let status =
             ReplicationStatus { time_of_day, availability: Availability::Stopping, ..Default::default() };
         let bytes = encode(&status);
         assert_eq!(decode_prefix(&bytes), Ok(status));
-        assert_eq!(decode_prefix(&bytes[..bytes.len() - 4]), Ok(ReplicationStatus::default()));
+        assert_eq!(decode_prefix(&bytes[..bytes.len() - 6]), Ok(ReplicationStatus::default()));
     }
 }

@@ -65,24 +65,20 @@ pub async fn start<D: Disk>(
         .map_err(error_text)?;
     if meta.is_some() {
         losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
+        unconfirmed_writes::start(&core.cores, &state_disk).await.map_err(error_text)?;
     }
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
-    let (mut last_saved, mut was_clock_wrong) = (0, false);
     if let Some((nodes, meta_service)) = &cluster_handles {
         let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
-        last_saved = saved.saved_at();
-        was_clock_wrong =
-            clock_sync::initialize(&core.cores, &**nodes, meta_service, saved, &waiting_for).await;
+        clock_sync::initialize(&core.cores, &**nodes, meta_service, saved, &waiting_for).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
         core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved);
+    } else if meta.is_some() {
+        core.cores.observe_timestamp(runtime.wall_ns().max(0) as u64);
     }
     if meta.is_some() {
-        // Jumps of the clock count as mismatches from here on, so nothing may be awaited in between.
         core.cores.record_start();
-        unconfirmed_writes::start(&core.cores, &state_disk, last_saved, was_clock_wrong)
-            .await
-            .map_err(error_text)?;
     }
     // Clean up interrupted deletes. In a cluster this needs a quorum, so a background task does it after
     // startup.

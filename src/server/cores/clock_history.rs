@@ -1,0 +1,48 @@
+//! What the nodes remember of their hybrid logical clock (HLC), to tell whether it has ordered all writes.
+//!
+//! Nodes pass the clock on to each other, and to their next process. A node that gets it from neither
+//! estimates it from system time, which starts a *generation*. A *mismatch* is recorded when two clocks that
+//! were in use turn out to differ, or when a generation has ended before it was compared with an earlier one.
+
+use tidemark_engine::binary_struct;
+
+/// A sequence number in the upper half, and a random number that tells concurrent estimates apart. The
+/// default stands for an unknown generation: that of a new node, or of release b23b4cde.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Generation {
+    pub(super) id: u64,
+}
+
+impl Generation {
+    /// The generation of a clock that was adopted from release b23b4cde.
+    pub(crate) const FIRST: Self = Self { id: 1 << 32 };
+
+    fn number(self) -> u64 {
+        self.id >> 32
+    }
+
+    pub(crate) fn next(self, random: u64) -> Self {
+        Self { id: ((self.max(Self::FIRST).number() + 1) << 32) | (random >> 32) }
+    }
+
+    /// Returns whether there was a generation between the two.
+    pub(super) fn skips_to(self, other: Self) -> bool {
+        self.min(other) >= Self::FIRST && self.number().abs_diff(other.number()) > 1
+    }
+
+    /// Returns whether a node with the generation `other` has yet to meet this one.
+    pub(crate) fn is_new_to(self, other: Self) -> bool {
+        other >= Self::FIRST && self != other && self.number() >= other.number()
+    }
+}
+
+/// Nodes save this, and send it with their clocks. Each keeps the greatest value of both fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct ClockHistory {
+    pub generation: Generation,
+    /// The timestamp of the last mismatch, or 0.
+    pub last_mismatch: u64,
+}
+
+binary_struct!(Generation { id });
+binary_struct!(ClockHistory { generation, last_mismatch });
