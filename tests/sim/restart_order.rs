@@ -360,12 +360,13 @@ fn ordinary_restarts_are_no_loss_whatever_the_system_clocks_say() {
 
 #[test]
 fn reboot_in_a_partition_allows_for_system_clocks_that_were_already_fast() {
-    for fast in [&[2][..], &[0, 1]] {
+    for (fast, after_ms) in [(&[2][..], 60_000), (&[2], 0), (&[0, 1], 0)] {
         simulate_cluster(async move |world| {
             start_stable_cluster(&world, 3).await;
-            fast.iter().for_each(|index| world.set_clock(*index, 2_000));
+            fast.iter().for_each(|index| world.set_clock(*index, 60_000));
             sleep(&world, 5).await;
             world.kill(2, true);
+            world.set_clock(2, after_ms);
             world.partition(&world.links_of(2), start(&world, 2)).await;
             let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().0);
             assert!(own.abs_diff(peer) < 10_000_000, "{fast:?}: {own} and {peer}");

@@ -38,6 +38,9 @@ const DRIFT_MAX_NS: u64 = CLOCK_ERROR_MAX_NS / 2;
 /// reset, and must not be added once they are right again.
 const OFFSET_MAX_NS: i64 = 86_400_000_000_000;
 
+/// A reboot can move a right system clock by this much.
+const HARDWARE_CLOCK_TICK_NS: u64 = 1_000_000_000;
+
 /// Size at which the journal is replaced by its last record: after 256 records.
 const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 
@@ -109,12 +112,20 @@ impl Ceiling {
     pub(super) fn continued(self, runtime: &Runtime) -> Option<u64> {
         // A container's time namespace can shift the uptime by any amount.
         let limit = self.estimated(runtime).max(runtime.wall_ns().max(0) as u64) + CLOCK_SKEW_MAX_NS;
-        Some(self.current_header(runtime).boot?.timestamp.saturating_add(runtime.uptime()?.ns).min(limit))
+        let timestamp = self.current_header(runtime).boot?.timestamp.saturating_add(runtime.uptime()?.ns);
+        (timestamp.saturating_add(CLOCK_ERROR_MAX_NS) >= self.saved_at()).then_some(timestamp.min(limit))
     }
 
     /// Estimates the same from the system clock.
     pub(super) fn estimated(self, runtime: &Runtime) -> u64 {
-        runtime.wall_ns().saturating_add(self.current_header(runtime).offset_ns).max(0) as u64
+        let with_offset = |offset_ns| runtime.wall_ns().saturating_add(offset_ns).max(0) as u64;
+        let timestamp = with_offset(self.current_header(runtime).offset_ns);
+        // A result in the past shows that a fast system clock has been corrected.
+        if timestamp.saturating_add(HARDWARE_CLOCK_TICK_NS) < self.saved_at() {
+            timestamp.max(with_offset(0))
+        } else {
+            timestamp
+        }
     }
 }
 

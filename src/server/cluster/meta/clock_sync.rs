@@ -110,8 +110,8 @@ fn resume(cores: &Cores, ceiling: Ceiling) -> bool {
     cores.observe_unused_timestamp(timestamp);
     clock.merge_history(ceiling.history(), cores.runtime().monotonic_ns());
     clock.record_accuracy(0);
-    // The files or the metadata have a version from a clock that is ahead.
-    if found.saturating_sub(timestamp) > CLOCK_ERROR_MAX_NS {
+    // The files or the metadata have a version from a clock that is ahead. A single node has system time.
+    if found.saturating_sub(timestamp) > CLOCK_ERROR_MAX_NS && cores.view().current().nodes.len() > 1 {
         clock.record_mismatch(found);
     }
     true
