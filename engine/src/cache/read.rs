@@ -190,8 +190,15 @@ impl SeriesReader {
         self.unsorted.bytes() + self.order.bytes() + self.queue.bytes() + self.decoder.bytes()
     }
 
+    /// Frees all buffers if they exceed `bytes_max`. Abandons any read in progress.
+    pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
+        if self.bytes() > bytes_max {
+            *self = Self { spent_ns: self.spent_ns, ..Self::default() };
+        }
+    }
+
     /// Forgets the located rows, and frees their buffers if they are large.
-    pub(crate) fn clear_rows(&mut self) {
+    fn clear_rows(&mut self) {
         if self.unsorted.times.capacity().max(self.queue.times.capacity()) > RETAINED_ROWS_MAX {
             (self.unsorted, self.order, self.queue) = Default::default();
         }

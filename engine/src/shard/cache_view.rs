@@ -19,6 +19,9 @@ use crate::task::{YieldBudget, sorted};
 /// Maximum steps of a read that does not yield, which then takes about one time slice of a query.
 const UNINTERRUPTED_STEPS_MAX: usize = 3;
 
+/// The scratch space that a scan keeps between series. It is enough to sort several hundred rows.
+pub(super) const IDLE_READER_BYTES_MAX: usize = 32 << 10;
+
 /// Approximate cost in nanoseconds of inspecting one field of a row layout.
 const FIELD_COST_NS: u64 = 100;
 
@@ -164,9 +167,9 @@ impl CacheView {
             let mut steps = (0..UNINTERRUPTED_STEPS_MAX).map(|_| reader.step(index, caches, out));
             steps.find(|progress| *progress != ReadProgress::Pending)
         });
+        reader.shrink_to(IDLE_READER_BYTES_MAX);
         let is_done = progress == Some(ReadProgress::Done);
         if !is_done {
-            reader.clear_rows();
             *out = Rows::default();
         }
         is_done

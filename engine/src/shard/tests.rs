@@ -5,7 +5,7 @@
 use futures_lite::future::{block_on, poll_once};
 
 use super::*;
-use crate::cache::{Cache, ReadSelection};
+use crate::cache::{Cache, ReadSelection, SeriesReader};
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, TimeRange, Value};
@@ -57,6 +57,18 @@ fn yielding_read_ignores_concurrent_changes() {
         }
         assert!(polls > 10, "only {polls} polls");
         assert!(read.flatten() == Some(expected));
+    }
+}
+
+#[test]
+fn read_without_yielding_refuses_long_ranges_and_keeps_little_memory() {
+    let (view, mut reader, mut rows) = (CacheView::new(), SeriesReader::default(), Default::default());
+    insert(&view, &view.hot, (0..40_000).rev().map(|row| 2 * row), 1);
+    for (count, is_read) in [(40_000, false), (1_200, true), (5, true), (0, true)] {
+        let selection = ReadSelection::new(TimeRange::new(0, 2 * count), None);
+        assert_eq!(view.try_read(&mut reader, 0, selection, &mut rows), is_read);
+        assert_eq!(rows.len() as i64, if is_read { count } else { 0 });
+        assert!(reader.bytes() <= cache_view::IDLE_READER_BYTES_MAX);
     }
 }
 
