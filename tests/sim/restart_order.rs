@@ -317,10 +317,10 @@ fn check_report(in_partition: &[Step], afterward: &[Step], is_reported: bool) {
                         join_all(nodes.iter().map(|index| start(&world, *index)).collect()).await;
                     }
                     Write => {
-                        _ = node(&world, 2)
+                        node(&world, 2)
                             .write_with_consistency(One, 0, "m v=1i 1")
                             .await
-                            .expect("write failed")
+                            .expect("write failed");
                     }
                 }
             }
@@ -372,4 +372,22 @@ fn reboot_in_a_partition_allows_for_system_clocks_that_were_already_fast() {
             assert!(own.abs_diff(peer) < 10_000_000, "{fast:?}: {own} and {peer}");
         });
     }
+}
+
+#[test]
+fn estimated_clock_survives_a_crash_right_after_startup() {
+    simulate_cluster(async |world| {
+        world.simulation.set_boot_id(1);
+        start_stable_cluster(&world, 3).await;
+        let while_cut_off = async {
+            for (is_reboot, clock_ms) in [(true, 60_000), (false, 0)] {
+                world.kill(2, is_reboot);
+                world.set_clock(2, clock_ms);
+                start(&world, 2).await;
+            }
+        };
+        world.partition(&world.links_of(2), while_cut_off).await;
+        let [peer, own] = [0, 2].map(|index| node(&world, index).cores().next_version().0);
+        assert!(own > peer + 59_000_000_000, "{own} and {peer}");
+    });
 }

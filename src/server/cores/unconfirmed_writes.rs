@@ -15,7 +15,7 @@ use futures_lite::future::or;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Command, LossCause, LostShard};
+use tidemark_meta::{Command, LossCause, LostShard, MetaStore};
 use tidemark_runtime::Priority;
 
 use super::Cores;
@@ -41,10 +41,11 @@ pub(crate) async fn record(cores: &Cores, destinations: Vec<Destination>) -> Opt
 
 /// Starts the task that records and checks destinations, including those of earlier processes. It must
 /// precede the initialization of the clock, so that a mismatch that is found then has a later timestamp.
-pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D) -> Result<()> {
+pub(crate) async fn start<D: Disk>(cores: &Cores, raft: MetaStore, disk: &D) -> Result<()> {
     let entries = disk.list(DIR).await?;
     let checker = Checker {
         cores: cores.clone(),
+        raft,
         disk: disk.clone(),
         pending: entries.iter().filter_map(|entry| Destination::parse(&entry.name)).collect(),
         checked: BTreeSet::new(),
@@ -58,6 +59,7 @@ pub(crate) async fn start<D: Disk>(cores: &Cores, disk: &D) -> Result<()> {
 
 struct Checker<D> {
     cores: Cores,
+    raft: MetaStore,
     disk: D,
     /// Only the first writes to each shard group and name add entries, which cover the later ones.
     pending: BTreeSet<Destination>,
@@ -129,12 +131,15 @@ impl<D: Disk> Checker<D> {
         }
     }
 
+    /// A peer may have been cut off too, but a majority of the voters overlaps the side that had the lease.
     fn has_compared_clocks(&self) -> bool {
-        let is_recent = |(node, contact_ns): (&NodeId, &u64)| {
-            node.0 != self.cores.node() && *contact_ns >= self.unconfirmed_ns + CLOCK_EXCHANGE_NS
-        };
+        let (local, progress) = (NodeId(self.cores.node()), self.cores.cluster_progress());
+        let since_ns = self.unconfirmed_ns + CLOCK_EXCHANGE_NS;
+        let is_compared =
+            |node: NodeId| node != local && progress.last_contact_ns.get(&node) >= Some(&since_ns);
         self.cores.view().current().nodes.len() < 2
-            || self.cores.cluster_progress().last_contact_ns.iter().any(is_recent)
+            || progress.last_contact_ns.keys().copied().any(is_compared)
+                && self.raft.status(local).has_majority(|node| node == local || is_compared(node))
     }
 
     /// Returns false if a report is due but has not been committed.

@@ -156,23 +156,35 @@ pub(crate) async fn load<D: Disk>(disk: &D) -> Result<Ceiling> {
     Ok(ceiling)
 }
 
-/// Starts the task that maintains the ceiling, on core 0. Awaiting the result ends the node's promises, and
-/// saves the exact ceiling of a clean stop.
-pub(crate) fn start<D: Disk>(cores: &Cores, disk: D, loaded: Ceiling) -> LocalFuture<()> {
+/// Starts the task that maintains the ceiling, on core 0. If the clock's history has changed, waits for the
+/// first save, so that no write gets its version from a generation that a crash could erase.
+///
+/// Awaiting the result ends the node's promises, and saves the exact ceiling of a clean stop.
+pub(crate) async fn start<D: Disk>(cores: &Cores, disk: D, loaded: Ceiling) -> LocalFuture<()> {
     let ((stop, stopped), (running, finished)) = (flume::bounded(1), flume::bounded::<()>(0));
     // The task's own sender keeps it running if the result is dropped.
     let (guards, task_cores) = ((stop.clone(), running), cores.clone());
+    let (round_ended, first_round) = flume::bounded(1);
     cores.runtime().spawn(Priority::Control, async move {
-        maintain(&task_cores, &disk, loaded, &stopped).await;
+        maintain(&task_cores, &disk, loaded, &stopped, &round_ended).await;
         drop(guards);
     });
+    if cores.clock().history() != loaded.history() {
+        let _ = first_round.recv_async().await;
+    }
     Box::pin(async move {
         let _ = stop.try_send(());
         let _ = finished.recv_async().await;
     })
 }
 
-async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &flume::Receiver<()>) {
+async fn maintain<D: Disk>(
+    cores: &Cores,
+    disk: &D,
+    loaded: Ceiling,
+    stopped: &flume::Receiver<()>,
+    round_ended: &flume::Sender<()>,
+) {
     let (mut journal, mut has_failed) = (None, false);
     let inherited = loaded.current_header(cores.runtime());
     let mut saved_header = Header { boot: None, ..inherited };
@@ -217,6 +229,7 @@ async fn maintain<D: Disk>(cores: &Cores, disk: &D, loaded: Ceiling, stopped: &f
             }
             has_failed = saved.is_err();
         }
+        let _ = round_ended.try_send(());
         let pause = async {
             match has_peers {
                 true => cores.runtime().housekeeping_tick().await,

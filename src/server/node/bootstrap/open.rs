@@ -63,9 +63,9 @@ pub async fn start<D: Disk>(
     let mut core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
         .await
         .map_err(error_text)?;
-    if meta.is_some() {
+    if let Some(meta) = &meta {
         losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
-        unconfirmed_writes::start(&core.cores, &state_disk).await.map_err(error_text)?;
+        unconfirmed_writes::start(&core.cores, meta.clone(), &state_disk).await.map_err(error_text)?;
     }
     let cluster_handles =
         cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
@@ -73,7 +73,7 @@ pub async fn start<D: Disk>(
         let saved = ceiling::load(&state_disk).await.map_err(error_text)?;
         clock_sync::initialize(&core.cores, &**nodes, meta_service, saved, &waiting_for).await;
         runtime.spawn(Priority::Control, last_node::maintain_marker(core.cores.clone(), state_disk.clone()));
-        core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved);
+        core.on_close = ceiling::start(&core.cores, state_disk.clone(), saved).await;
     } else if meta.is_some() {
         core.cores.observe_timestamp(runtime.wall_ns().max(0) as u64);
     }
