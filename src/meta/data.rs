@@ -8,7 +8,6 @@ use tidemark_engine::model::{
 };
 
 use crate::catch_up::CatchUp;
-use crate::former_names::FormerName;
 use crate::groups::ShardGroups;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
@@ -104,6 +103,15 @@ pub struct NodeInfo {
     /// Number of engine cores. The highest count among data nodes is the default number of shards per node in
     /// new shard groups.
     pub cores: u32,
+}
+
+/// A name that a retention policy has lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FormerName {
+    pub(crate) hash: u64,
+    pub(crate) policy: RetentionPolicyId,
+    /// The policy had the name at the metadata index before this one.
+    pub(crate) lost_at: u64,
 }
 
 #[derive(Debug, Clone, PartialEq)]

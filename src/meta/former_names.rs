@@ -7,21 +7,13 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::binary::encode;
 use tidemark_engine::model::{RetentionPolicyId, series_key};
 
-use crate::data::{ClusterMeta, DatabaseInfo};
+use crate::data::{ClusterMeta, DatabaseInfo, FormerName};
 
 /// The feature level from which they are recorded.
 const LEVEL: u32 = 5;
 
 /// Enough for 500 dropped databases during one partition, in about 16 KiB.
 const COUNT_MAX: usize = 1024;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FormerName {
-    hash: u64,
-    policy: RetentionPolicyId,
-    /// The policy had the name at the metadata index before this one.
-    lost_at: u64,
-}
 
 binary_struct!(FormerName { hash, policy, lost_at });
 

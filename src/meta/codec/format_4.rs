@@ -9,8 +9,7 @@ use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::catch_up::{CatchUp, ExistingResults};
 use crate::command::{DropTarget, RunProgress};
-use crate::data::{ClusterMeta, ContinuousQueryRun, Removal, RepositoryPlace, Rewind};
-use crate::former_names::FormerName;
+use crate::data::{ClusterMeta, ContinuousQueryRun, FormerName, Removal, RepositoryPlace, Rewind};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
 use crate::recovery::Recovery;
 use crate::restored_query::RestoredQuery;
