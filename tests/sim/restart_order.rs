@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidemark::write::Consistency::{All, One, Quorum};
 use tidemark_engine::task::join::join_all;
 
-use self::Step::{Kill, PowerOff, Start, Write};
+use self::Step::{Kill, PowerOff, Start, Stop, Write};
 use crate::cluster::{NODES, World};
 use crate::field_types::cells;
 use crate::outages::{node, start_stable_cluster};
@@ -300,6 +300,7 @@ enum Step {
     Kill(&'static [usize]),
     PowerOff(&'static [usize]),
     Start(&'static [usize], i64),
+    Stop(usize),
     Write,
 }
 
@@ -316,6 +317,7 @@ fn check_report(in_partition: &[Step], afterward: &[Step], is_reported: bool) {
                         nodes.iter().for_each(|index| world.set_clock(*index, clock_ms));
                         join_all(nodes.iter().map(|index| start(&world, *index)).collect()).await;
                     }
+                    Stop(index) => stop_cleanly(&world, index).await,
                     Write => {
                         node(&world, 2)
                             .write_with_consistency(One, 0, "m v=1i 1")
@@ -326,7 +328,7 @@ fn check_report(in_partition: &[Step], afterward: &[Step], is_reported: bool) {
             }
         };
         world.simulation.set_boot_id(1);
-        start_stable_cluster(&world, 3).await;
+        start_written_cluster(&world).await;
         world.partition(&world.links_of(2), run(&in_partition)).await;
         run(&afterward).await;
         sleep(&world, 20).await;
@@ -343,6 +345,28 @@ fn wrong_clock_is_reported_although_it_is_corrected_before_the_nodes_meet() {
             check_report(&[PowerOff(side), Start(side, -50), Write, stop], &[Start(side, 0)], true);
         }
     }
+}
+
+#[test]
+fn writes_with_the_lease_are_reported_if_the_majority_reboots_with_a_slow_clock() {
+    let (one, others) = (&[2], &[0, 1]);
+    for (clock_ms, is_reported) in [(-60_000, true), (0, false)] {
+        let run = |stop: &[Step], afterward: &[Step]| {
+            let steps = [&[PowerOff(others)], stop, &[Start(others, clock_ms)]].concat();
+            check_report(&steps, afterward, is_reported);
+        };
+        run(&[], &[]);
+        run(&[Kill(one)], &[Start(one, 0)]);
+        run(&[Stop(2)], &[Start(one, 0)]);
+    }
+    check_report(&[PowerOff(others), Start(others, -60_000), PowerOff(others)], &[Start(others, 0)], true);
+}
+
+#[test]
+fn reboot_of_one_machine_of_a_stopped_cluster_is_no_loss() {
+    let reboot = |clock_ms| [Stop(0), Stop(1), PowerOff(&[2]), Start(&[2], clock_ms)];
+    check_report(&[], &[&reboot(300)[..], &[Write, Start(&[0, 1], 0)]].concat(), false);
+    check_report(&[], &[&reboot(-300)[..], &[Start(&[0, 1], 0), Write]].concat(), false);
 }
 
 #[test]

@@ -24,6 +24,9 @@ use super::health::SharedReadiness;
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(3);
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// A node has polled its peers at most this long after it has regained the lease.
+const LEASE_STEADY_NS: u64 = 10_000_000_000;
+
 /// Delay after a failed renewal.
 const RENEWAL_RETRY: Duration = Duration::from_millis(100);
 
@@ -45,6 +48,8 @@ pub(super) struct Admission {
     wait_until_ns: SharedAtomics,
     /// When an expired lease was last renewed, in wall-clock time.
     regained_at: SharedAtomics,
+    /// The monotonic time [`LEASE_STEADY_NS`] after that.
+    steady_from_ns: SharedAtomics,
     pub(super) unconfirmed_writes: Queue,
     readiness: SharedReadiness,
 }
@@ -62,6 +67,7 @@ impl Default for Admission {
             lease_expiry_ns: never(),
             wait_until_ns: never(),
             regained_at: SharedAtomics::new(1),
+            steady_from_ns: SharedAtomics::new(1),
             unconfirmed_writes: Queue::default(),
             readiness: SharedReadiness::default(),
         }
@@ -136,6 +142,11 @@ impl Cores {
         wall_ns < self.admission().regained_at.get(0) as i64
     }
 
+    /// Returns whether this node has held the lease for long enough to know what it missed before.
+    pub(crate) fn has_steady_lease(&self) -> bool {
+        self.has_lease() && self.runtime().monotonic_ns() >= self.admission().steady_from_ns.get(0)
+    }
+
     /// Like [`has_lease`](Self::has_lease), but waits briefly if a renewal is expected.
     pub(crate) async fn confirm_lease(&self) -> bool {
         let (admission, runtime) = (self.admission(), self.runtime());
@@ -170,6 +181,7 @@ impl Cores {
             if let Some(expiry_ns) = meta_store.renew_lease(NodeId(self.node()), view).await {
                 if !self.has_lease() {
                     admission.regained_at.set(0, runtime.wall_ns() as u64);
+                    admission.steady_from_ns.set(0, runtime.monotonic_ns() + LEASE_STEADY_NS);
                 }
                 admission.lease_expiry_ns.set(0, expiry_ns);
                 admission.wait_until_ns.set(0, NEVER);

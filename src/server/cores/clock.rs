@@ -30,18 +30,21 @@ pub(super) struct SharedClock {
     last_issued: SharedAtomics,
     /// Per core, the fields of the [`ClockHistory`].
     generations: SharedAtomics,
+    starts: SharedAtomics,
     mismatches: SharedAtomics,
+    /// Per core: see [`Clock::superseded_at`].
+    superseded: SharedAtomics,
     /// One value: see [`Clock::tolerance_ns`].
     tolerance_ns: SharedAtomics,
 }
 
 impl SharedClock {
     pub(crate) fn new(cores: usize) -> Self {
-        let [offsets, last_issued, generations, mismatches] =
+        let [offsets, last_issued, generations, starts, mismatches, superseded] =
             std::array::from_fn(|_| SharedAtomics::new(cores));
         let tolerance_ns = SharedAtomics::new(1);
         tolerance_ns.set(0, u64::MAX);
-        Self { offsets, last_issued, generations, mismatches, tolerance_ns }
+        Self { offsets, last_issued, generations, starts, mismatches, superseded, tolerance_ns }
     }
 }
 
@@ -94,7 +97,31 @@ impl Clock {
 
     pub(crate) fn history(&self) -> ClockHistory {
         let generation = Generation { id: self.shared.generations.max() };
-        ClockHistory { generation, last_mismatch: self.shared.mismatches.max() }
+        ClockHistory {
+            generation,
+            started_at: self.shared.starts.max(),
+            last_mismatch: self.shared.mismatches.max(),
+        }
+    }
+
+    /// Returns when this process last found its clock [superseded](super::clock_history), or 0.
+    pub(crate) fn superseded_at(&self) -> u64 {
+        self.shared.superseded.max()
+    }
+
+    pub(crate) fn record_superseded(&self, monotonic_ns: u64) {
+        self.shared.superseded.set(self.core, self.now(monotonic_ns));
+    }
+
+    /// Like [`Self::merge_history`], for a node that has been down or cut off since the generation `last`.
+    pub(crate) fn rejoin(&self, last: Generation, other: ClockHistory, monotonic_ns: u64) {
+        let own = self.history();
+        let has_mismatch = own.last_mismatch.max(other.last_mismatch) > other.started_at
+            || own.generation.skips_to(other.generation);
+        if has_mismatch && other.generation.follows(own.generation.max(last)) {
+            self.record_superseded(monotonic_ns);
+        }
+        self.merge_history(other, monotonic_ns);
     }
 
     /// Adds the history of a clock that this one has just observed.
@@ -104,6 +131,7 @@ impl Clock {
             self.record_mismatch(self.now(monotonic_ns));
         }
         self.record_mismatch(other.last_mismatch);
+        self.shared.starts.set(self.core, other.started_at.max(self.shared.starts.max()));
         self.shared.generations.set(self.core, own.max(other.generation).id);
     }
 

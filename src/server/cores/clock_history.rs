@@ -3,6 +3,9 @@
 //! Nodes pass the clock on to each other, and to their next process. A node that gets it from neither
 //! estimates it from system time, which starts a *generation*. A *mismatch* is recorded when two clocks that
 //! were in use turn out to differ, or when a generation has ended before it was compared with an earlier one.
+//!
+//! A node's clock is *superseded* if the node returns to a cluster that has meanwhile used a later
+//! generation, with a mismatch. Even writes that had the lease may then be misordered.
 
 use tidemark_engine::binary_struct;
 
@@ -25,8 +28,13 @@ impl Generation {
         Self { id: ((self.max(Self::FIRST).number() + 1) << 32) | (random >> 32) }
     }
 
+    /// Returns whether this is a later generation than `other`, which is known.
+    pub(crate) fn follows(self, other: Self) -> bool {
+        other >= Self::FIRST && self.number() > other.number()
+    }
+
     /// Returns whether there was a generation between the two.
-    pub(super) fn skips_to(self, other: Self) -> bool {
+    pub(crate) fn skips_to(self, other: Self) -> bool {
         self.min(other) >= Self::FIRST && self.number().abs_diff(other.number()) > 1
     }
 
@@ -36,13 +44,15 @@ impl Generation {
     }
 }
 
-/// Nodes save this, and send it with their clocks. Each keeps the greatest value of both fields.
+/// Nodes save this, and send it with their clocks. Each keeps the greatest value of each field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ClockHistory {
     pub generation: Generation,
+    /// The timestamp at which the generation started.
+    pub started_at: u64,
     /// The timestamp of the last mismatch, or 0.
     pub last_mismatch: u64,
 }
 
 binary_struct!(Generation { id });
-binary_struct!(ClockHistory { generation, last_mismatch });
+binary_struct!(ClockHistory { generation, started_at, last_mismatch });

@@ -1,4 +1,4 @@
-//! Reports the losses that a node finds in its own directories at startup.
+//! Reports the losses that concern all shards of a node, most of which it finds at startup.
 //!
 //! The evidence disappears once the node runs, and a report needs a quorum. Each finding is therefore first
 //! recorded as an empty directory, whose creation is atomic. It is removed after the report has committed.
@@ -13,10 +13,11 @@ use super::Cores;
 
 const DIR: &str = "unreported-losses";
 
-const MARKERS: [(LossCause, &str); 3] = [
+const MARKERS: [(LossCause, &str); 4] = [
     (LossCause::LostWal, "lost-wal"),
     (LossCause::CorruptWal, "corrupt-wal"),
     (LossCause::RolledBack, "rolled-back"),
+    (LossCause::WrongClock, "wrong-clock"),
 ];
 
 fn marker(cause: LossCause) -> String {
@@ -48,7 +49,9 @@ pub(crate) async fn record_and_report<D: Disk>(cores: &Cores, disk: &D, cause: L
 }
 
 fn spawn_report<D: Disk>(cores: &Cores, disk: &D, cause: LossCause) {
-    cores.raise_recovered_until(u64::MAX);
+    if cause != LossCause::WrongClock {
+        cores.raise_recovered_until(u64::MAX);
+    }
     cores.runtime().spawn(Priority::Control, report(cores.clone(), disk.clone(), cause));
 }
 
@@ -57,6 +60,11 @@ async fn report<D: Disk>(cores: Cores, disk: D, cause: LossCause) {
     let (node, now) = (NodeId(cores.node()), cores.runtime().wall_ns());
     let shards =
         || -> Vec<ShardId> { cores.view().current().shards_on(node).map(|(_, shard, _)| shard.id).collect() };
+    while cause == LossCause::WrongClock
+        && cores.view().current().feature_level < LossCause::WRONG_CLOCK_LEVEL
+    {
+        cores.runtime().housekeeping_tick().await;
+    }
     loop {
         let reported = shards();
         match cores.propose(Command::ReportLoss { node, cause, shards: reported.clone(), now }).await {

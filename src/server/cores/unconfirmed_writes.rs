@@ -5,8 +5,7 @@
 //! the node has the lease, it reports those whose name has meant another policy in the meantime.
 //!
 //! It also reports those that precede a [mismatch](super::clock_history) of the clocks, because the writes
-//! may be misordered with writes and deletes on other nodes. That covers both sides of a partition, since
-//! only one has the lease. The directories are removed after both checks.
+//! may be misordered with writes and deletes on other nodes. The directories are removed after both checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

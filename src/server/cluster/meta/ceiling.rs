@@ -11,11 +11,12 @@ use tidemark_engine::disk::{BLOCK_BYTES, Disk};
 use tidemark_engine::journal::{Journal, JournalOptions};
 use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::{Result, binary_struct};
+use tidemark_meta::LossCause;
 use tidemark_net::mux::handshake::CLOCK_SKEW_MAX_NS;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cores::clock_history::ClockHistory;
-use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
+use crate::cores::{CLOCK_ERROR_MAX_NS, Cores, losses};
 
 /// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
 const DIR: &str = "ceiling";
@@ -86,6 +87,11 @@ impl Ceiling {
     /// Returns what the HLC read when this ceiling was saved.
     pub(super) fn saved_at(self) -> u64 {
         self.timestamp.saturating_sub(self.header.map_or(UNSTATED_LEAD_NS, |header| header.lead_ns))
+    }
+
+    /// Returns the HLC's last reading, if a clean stop saved this ceiling.
+    pub(super) fn stopped_at(self) -> Option<u64> {
+        (self.header?.lead_ns == 0).then_some(self.timestamp)
     }
 
     /// Returns the header as it applies to the machine's current boot.
@@ -185,7 +191,7 @@ async fn maintain<D: Disk>(
     stopped: &flume::Receiver<()>,
     round_ended: &flume::Sender<()>,
 ) {
-    let (mut journal, mut has_failed) = (None, false);
+    let (mut journal, mut has_failed, mut reported_at) = (None, false, 0);
     let inherited = loaded.current_header(cores.runtime());
     let mut saved_header = Header { boot: None, ..inherited };
     // Returns the HLC and a header that keeps the saved values unless they have drifted.
@@ -209,6 +215,7 @@ async fn maintain<D: Disk>(
         let (has_peers, next_index) = (meta.nodes.len() > 1, meta.index + 1);
         drop(meta);
         let (now, header) = measure(saved_header);
+        report_if_superseded(cores, disk, &mut reported_at).await;
         let is_due = cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(MARGIN_NS);
         if has_peers && (is_due || header != saved_header) {
             let ceiling = now.saturating_add(LEAD_NS);
@@ -245,8 +252,18 @@ async fn maintain<D: Disk>(
         // This comes first, so that every promise precedes the reading of the clock.
         cores.set_hlc_upper_bound(0);
         let (now, header) = measure(Header { boot: None, ..saved_header });
+        report_if_superseded(cores, disk, &mut reported_at).await;
         // If this fails, the previous ceiling remains valid.
         let _ = save(disk, &mut journal, now, Header { lead_ns: 0, ..header }).await;
+    }
+}
+
+/// Must precede each save, because a later process can tell only from the old generation.
+async fn report_if_superseded<D: Disk>(cores: &Cores, disk: &D, reported_at: &mut u64) {
+    let superseded_at = cores.clock().superseded_at();
+    if std::mem::replace(reported_at, superseded_at) < superseded_at {
+        tracing::warn!("the other nodes restarted with another clock while this one was away; see SHOW LOSS");
+        losses::record_and_report(cores, disk, LossCause::WrongClock).await;
     }
 }
 

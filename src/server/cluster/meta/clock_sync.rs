@@ -43,9 +43,13 @@ struct Request {
     generation: Generation,
     /// How far that clock can have drifted since it was saved.
     drift_ns: u64,
+    /// Its last reading, if the process stopped cleanly.
+    stopped_at: Option<u64>,
+    /// False after a reboot, when `previous` is only a lower bound.
+    is_continued: bool,
 }
 
-binary_struct!(Request { timestamp, previous, generation, drift_ns });
+binary_struct!(Request { timestamp, previous, generation, drift_ns, stopped_at, is_continued });
 
 impl Request {
     /// Observes the caller's previous clock on the peer, or the peer's on the caller. Whichever is behind
@@ -54,6 +58,17 @@ impl Request {
         let drift_ns = if peer == self.generation { self.drift_ns } else { 0 };
         cores.observe_timestamp(timestamp.saturating_sub(drift_ns));
         cores.observe_unused_timestamp(timestamp);
+    }
+
+    /// Returns whether the caller stopped before the peer's generation started, by timestamp and by elapsed
+    /// time. Their versions are then in order, however the clocks differ.
+    fn stopped_before(self, peer_now: u64, peer: ClockHistory) -> bool {
+        let age_ns = peer_now.saturating_sub(peer.started_at);
+        peer.generation.follows(self.generation)
+            && !self.generation.skips_to(peer.generation)
+            && self
+                .stopped_at
+                .is_some_and(|at| at < peer.started_at && age_ns < self.previous.saturating_sub(at))
     }
 }
 
@@ -79,8 +94,15 @@ pub(crate) async fn initialize(
         let [timestamp, previous] =
             [own_origin, previous_origin].map(|it| it.saturating_add(runtime.monotonic_ns()));
         let drift_ns = previous.saturating_sub(ceiling.saved_at()) / ELAPSED_PER_DRIFT;
-        let request = Request { timestamp, previous, generation, drift_ns };
-        let exchanges = addresses.iter().map(|it| exchange(cores, nodes, it, request, is_continued));
+        let request = Request {
+            timestamp,
+            previous,
+            generation,
+            drift_ns,
+            stopped_at: ceiling.stopped_at(),
+            is_continued,
+        };
+        let exchanges = addresses.iter().map(|it| exchange(cores, nodes, it, request));
         join_all(exchanges.collect()).await.into_iter().flatten().max()
     };
     let round_trip_ns = exchange_with_all(previous_origin).await;
@@ -88,6 +110,7 @@ pub(crate) async fn initialize(
     if !has_peer && !is_continued {
         cores.observe_unused_timestamp(ceiling.estimated(runtime));
         (own_origin, history.generation) = (origin(), generation.next(runtime.random()));
+        history.started_at = cores.next_version().0;
     }
     history.generation = history.generation.max(Generation::FIRST);
     clock.merge_history(history, runtime.monotonic_ns());
@@ -129,24 +152,23 @@ async fn wait_until(cores: &Cores, ceiling: u64) {
 }
 
 /// Exchanges clocks with a peer. Returns the round trip in nanoseconds, if the peer has a clock.
-async fn exchange(
-    cores: &Cores,
-    nodes: &dyn Nodes,
-    address: &str,
-    request: Request,
-    is_continued: bool,
-) -> Option<u64> {
+async fn exchange(cores: &Cores, nodes: &dyn Nodes, address: &str, request: Request) -> Option<u64> {
     let (runtime, sent_ns) = (cores.runtime(), cores.runtime().monotonic_ns());
     let call = nodes.call_at(address.to_owned(), RpcMethod::SyncClock, encode(&request), RPC_TIMEOUT);
     let response = runtime.timeout(RPC_TIMEOUT, call).await?.ok()?;
     let timestamp = decode_prefix::<Option<u64>>(&response).ok()??;
     let (_, history) = decode_prefix::<(Option<u64>, ClockHistory)>(&response).unwrap_or_default();
-    request.compare(cores, timestamp, history.generation);
-    // The reboot has ended a generation that this peer never saw.
-    if !is_continued && request.generation.is_new_to(history.generation) {
-        cores.clock().record_mismatch(cores.next_version().0);
+    if request.stopped_before(timestamp, history) {
+        cores.observe_unused_timestamp(timestamp);
+        cores.clock().merge_history(history, runtime.monotonic_ns());
+    } else {
+        request.compare(cores, timestamp, history.generation);
+        // The reboot has ended a generation that this peer never saw.
+        if !request.is_continued && request.generation.is_new_to(history.generation) {
+            cores.clock().record_mismatch(cores.next_version().0);
+        }
+        cores.clock().rejoin(request.generation, history, runtime.monotonic_ns());
     }
-    cores.clock().merge_history(history, runtime.monotonic_ns());
     Some(runtime.monotonic_ns() - sent_ns)
 }
 
@@ -156,7 +178,12 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let timestamp = decode_prefix(body).ok()?;
     Some(encode(&cores.map(|cores| {
         if let Ok(request) = decode_prefix::<Request>(body) {
-            request.compare(cores, request.previous, cores.clock().history().generation);
+            let own = cores.clock().history().generation;
+            request.compare(cores, request.previous, own);
+            // The majority may have used that generation, which can no longer be compared.
+            if !request.is_continued && request.generation.follows(own) && !cores.has_steady_lease() {
+                cores.clock().record_superseded(cores.runtime().monotonic_ns());
+            }
         }
         cores.observe_unused_timestamp(timestamp);
         (cores.next_version().0, cores.clock().history())

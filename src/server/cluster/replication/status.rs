@@ -123,7 +123,10 @@ pub(crate) async fn peer_status(
     if requested_at.saturating_sub(status.clock) > tolerance_ns {
         clock.record_mismatch(requested_at);
     }
-    clock.merge_history(history, now_ns);
+    match cores.has_steady_lease() {
+        true => clock.merge_history(history, now_ns),
+        false => clock.rejoin(clock.history().generation, history, now_ns),
+    }
     clock.record_accuracy(now_ns - requested_ns);
     Some(status)
 }
