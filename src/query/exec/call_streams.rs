@@ -120,7 +120,9 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         let [stream] = self.streams.as_mut_slice() else { return None };
         // A call with a shorter range finds it by binary search.
         let reads_all = self.plan.calls.iter().all(|call| call.node.read_range() == self.plan.read_range);
-        if reads_all { stream.sources.take_unordered() } else { None }
+        // Windows can overlap at a clock change, where a row stays in the window of the row before it.
+        let may_overlap = self.plan.windows.zone.is_some() && self.plan.windows.interval.is_some();
+        if reads_all && !may_overlap { stream.sources.take_unordered() } else { None }
     }
 
     /// Closes all sources, yielding between them. No rows follow.

@@ -102,3 +102,17 @@ fn short_series_reach_the_sink_together_unless_fill_makes_them_long() {
     }
     assert_eq!(chunks("SELECT max(v) FROM m WHERE time >= 0 AND time < 1100s GROUP BY h, time(1s)"), 100);
 }
+
+#[test]
+fn windows_that_overlap_at_a_clock_change_do_not_span_the_series_of_a_subquery() {
+    let lines = (0..40).map(|host| format!("m,h={host:02} v=1 {}\n", 1_729_990_200 + host % 2 * 1_200));
+    let mut source = source(String::from_iter(lines).trim_end(), "");
+    let query = "SELECT count(v) FROM (SELECT cumulative_sum(v) AS v FROM m GROUP BY h) \
+                 WHERE time >= 1729987200s AND time < 1729994400s GROUP BY time(2h) tz('Europe/Berlin')";
+    let [expected, together] = [Some(1), None].map(|tag_sets| {
+        source.chunk_tag_sets_max = tag_sets;
+        query_json(&source, query)
+    });
+    assert!(expected.contains("values"), "{expected}");
+    assert_eq!(together, expected);
+}
