@@ -196,11 +196,12 @@ mod tests {
     #[test]
     fn status_of_the_last_release_has_normal_availability() {
         // The last release sends neither of the two last fields.
-        let time_of_day = decode_prefix(&[0; 5]).expect("failed to decode a clock reading");
+        let time_of_day = decode_prefix(&[0; 64]).expect("failed to decode a clock reading");
         let status =
             ReplicationStatus { time_of_day, availability: Availability::Stopping, ..Default::default() };
         let bytes = encode(&status);
         assert_eq!(decode_prefix(&bytes), Ok(status));
-        assert_eq!(decode_prefix(&bytes[..bytes.len() - 6]), Ok(ReplicationStatus::default()));
+        let released_len = bytes.len() - encode(&(time_of_day, Availability::Stopping)).len();
+        assert_eq!(decode_prefix(&bytes[..released_len]), Ok(ReplicationStatus::default()));
     }
 }
