@@ -213,7 +213,7 @@ impl<D: Disk> Scan<D> {
                 }
             }
             // The scan may now wait for its client.
-            if buffers.batch.was_large | sources.release_large_buffers() {
+            if buffers.batch.was_large | sources.release_cache_buffers() {
                 *buffers = Buffers::default();
             }
         }

@@ -103,12 +103,10 @@ impl<D: Disk> Sources<D> {
         if part == time { Listed::All } else { Listed::Part }
     }
 
-    /// Frees the buffer for cached rows if it is large, and returns whether it was.
-    pub(crate) fn release_large_buffers(&self) -> bool {
-        let is_large = self.cached_rows.borrow().bytes() > UNCHARGED_BYTES_MAX;
-        if is_large {
-            self.cached_rows.take();
-        }
-        is_large
+    /// Frees the buffers for reading caches, which are not charged. Returns whether they held many rows.
+    pub(crate) fn release_cache_buffers(&self) -> bool {
+        self.cache_reader.borrow_mut().shrink_to(0);
+        let rows = &mut *self.cached_rows.borrow_mut();
+        rows.times.capacity() > 0 && std::mem::take(rows).bytes() > UNCHARGED_BYTES_MAX
     }
 }
