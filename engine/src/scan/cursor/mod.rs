@@ -142,16 +142,29 @@ impl Cursor {
         let ((span, location), before) = (&self.sources[self.listed_count], self.blocks.len());
         self.listed_count += 1;
         let listed = sources.try_list(location, *span, self.hint, &mut self.blocks)?;
+        let added = self.blocks.len() - before;
+        if added == 0 {
+            if listed != Listed::All {
+                self.stop_chaining();
+            }
+            return Ok(());
+        }
+        // One late row of any series widens a source's time range, so sources can be listed out of order.
         let extent = |at: usize| directed(self.blocks[at].time, self.hint.descending);
-        let follows = match self.blocks.len() > before {
-            true => before == 0 || extent(before - 1).1 < extent(before).0,
-            false => listed == Listed::All,
-        };
-        match self.listed {
-            _ if !follows => self.stop_chaining(),
-            Listed::All => self.listed = listed,
-            // The unlisted blocks of an earlier source may come first.
-            _ => self.blocks.truncate(before),
+        let gap = (0..before).rfind(|&at| extent(at).1 < extent(before).0).map_or(0, |at| at + 1);
+        if gap < before {
+            if extent(gap).0 <= extent(before + added - 1).1 {
+                self.stop_chaining();
+                return Ok(());
+            }
+            self.blocks.make_contiguous()[gap..].rotate_right(added);
+        }
+        // Unlisted blocks may precede whatever follows the listed blocks of their source.
+        if gap == before && self.listed != Listed::All {
+            self.blocks.truncate(before);
+        } else if listed != Listed::All {
+            self.blocks.truncate(gap + added);
+            self.listed = listed;
         }
         Ok(())
     }

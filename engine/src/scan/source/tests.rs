@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::codec::CompressionTier;
 use crate::disk::sim::SimDisk;
-use crate::model::{Column, FieldType, SeriesKey, Value};
+use crate::model::{BatchBuilder, Column, FieldType, SeriesKey, Value};
+use crate::scan::cursor::Cursor;
 use crate::task::set_preemption_check;
 use crate::tsm::{BlockCache, TsmWriter};
 
@@ -115,6 +116,53 @@ proptest! {
             Ok(())
         })?;
     }
+}
+
+/// Returns the timestamps that a cursor reads without a merge from a series that has rows at 10, 20 and 30 in
+/// three files, and `cached` in a cache. Another series makes the cache's time range cover all files.
+async fn chained_times(cached: &[i64], hint: LimitHint) -> Result<Vec<i64>> {
+    let (disk, keys) = (SimDisk::new(1), build_keys(&[(0, 1), (0, 2)]));
+    disk.create_dir_all("data").await.expect("failed to create the data directory");
+    let (mut shard, mut builder) = (ShardSources::from_files(Vec::new()), BatchBuilder::new());
+    for time in [10, 20, 30] {
+        shard.files.push(write_file(&disk, time, &keys).await);
+    }
+    let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
+    for (key, times) in keys.iter().zip([cached, &[0, 99]]) {
+        let series = builder.add_series(crate::model::series_key::hash(key), key);
+        for &time in times {
+            builder.add_row(series, layout, time, &[0]);
+        }
+    }
+    shard.cache.hot().borrow_mut().insert(&mut shard.cache.index().borrow_mut(), &builder.finish(1, 1));
+    let sources = Sources::open(&[shard], b"m", TimeRange::ALL).await?;
+    let series = sources.series(None, AccessPattern::All).await?.next(&sources).await?.unwrap();
+    let (mut cursor, mut times) = (Cursor::default(), Vec::new());
+    cursor.open(&sources, &series.locations, TimeRange::ALL, hint);
+    while cursor.try_advance(&sources)? == Some(true) {
+        times.extend(sources.read(&cursor.block().block, &[b"f".to_vec()]).await?.times);
+        cursor.block().finish();
+    }
+    sources.release_cache_buffers();
+    assert_eq!(
+        (sources.cache_reader.borrow().bytes(), sources.cached_rows.borrow().times.capacity()),
+        (0, 0)
+    );
+    Ok(times)
+}
+
+#[test]
+fn late_rows_of_other_series_cause_no_merge() {
+    let check = |cached: &[i64], rows, descending, expected: &[i64]| {
+        assert_eq!(block_on(chained_times(cached, LimitHint { rows, descending })).unwrap(), expected);
+    };
+    check(&[40, 41], usize::MAX, false, &[10, 20, 30, 40, 41]);
+    check(&[25], usize::MAX, false, &[10, 20, 25, 30]);
+    check(&[15], usize::MAX, true, &[30, 20, 15, 10]);
+    // The chain ends at an overlap, and where rows have not been listed.
+    check(&[20], usize::MAX, false, &[10]);
+    check(&[25, 35], usize::MAX, false, &[10, 20]);
+    check(&[25, 26, 27, 28], 1, false, &[10, 20, 25]);
 }
 
 #[test]
