@@ -117,6 +117,9 @@ impl Cache {
     ) -> u64 {
         let (address, list, (min, max)) = (cursor.next, &cursor.list, cursor.bounds);
         if cursor.motion == Motion::Backward {
+            // These rows are read once the cursor turns around.
+            let bytes = if address == list.tail { list.tail_used as usize } else { READ_AHEAD_BYTES };
+            self.prefetch_chunk(address, bytes);
             (cursor.next, cursor.motion) = match self.earlier_chunks(address) {
                 Some((previous @ 1.., time_max)) if time_max >= min => (previous, Motion::Backward),
                 Some(_) => (address, Motion::Forward),

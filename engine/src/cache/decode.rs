@@ -7,7 +7,7 @@
 
 use super::Cache;
 use super::chunks::RowLocation;
-use super::encoding::{expect_bytes, expect_string, expect_varint, skip_varints};
+use super::encoding::{expect_bytes, expect_string, skip_varints, varint_at};
 use super::plan::{Operation, Planner};
 use crate::index::active::ActiveIndex;
 use crate::limits::{CHUNK_BYTES_MAX, rows_max};
@@ -172,6 +172,7 @@ fn decode_run(cache: &Cache, operations: &[Operation], rows: &mut [RowLocation],
     for operation in operations {
         match *operation {
             Operation::SkipBytes(count) => rows.iter_mut().for_each(|row| row.start += count as u32),
+            Operation::SkipVarints(1) => rows.iter_mut().for_each(|row| _ = take_varint(pages, row)),
             Operation::SkipVarints(count) => {
                 rows.iter_mut().for_each(|row| take(pages, row, |bytes| *bytes = skip_varints(bytes, count)));
             }
@@ -193,6 +194,13 @@ fn take<'a, T>(pages: &'a [Vec<u8>], row: &mut RowLocation, read: impl FnOnce(&m
     value
 }
 
+#[inline(always)]
+fn take_varint(pages: &[Vec<u8>], row: &mut RowLocation) -> u64 {
+    let (value, length) = varint_at(&pages[usize::from(row.page)], row.start as usize);
+    row.start += length as u32;
+    value
+}
+
 /// Appends the next value of each row to `column`.
 #[inline(always)]
 fn read_values(pages: &[Vec<u8>], rows: &mut [RowLocation], column: &mut Column) {
@@ -201,10 +209,8 @@ fn read_values(pages: &[Vec<u8>], rows: &mut [RowLocation], column: &mut Column)
     }
     let rows = rows.iter_mut();
     match &mut column.data {
-        ColumnData::Integer(out) => {
-            out.extend(rows.map(move |row| take(pages, row, |bytes| unzigzag(expect_varint(bytes)))))
-        }
-        ColumnData::Unsigned(out) => out.extend(rows.map(move |row| take(pages, row, expect_varint))),
+        ColumnData::Integer(out) => out.extend(rows.map(move |row| unzigzag(take_varint(pages, row)))),
+        ColumnData::Unsigned(out) => out.extend(rows.map(move |row| take_varint(pages, row))),
         ColumnData::Float(out) => {
             out.extend(rows.map(move |row| f64::from_le_bytes(take(pages, row, expect_bytes))))
         }
@@ -216,8 +222,7 @@ fn read_values(pages: &[Vec<u8>], rows: &mut [RowLocation], column: &mut Column)
 /// Appends the version of each row whose values are followed by a batch number.
 fn read_versions(cache: &Cache, rows: &mut [RowLocation], column: &mut Column) {
     for row in rows {
-        let number =
-            (row.start < row.end).then(|| take(&cache.pages, row, |bytes| expect_varint(bytes) as usize));
+        let number = (row.start < row.end).then(|| take_varint(&cache.pages, row) as usize);
         let version = number.and_then(|number| cache.batch_versions.get(number));
         column.push_string(version.copied().map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
     }

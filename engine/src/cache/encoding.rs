@@ -7,19 +7,25 @@ use crate::model::varint::{take_varint, unzigzag, varints_length, write_varints,
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = LOW_BITS << 7;
 
-/// Decodes a validated varint and advances `bytes`. Lengths vary unpredictably, so one branch covers one or
-/// two bytes and another covers up to eight.
+/// Returns the value and length of the validated varint at `bytes[at..]`. Lengths vary unpredictably, so one
+/// branch covers one or two bytes and another covers up to eight.
 #[inline(always)]
-pub(super) fn expect_varint(bytes: &mut &[u8]) -> u64 {
-    let word = bytes.first_chunk().map_or(u64::MAX, |word| u64::from_le_bytes(*word));
-    let (value, length) = if word & 0x8080 != 0x8080 {
+pub(super) fn varint_at(bytes: &[u8], at: usize) -> (u64, usize) {
+    let word = bytes.get(at..at + 8).map_or(u64::MAX, |word| le_i64(word, 0).cast_unsigned());
+    if word & 0x8080 != 0x8080 {
         let is_long = word >> 7 & 1;
         (word & 0x7f | ((word >> 1 & 0x3f80) * is_long), 1 + is_long as usize)
     } else if !word & HIGH_BITS != 0 {
         varint_in_word(word)
     } else {
-        long_varint(bytes)
-    };
+        long_varint(&bytes[at..])
+    }
+}
+
+/// Decodes a validated varint and advances `bytes`.
+#[inline(always)]
+fn expect_varint(bytes: &mut &[u8]) -> u64 {
+    let (value, length) = varint_at(bytes, 0);
     *bytes = &bytes[length..];
     value
 }

@@ -171,11 +171,13 @@ impl<'a> SchemaReader<'a> {
         }
         let is_schema = self.request.kind == SchemaQueryKind::Schema;
         let (mut count, cost, mut previous) = (0, self.matcher.cost(), Vec::new());
-        for position in cache.measurement_series(&cache.sorted_series(self.yield_budget).await, name) {
+        let positions = cache.measurement_series(&cache.sorted_series(self.yield_budget).await, name);
+        for (at, &position) in positions.iter().enumerate() {
             if count == listing.series_needed() {
                 break;
             }
             cost.charge(self.yield_budget, 2 * NAME_NS).await;
+            cache.prefetch(&positions[at..]);
             if cache.row_count(position) == 0 {
                 continue;
             }
