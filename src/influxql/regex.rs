@@ -95,9 +95,12 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
         (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
     // The engine gives its copies the same cache.
     let cache_bytes = ((128 << 10) + 64 * translated.len()).min(2 << 20);
-    // As `regex::bytes::Regex` is configured. That type does not report its size.
+    // Matches what `regex::bytes::Regex` does. That type does not report its size.
     let config = meta::Config::new()
         .utf8_empty(false)
+        // These take far longer to build than they save on short texts such as names.
+        .dfa(false)
+        .auto_prefilter(false)
         .nfa_size_limit(Some(bytes_max.min(affordable)))
         .hybrid_cache_capacity(cache_bytes);
     match meta::Builder::new().configure(config).syntax(syntax::Config::new().utf8(false)).build(&translated)
