@@ -1,7 +1,8 @@
 //! Merges series that are completely in memory, in the same ascending order as a scan of rows.
 
 use std::collections::VecDeque;
-use std::vec::IntoIter;
+use std::iter::repeat_n;
+use std::rc::Rc;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::scan::merge_queue::MergeQueue;
@@ -12,59 +13,91 @@ use crate::functions::steps::STEP_ROWS;
 /// Stands for the timestamp after a series' last row. No point has it.
 const END: i64 = i64::MAX;
 
+/// The most series in a bundle. Their values for one timestamp fill four cache lines.
+const BUNDLE_SERIES_MAX: usize = 32;
+
 /// Timestamps, and numbers as their bits.
 #[derive(Default)]
-pub(super) struct Block {
-    pub times: Vec<i64>,
+pub(super) struct Block<Times = Vec<i64>> {
+    pub times: Times,
     pub values: Vec<u64>,
 }
 
-/// The remaining rows of a series. Blocks are freed as they are consumed.
-#[derive(Default)]
+/// A block whose timestamps other series may have too.
+pub(super) type SharedBlock = Block<Rc<[i64]>>;
+
+/// The remaining rows of a series, or of a *bundle*: consecutive series with the same timestamps, which are
+/// merged as one. Blocks are freed as they are consumed.
 pub(super) struct SeriesRows {
-    /// The current block, which is empty only at the end of the series.
-    times: IntoIter<i64>,
-    values: IntoIter<u64>,
-    later: VecDeque<Block>,
+    /// Has `width` values for each timestamp.
+    block: SharedBlock,
+    width: usize,
+    /// The index of the next timestamp in `block`.
+    at: usize,
+    later: VecDeque<SharedBlock>,
 }
 
 impl SeriesRows {
-    /// Appends a non-empty block.
-    pub(super) fn push(&mut self, block: Block) {
-        match self.time() {
-            END => self.begin(block),
-            _ => self.later.push_back(block),
+    /// No block may be empty.
+    pub(super) fn new(block: SharedBlock) -> Self {
+        Self { block, width: 1, at: 0, later: VecDeque::new() }
+    }
+
+    /// Joins series for which [`Self::can_bundle`] holds.
+    fn bundle(series: &[Self]) -> Self {
+        let (times, width) = (series[0].block.times.clone(), series.len());
+        let mut values = vec![0; width * times.len()];
+        for (at, series) in series.iter().enumerate() {
+            values
+                .chunks_exact_mut(width)
+                .zip(&series.block.values)
+                .for_each(|(row, value)| row[at] = *value);
         }
+        Self { width, ..Self::new(Block { times, values }) }
+    }
+
+    /// Longer series would take too long to copy without yielding.
+    fn can_bundle(&self, other: &Self) -> bool {
+        self.later.is_empty() && other.later.is_empty() && self.block.times == other.block.times
+    }
+
+    pub(super) fn push(&mut self, block: SharedBlock) {
+        self.later.push_back(block);
     }
 
     pub(super) fn last_time(&self) -> Option<&i64> {
-        self.later.back().map_or(self.times.as_slice(), |block| &block.times).last()
-    }
-
-    fn begin(&mut self, block: Block) {
-        (self.times, self.values) = (block.times.into_iter(), block.values.into_iter());
+        self.later.back().unwrap_or(&self.block).times.last()
     }
 
     #[inline]
     fn time(&self) -> i64 {
-        self.times.as_slice().first().copied().unwrap_or(END)
+        self.block.times.get(self.at).copied().unwrap_or(END)
     }
 
     #[inline]
     fn second_time(&self) -> i64 {
-        self.times.as_slice().get(1).or_else(|| self.later.front()?.times.first()).copied().unwrap_or(END)
+        self.block
+            .times
+            .get(self.at + 1)
+            .or_else(|| self.later.front()?.times.first())
+            .copied()
+            .unwrap_or(END)
     }
 
-    /// Moves the first row to `out`, and returns the time of the next.
+    /// Moves the rows of the first timestamp to `out`, and returns the next timestamp.
     #[inline]
     fn pop_into(&mut self, out: &mut Block) -> i64 {
-        if let (Some(time), Some(value)) = (self.times.next(), self.values.next()) {
+        let Some(&time) = self.block.times.get(self.at) else { return END };
+        if self.width == 1 {
             out.times.push(time);
-            out.values.push(value);
+            out.values.push(self.block.values[self.at]);
+        } else {
+            out.times.extend(repeat_n(time, self.width));
+            out.values.extend_from_slice(&self.block.values[self.at * self.width..][..self.width]);
         }
-        if self.times.as_slice().is_empty() {
-            let next = self.later.pop_front().unwrap_or_default();
-            self.begin(next);
+        self.at += 1;
+        if self.at == self.block.times.len() {
+            (self.block, self.at) = (self.later.pop_front().unwrap_or_default(), 0);
         }
         self.time()
     }
@@ -80,6 +113,8 @@ fn is_earlier(a: &Entry, b: &Entry) -> bool {
 /// Merges the series of one tag set.
 pub(super) struct Interleaver {
     series: Vec<SeriesRows>,
+    /// The number of series at the end of `series` that will form the next bundle.
+    unbundled: usize,
     order: Order,
 }
 
@@ -96,20 +131,41 @@ impl Interleaver {
             Some(shard_groups) => Order::InfluxDb(HeapOrder { shard_groups, ..HeapOrder::default() }),
             None => Order::SeriesKey(MergeQueue::default()),
         };
-        Self { series: Vec::with_capacity(series_count), order }
+        Self { series: Vec::with_capacity(series_count), unbundled: 0, order }
     }
 
-    /// Adds a non-empty series. All series must be added in key order before the first row is read.
-    pub(super) fn add(&mut self, series: SeriesRows) {
-        if let Order::SeriesKey(queue) = &mut self.order {
-            queue.push((series.time(), self.series.len()));
+    /// Adds a series, and returns the number of rows that may be copied for it. All series must be added in
+    /// key order before the first row is read.
+    pub(super) fn add(&mut self, series: SeriesRows) -> usize {
+        if self.unbundled == BUNDLE_SERIES_MAX
+            || self.series.last().is_some_and(|last| !last.can_bundle(&series))
+        {
+            self.end_bundle();
         }
+        let rows = series.block.times.len();
         self.series.push(series);
+        self.unbundled += 1;
+        rows
+    }
+
+    fn end_bundle(&mut self) {
+        // InfluxDB's heap does not keep consecutive series together.
+        let (Order::SeriesKey(queue), count @ 1..) = (&mut self.order, std::mem::take(&mut self.unbundled))
+        else {
+            return;
+        };
+        let first = self.series.len() - count;
+        if count > 1 {
+            self.series[first] = SeriesRows::bundle(&self.series[first..]);
+            self.series.truncate(first + 1);
+        }
+        queue.push((self.series[first].time(), first));
     }
 
     /// Returns about [`STEP_ROWS`] rows, or fewer at the end.
     pub(super) fn next(&mut self) -> Block {
-        let capacity = STEP_ROWS + self.series.len().min(STEP_ROWS);
+        self.end_bundle();
+        let capacity = STEP_ROWS + self.series.len().clamp(BUNDLE_SERIES_MAX, STEP_ROWS);
         let mut out = Block { times: Vec::with_capacity(capacity), values: Vec::with_capacity(capacity) };
         match &mut self.order {
             Order::InfluxDb(order) => order.fill(&mut self.series, &mut out),
@@ -204,5 +260,31 @@ impl Round {
             popped.push(position);
         }
         Self { popped, heap }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn series_with_the_same_timestamps_are_merged_as_one() {
+        let (mut interleaver, mut expected) = (Interleaver::new(None, 0), Vec::new());
+        for series in 0..100 {
+            let mut block = |times: &[i64]| {
+                let values: Vec<_> = times.iter().map(|time| 10 * series + *time as u64).collect();
+                expected.extend(times.iter().copied().zip(values.clone()));
+                SharedBlock { times: times.into(), values }
+            };
+            let mut rows = SeriesRows::new(block(if series == 40 { &[1, 2, 5] } else { &[1, 3, 5] }));
+            if series == 70 {
+                rows.push(block(&[6]));
+            }
+            interleaver.add(rows);
+        }
+        let Block { times, values } = interleaver.next();
+        expected.sort_unstable();
+        assert_eq!(Vec::from_iter(times.into_iter().zip(values)), expected);
+        assert_eq!(Vec::from_iter(interleaver.series.iter().map(|rows| rows.width)), [32, 8, 1, 29, 1, 29]);
     }
 }

@@ -18,7 +18,7 @@ use tidemark_engine::scan::request::{ScanChunk, ScanGroup, ScanOutput};
 use tidemark_engine::task::YieldBudget;
 use tidemark_engine::task::sort::drop_gradually;
 
-use self::interleave::{Block, Interleaver, SeriesRows};
+use self::interleave::{Block, Interleaver, SeriesRows, SharedBlock};
 use super::input_batch::{InputBatch, series_id};
 use super::merge::MergedScan;
 use super::pushed::Pushed;
@@ -28,6 +28,7 @@ use super::tie_order::TIED_SERIES_MAX;
 use crate::context::{QueryContext, Reservation};
 use crate::error::{QueryError, Result};
 use crate::functions::reduce::Reduce;
+use crate::functions::steps::PASS_NS;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
 use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
@@ -146,8 +147,8 @@ impl<'a, D: DataSource> BySeriesSource<'a, D> {
             self.memory.grow((loaded.rows * ROW_BYTES / 2) as u64)?;
             let mut interleaver = Interleaver::new(self.shard_groups.clone(), loaded.by_key.len());
             for series in loaded.by_key.into_values().flatten() {
-                interleaver.add(series);
-                self.context.consume_cpu_budget(BLOCK_NS).await?;
+                let rows = interleaver.add(series);
+                self.context.consume_cpu_budget(BLOCK_NS + PASS_NS * rows as u64).await?;
             }
             self.current = Some((series_id(self.scan, group.clone()), interleaver));
         }
@@ -194,6 +195,8 @@ struct LoadedSeries {
     /// The memory that is counted against the query's budget.
     bytes: i64,
     rows: usize,
+    /// The timestamps of the last block, which the next one usually repeats.
+    times: Rc<[i64]>,
 }
 
 impl LoadedSeries {
@@ -204,9 +207,14 @@ impl LoadedSeries {
     fn add(&mut self, key: Vec<u8>, block: Block) {
         self.rows += block.times.len();
         let parts = self.by_key.entry(key).or_insert_with(|| Vec::with_capacity(1));
-        let mut part = parts.pop_if(|part| part.last_time() < block.times.first()).unwrap_or_default();
-        part.push(block);
-        parts.push(part);
+        if *self.times != *block.times {
+            self.times = block.times.into();
+        }
+        let block = SharedBlock { times: self.times.clone(), values: block.values };
+        match parts.last_mut().filter(|part| part.last_time() < block.times.first()) {
+            Some(part) => part.push(block),
+            None => parts.push(SeriesRows::new(block)),
+        }
     }
 }
 
@@ -226,7 +234,7 @@ fn split_by_series(chunk: &ScanChunk, rows: Range<usize>) -> Vec<(Vec<u8>, Block
     if first == last {
         return vec![(key(first), Block { times: times.to_vec(), values })];
     }
-    let mut blocks: Vec<_> = (first..=last).map(|index| (key(index), Block::default())).collect();
+    let mut blocks: Vec<(_, Block)> = (first..=last).map(|index| (key(index), Block::default())).collect();
     for ((index, time), value) in series.iter().zip(times).zip(values) {
         let (_, block) = &mut blocks[(index - first) as usize];
         block.times.push(*time);
