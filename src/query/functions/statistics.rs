@@ -213,7 +213,8 @@ async fn first_rows<T: Hash + Ord + Copy>(
 ) -> Result<Vec<usize>> {
     // Spread the values over many sets, because growing one large set would stall the core.
     let set_count = times.len().div_ceil(4 * STEP_ROWS).next_power_of_two();
-    let mut sets: Vec<_> = (0..set_count).map(|_| HashSet::with_capacity(times.len().min(128))).collect();
+    let capacity = if set_count == 1 { times.len() } else { 128 };
+    let mut sets: Vec<_> = (0..set_count).map(|_| HashSet::with_capacity(capacity)).collect();
     let (hasher, mut rows) = (DefaultHashBuilder::default(), Vec::with_capacity(times.len()));
     let mut is_new = |value: T| sets[hasher.hash_one(value) as usize & (set_count - 1)].insert(value);
     in_steps(times.len(), ROW_NS, context, |step| rows.extend(step.filter(|row| is_new(value(*row)))))

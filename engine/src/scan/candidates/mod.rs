@@ -46,7 +46,9 @@ pub struct CandidateTable {
     keys: Vec<u64>,
     best: BinaryHeap<(Rank, usize)>,
     picks: Vec<Pick>,
-    /// The indexes of this tag set's series keys in the chunk being filled.
+    /// The indexes of this tag set's series keys in the chunk being filled. Most tag sets have only the
+    /// first, which needs no hash.
+    first_key: Option<u32>,
     chunk_keys: HashTable<u32>,
 }
 
@@ -62,7 +64,18 @@ struct Pick {
 impl CandidateTable {
     pub fn new(selection: Selection, descending: bool) -> Self {
         let (windows, batch_bytes, keys, best, picks, chunk_keys) = Default::default();
-        Self { selection, descending, windows, batch_bytes, series: 0, keys, best, picks, chunk_keys }
+        Self {
+            selection,
+            descending,
+            windows,
+            batch_bytes,
+            series: 0,
+            keys,
+            best,
+            picks,
+            first_key: None,
+            chunk_keys,
+        }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -114,7 +127,9 @@ impl CandidateTable {
     }
 
     fn store(&mut self, series_key: &[u8], times: &[i64], columns: &[Column]) -> Result<()> {
-        let picks = &self.picks;
+        // A distinct value by itself does not show its series.
+        let is_anonymous = self.selection.ranking == Ranking::Distinct && columns.len() == 1;
+        let (picks, series_key) = (&self.picks, if is_anonymous { &[] } else { series_key });
         let rows: SmallVec<[usize; 8]> = picks.iter().map(|pick| pick.row).collect();
         let rows = pick_rows(times, columns, &rows);
         let batch =
@@ -152,7 +167,8 @@ impl CandidateTable {
         Ok(batch.rows.len())
     }
 
-    /// Returns the candidates by time and series key, or in the reverse order if descending.
+    /// Returns the candidates by time and series key, or in the reverse order if descending. Distinct values
+    /// with the same time are ordered by their order keys instead.
     pub async fn finish(mut self, group: &ScanGroup, yield_budget: &YieldBudget) -> Vec<ScanChunk> {
         let (mut chunk, mut chunks) = (OpenChunk::default(), VecDeque::new());
         self.drain_into(group, yield_budget, &mut chunk, &mut chunks).await;
@@ -169,23 +185,27 @@ impl CandidateTable {
         chunk: &mut OpenChunk,
         out: &mut VecDeque<ScanChunk>,
     ) {
-        self.chunk_keys.clear();
+        self.first_key = None;
         let mut count = 0;
         while let Some((_, mut window)) =
             if self.descending { self.windows.pop_last() } else { self.windows.pop_first() }
         {
             window.prune(&self.selection);
-            window.candidates.sort_unstable_by(|a, b| {
-                let order = a.time().cmp(&b.time()).then_with(|| a.series_key().cmp(b.series_key()));
-                if self.descending { order.reverse() } else { order }
-            });
+            if self.selection.ranking == Ranking::Distinct {
+                window.candidates.sort_by_key(|candidate| candidate.rank);
+            } else {
+                window.candidates.sort_unstable_by(|a, b| {
+                    let order = a.time().cmp(&b.time()).then_with(|| a.series_key().cmp(b.series_key()));
+                    if self.descending { order.reverse() } else { order }
+                });
+            }
             yield_budget.consume(CANDIDATE_NS * (1 + window.candidates.len() as u64)).await;
             for candidate in window.candidates {
                 self.append(&candidate, chunk);
                 count += 1;
                 if count >= chunk_rows(chunk.rows.columns.len()) {
                     chunk.end_tag_set(group, out);
-                    self.chunk_keys.clear();
+                    self.first_key = None;
                     yield_budget.consume(CANDIDATE_NS * std::mem::take(&mut count) as u64).await;
                 }
             }
@@ -197,12 +217,18 @@ impl CandidateTable {
     fn append(&mut self, candidate: &Candidate, chunk: &mut OpenChunk) {
         let (key, row, new) = (candidate.series_key(), candidate.row as usize, chunk.keys.len() as u32);
         let key_at = |at: &u32| chunk.keys.get(*at as usize);
-        let entry = self.chunk_keys.entry(
-            series_key::hash(key),
-            |at| key_at(at) == key,
-            |at| series_key::hash(key_at(at)),
-        );
-        let index = *entry.or_insert(new).get();
+        let index = match self.first_key {
+            None => {
+                self.chunk_keys.clear();
+                *self.first_key.insert(new)
+            }
+            Some(first) if is_same_key(key_at(&first), key) => first,
+            Some(_) => {
+                let hash_at = |at: &u32| series_key::hash(key_at(at));
+                let entry = self.chunk_keys.entry(series_key::hash(key), |at| key_at(at) == key, hash_at);
+                *entry.or_insert(new).get()
+            }
+        };
         if index == new {
             chunk.keys.push(key);
         }
@@ -216,6 +242,11 @@ impl CandidateTable {
             if ranking == Ranking::Random { mix(self.selection.seed) ^ series_key::hash(key) } else { 0 };
         Ranker { ranking, descending: self.descending, seed }
     }
+}
+
+/// Avoids `memcmp` for empty keys, whose dangling pointers make its masked loads slow.
+fn is_same_key(a: &[u8], b: &[u8]) -> bool {
+    if a.is_empty() { b.is_empty() } else { a == b }
 }
 
 /// Ranks the rows of one series.
@@ -236,7 +267,7 @@ impl Ranker {
             Ranking::Earliest => (time, !key),
             Ranking::Latest => (!time, !key),
             Ranking::Random => (mix(time ^ self.seed), 0),
-            Ranking::Distinct => (if self.descending { !time } else { time }, 0),
+            Ranking::Distinct => (if self.descending { !time } else { time }, key),
         }
     }
 
