@@ -3,7 +3,8 @@
 //! 1. A batch has at least one row, and a cell for each row and column.
 //! 2. Each series is complete before the next begins. Series are ordered by name and tags in the query's
 //!    direction, unless the plan [ranks them](Plan::ranks_series).
-//! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`].
+//! 3. The rows of a series are in time order, unless the plan states another [`RowOrder`]. As in InfluxDB,
+//!    a window that starts at the minimum timestamp keeps its place but reports time 0.
 //! 4. An aggregate has at most one row for each window.
 //! 5. A [run](RowBatch) holds all rows of its series, and at least one of each.
 //!
@@ -14,6 +15,7 @@ use std::rc::Rc;
 
 use crate::plan::{Plan, RowOrder};
 use crate::rows::{RowBatch, SeriesId};
+use crate::window::MIN_TIME;
 
 /// Checks one stream. Does nothing in a release build.
 #[derive(Default)]
@@ -66,7 +68,14 @@ impl Contract {
         for &time in times.iter().filter(|_| order != RowOrder::Listed) {
             let Some(last) = previous.replace(time) else { continue };
             let is_next = if last == time { !is_unique } else { (last < time) == plan.ascending };
-            assert!(is_next, "time {time} follows {last} in {series:?}");
+            let may_be_minimum = || (last == 0 || time == 0) && has_minimum_window(plan);
+            assert!(is_next || may_be_minimum(), "time {time} follows {last} in {series:?}");
         }
     }
+}
+
+/// Returns whether a `GROUP BY time` window of the plan or of a subquery can start at the minimum timestamp.
+fn has_minimum_window(plan: &Plan) -> bool {
+    (plan.windows.interval.is_some() && plan.windows.start_of(plan.read_range.0) <= MIN_TIME)
+        || plan.subqueries().any(has_minimum_window)
 }
