@@ -118,11 +118,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// Returns more rows for the series and calls of the last batch, in any time order, if some are ready.
     pub(crate) fn take_unordered(&mut self) -> Option<RowBatch> {
         let [stream] = self.streams.as_mut_slice() else { return None };
-        // A call with a shorter range finds it by binary search.
-        let reads_all = self.plan.calls.iter().all(|call| call.node.read_range() == self.plan.read_range);
-        // Windows can overlap at a clock change, where a row stays in the window of the row before it.
-        let may_overlap = self.plan.windows.zone.is_some() && self.plan.windows.interval.is_some();
-        if reads_all && !may_overlap { stream.sources.take_unordered() } else { None }
+        stream.sources.take_unordered()
     }
 
     /// Closes all sources, yielding between them. No rows follow.

@@ -2,6 +2,8 @@
 
 use std::pin::Pin;
 
+use tidemark_engine::scan::request::Groups;
+
 use super::SelectStream;
 use super::arrange::ArrangeStream;
 use super::combine::CombineStream;
@@ -87,8 +89,10 @@ impl<D: DataSource> RowStream for PlanStream<'_, D> {
         let (batch, next) = self.run.as_mut()?;
         let run = batch.run.as_ref()?;
         let last = (*next..run.len()).take_while(|at| run.values(*at).starts_with(tags)).last()?;
-        let rows = run.rows(std::mem::replace(next, last + 1)).start..run.rows(last).end;
-        Some(RowBatch { series: batch.series.in_run(run, last), ..batch.slice(rows) })
+        let first = std::mem::replace(next, last + 1);
+        let (rows, mut parts) = (run.rows(first).start..run.rows(last).end, Groups::default());
+        run.ends()[first..=last].iter().for_each(|end| parts.push([], end - rows.start));
+        Some(RowBatch { series: batch.series.in_run(run, last), run: Some(parts), ..batch.slice(rows) })
     }
 }
 

@@ -80,7 +80,7 @@ impl<'a> SubqueryReader<'a> {
     }
 
     /// Returns more rows of the last batch's outer series, if they are ready. They span several inner series,
-    /// so they are not in time order.
+    /// so they are not in time order. The batch is a run without tags, which marks where each of those ends.
     pub(super) fn take_unordered(&mut self) -> Option<RowBatch> {
         if self.subquery.order != RowOrder::BySeries || self.subquery.prefix.is_some() {
             return None;
@@ -115,7 +115,12 @@ impl<'a> SubqueryReader<'a> {
         if let Some(filter) = &self.subquery.filter {
             let selected = filter.select(&batch.times, &batch.columns);
             if selected.count() < batch.times.len() {
-                batch.retain_rows(&selected_rows(&selected));
+                let (kept, mut run) = (selected_rows(&selected), batch.run.take());
+                for end in run.iter_mut().flat_map(|run| run.ends_mut()) {
+                    *end = kept.partition_point(|row| *row < *end);
+                }
+                batch.retain_rows(&kept);
+                batch.run = run;
             }
         }
         if self.subquery.plan.is_regrouped() {
