@@ -189,7 +189,8 @@ impl PartialColumn {
         Self { values: self.values.slice(start, end), times, tied: self.tied }
     }
 
-    fn append(&mut self, later: &Self) {
+    /// Appends the rows of another column for the same call.
+    pub fn append(&mut self, later: &Self) {
         // Only one of two sums may have carries.
         if !self.times.is_empty() || !later.times.is_empty() {
             self.times.resize(self.values.len(), 0);

@@ -21,7 +21,7 @@ use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 
 /// A shorter series is not worth a rescan, because starting a scan costs as much as thousands of rows.
-const RESCAN_VALUES_MIN: u64 = 4096;
+pub(super) const RESCAN_VALUES_MIN: u64 = 4096;
 /// Rescans run one at a time, so a query gets only a few at first, and then one for every few series.
 const INITIAL_RESCANS: u64 = 3;
 const SERIES_PER_RESCAN: u64 = 8;
@@ -87,7 +87,8 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     /// come in either form.
     pub(crate) fn read_rows_of(&mut self, series: Rc<SeriesId>, partials: &MergedPartials) {
         let series = partials.run.as_ref().map(|run| series.in_run(run, 0)).unwrap_or(series);
-        let can_rescan = self.plan.only_scan().is_some() && self.plan.can_filter_tag_sets();
+        let can_rescan =
+            partials.run.is_none() && self.plan.only_scan().is_some() && self.plan.can_filter_tag_sets();
         if can_rescan && self.rescan_credit >= SERIES_PER_RESCAN && partials.has_values(RESCAN_VALUES_MIN) {
             self.rescan_credit -= SERIES_PER_RESCAN;
             self.rescan = Some(series.clone());
@@ -141,7 +142,12 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         if let Some(pushed) = &mut self.pushed {
             match pushed.next().await? {
                 Pushed::Batch(batch) => {
-                    self.rescan_credit += 1;
+                    self.rescan_credit += match &batch {
+                        InputBatch::Partials { partials: MergedPartials { run: Some(run), .. }, .. } => {
+                            run.len() as u64
+                        }
+                        _ => 1,
+                    };
                     self.first_series = Bound::Excluded(batch.series().clone());
                     return Ok(Some((self.all_calls.clone(), batch)));
                 }

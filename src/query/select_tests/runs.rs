@@ -65,6 +65,7 @@ fn results_do_not_depend_on_the_tag_sets_in_a_chunk() {
     for outer in ["sum(d), max(d)", "top(d, h, 2)", "d, h"] {
         queries.push(format!("SELECT {outer} FROM ({}) GROUP BY r", select("difference(v) AS d", ", r")));
     }
+    queries.push(format!("SELECT sum(d) FROM ({}) WHERE d > 0", select("difference(v) AS d", "")));
     let clauses = ["", "ORDER BY time DESC", "LIMIT 2 OFFSET 1", "ORDER BY time DESC LIMIT 2 SLIMIT 12"];
     for variant in 0..4 {
         let mut source = hosts(variant == 1);
@@ -97,7 +98,7 @@ fn short_series_reach_the_sink_together_unless_fill_makes_them_long() {
         block_on(select(&source, &statement, &context, &mut sink)).expect("query failed");
         sink.series.len()
     };
-    for fields in ["v", "sqrt(mean(v))", "last(v)", "top(v, 2)", "derivative(v)"] {
+    for fields in ["v", "sqrt(mean(v))", "last(v)", "top(v, 2)", "derivative(v)", "median(v), stddev(v)"] {
         assert!(chunks(&format!("SELECT {fields} FROM m GROUP BY h")) <= 5, "{fields}");
     }
     assert_eq!(chunks("SELECT max(v) FROM m WHERE time >= 0 AND time < 1100s GROUP BY h, time(1s)"), 100);
@@ -115,4 +116,30 @@ fn windows_that_overlap_at_a_clock_change_do_not_span_the_series_of_a_subquery()
     });
     assert!(expected.contains("values"), "{expected}");
     assert_eq!(together, expected);
+}
+
+#[test]
+fn summaries_of_short_series_give_the_results_of_rows() {
+    let mut source = hosts(true);
+    for fields in
+        ["median(v), count(w)", "percentile(v, 20), stddev(v), count(distinct(w))", "mode(v), max(w)"]
+    {
+        for rest in ["", ", time(20s) fill(previous)", ", time(20s) fill(none) ORDER BY time DESC LIMIT 1"] {
+            let query = format!("SELECT {fields} FROM m WHERE time >= 0 AND time < 60s GROUP BY h{rest}");
+            let [rows, summaries] = [true, false].map(|reads_rows| {
+                source.lacks_extended_scans = reads_rows;
+                query_json(&source, &query)
+            });
+            assert!(rows.contains("values"), "{query}: {rows}");
+            assert_eq!(summaries, rows, "{query}");
+        }
+    }
+}
+
+#[test]
+fn window_at_the_minimum_timestamp_reports_time_zero() {
+    let source = source("m v=1 -9100000000\nm v=2 -604800000", "");
+    let query = "SELECT sum(v) FROM m WHERE time < 0 GROUP BY time(1000w) fill(none)";
+    assert_eq!(values(&source, query), "[[0,1],[-604800000,2");
+    assert_eq!(values(&source, &format!("{query} ORDER BY time DESC")), "[[-604800000,2],[0,1");
 }

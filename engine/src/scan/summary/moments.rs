@@ -52,7 +52,7 @@ impl Moments {
         }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.points.capacity() * size_of::<(i64, f64)>()
     }
 

@@ -35,7 +35,7 @@ impl ValueCounts {
         self.counted.iter().fold(self.singles.len() as u64, |total, (_, count)| total.saturating_add(*count))
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         8 * self.singles.capacity() + 16 * self.counted.capacity()
     }
 

@@ -38,12 +38,14 @@ pub(super) async fn from_partials(
     if *function == Reduce::Segment {
         return Ok(from_segments(partials, context).await?.map(Results::from));
     }
+    let splits = rows::splits(partials.run.as_ref());
+    let to_results = |points: Points| without_nulls(points.times, points.values, splits);
     if needs_values {
         let values = requested.position(column, PartialKind::Values).and_then(|at| values.get(at));
         let input = plan.input_type(column);
         let points =
             from_values(function, input, windows, values.map_or(&[], Vec::as_slice), context).await?;
-        return Ok(points.map(Results::from));
+        return Ok(points.map(to_results));
     }
     let points = if *function == Reduce::Stddev {
         let moments = requested.position(column, PartialKind::Moments).and_then(|at| moments.get(at));
@@ -60,9 +62,9 @@ pub(super) async fn from_partials(
             true => windows.iter().map(|start| result_time(*start)).collect(),
             false => times.to_vec(),
         };
-        return Ok(Some(without_nulls(times, values, rows::splits(partials.run.as_ref()))));
+        return Ok(Some(without_nulls(times, values, splits)));
     };
-    Ok(Some(points.into()))
+    Ok(Some(to_results(points)))
 }
 
 /// Returns the result of `function` for each row of the partial aggregates that `find` returns, or null if it
@@ -115,8 +117,9 @@ fn column_of<T: Default>(
     Column { data: data((0..rows).map(|row| value(row).unwrap_or_else(|| null(row))).collect()), present }
 }
 
+/// Rows beyond `times` count as null.
 fn without_nulls(mut times: Vec<i64>, mut values: Column, splits: &[usize]) -> Results {
-    let mut splits = splits.to_vec();
+    let mut splits: Vec<usize> = splits.iter().map(|split| times.len().min(*split)).collect();
     if let Some(present) = values.present.take() {
         let kept: Vec<usize> = present.ones().collect();
         (times, values) = (kept.iter().map(|row| times[*row]).collect(), rows::take(&values, &kept));

@@ -1,5 +1,5 @@
 //! Computes `stddev`, `median`, `percentile`, `mode`, `count(distinct())`, segments and sketches from the
-//! cores' summaries.
+//! cores' summaries. Moments and values give a null for a window without a result.
 
 use tidemark_engine::model::{FieldType, Value};
 use tidemark_engine::scan::order_key;
@@ -27,9 +27,7 @@ pub(super) async fn from_moments(
 ) -> Result<Points> {
     let mut points = Points::empty(FieldType::Float, &[]);
     for (start, moments) in windows.iter().zip(moments) {
-        if let Some(deviation) = moments.standard_deviation(!ascending) {
-            points.push(result_time(*start), Some(Value::Float(deviation)));
-        }
+        points.push(result_time(*start), moments.standard_deviation(!ascending).map(Value::Float));
         context.consume_cpu_budget(WINDOW_NS).await?;
     }
     Ok(points)
@@ -84,7 +82,10 @@ pub(super) async fn from_values(
     let [negative_zero, zero] = [-0.0, 0.0].map(order_key::from_float);
     for (start, parts) in windows.iter().zip(values) {
         context.consume_cpu_budget(WINDOW_NS).await?;
-        let total @ 1.. = distribution::total(parts) else { continue };
+        let total @ 1.. = distribution::total(parts) else {
+            points.push(result_time(*start), None);
+            continue;
+        };
         // The two zeros have different keys, although they are equal.
         let has_both_zeros = async || -> Result<bool> {
             Ok(input == FieldType::Float
@@ -96,7 +97,10 @@ pub(super) async fn from_values(
                 median_of(distribution::select(parts, median_positions(total), context).await?, total, input)
             }
             Reduce::Percentile(percentile) => {
-                let Some(position) = percentile_position(total, *percentile) else { continue };
+                let Some(position) = percentile_position(total, *percentile) else {
+                    points.push(result_time(*start), None);
+                    continue;
+                };
                 let [key, _] = distribution::select(parts, [position; 2], context).await?;
                 if (key == zero || key == negative_zero) && has_both_zeros().await? {
                     return Ok(None);

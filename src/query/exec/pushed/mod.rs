@@ -7,6 +7,7 @@ mod candidates;
 mod first_last;
 mod leading_windows;
 mod partials;
+mod summary_run;
 
 use tidemark_engine::scan::request::{ScanChunk, ScanGroup, ScanOutput, Selection};
 
@@ -14,6 +15,7 @@ use self::candidates::TieBreaker;
 use self::first_last::FirstLastResolver;
 use self::leading_windows::LeadingWindows;
 pub(crate) use self::partials::MergedPartials;
+use self::summary_run::SummaryRun;
 use super::input_batch::{INPUT_NS, InputBatch, run_cost_ns, series_id};
 use super::merge::{MergedChunk, MergedScan};
 use super::run_limit::RunLimit;
@@ -57,6 +59,8 @@ struct RunningScan<'a, D: DataSource> {
     first_last: FirstLastResolver,
     ties: TieBreaker,
     run_limit: Option<RunLimit>,
+    /// What did not fit in the last [`SummaryRun`].
+    held: Option<Pushed>,
 }
 
 impl<D: DataSource> RunningScan<'_, D> {
@@ -162,10 +166,7 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
                 return Ok(run);
             }
             let (scan, leading_windows) = (running.scan, running.leading_windows.take());
-            let next = match running.merged.next_group(&self.context).await? {
-                Some((group, chunks)) => self.merge(group, chunks).await?,
-                None => Pushed::End,
-            };
+            let next = self.next_merged().await?;
             if leading_windows.is_some_and(|leading| !leading.is_enough(&next)) {
                 self.skip_source();
                 self.start(scan, None).await?;
@@ -175,6 +176,30 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
                 return Ok(next);
             }
         }
+    }
+
+    /// Merges the next tag set of the running scan, or several that form a [`SummaryRun`].
+    async fn next_merged(&mut self) -> Result<Pushed> {
+        let limit = self.running.as_ref().and_then(|running| running.run_limit);
+        let mut run = match (&self.pushdown.reduction, limit) {
+            (Reduction::Partials(requested), Some(limit)) => SummaryRun::new(&requested.calls, limit),
+            _ => None,
+        };
+        while let Some(running) = &mut self.running {
+            let next = if let Some(held) = running.held.take() {
+                held
+            } else if let Some((group, chunks)) = running.merged.next_group(&self.context).await? {
+                self.merge(group, chunks).await?
+            } else {
+                Pushed::End
+            };
+            let Some(run) = &mut run else { return Ok(next) };
+            let Some(next) = run.push(next) else { continue };
+            let (Some(batch), Some(running)) = (run.batch.take(), &mut self.running) else { return Ok(next) };
+            running.held = Some(next);
+            return Ok(Pushed::Batch(batch));
+        }
+        Ok(Pushed::End)
     }
 
     async fn start(
@@ -198,7 +223,8 @@ impl<'a, D: DataSource> PushedSource<'a, D> {
         let merged = Box::pin(start_scan(scan, reader, storage, &self.context, &request)).await?;
         let run_limit = RunLimit::new(plan, scan, self.context.limits());
         let (first_last, ties) = Default::default();
-        self.running = Some(RunningScan { scan, merged, leading_windows, first_last, ties, run_limit });
+        self.running =
+            Some(RunningScan { scan, merged, leading_windows, first_last, ties, run_limit, held: None });
         Ok(())
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct MergedPartials {
     pub windows: Vec<i64>,
     /// One column per requested partial aggregate.
     pub columns: Vec<PartialColumn>,
-    /// These are indexed like `columns`, and then by row. They are empty for other kinds of aggregate.
+    /// These are indexed like `columns`, and then by row. Trailing rows without a summary may be missing.
     pub moments: Vec<Vec<Moments>>,
     pub values: Vec<Vec<Vec<ValueCounts>>>,
     pub sketches: Vec<Vec<Option<Sketch>>>,
