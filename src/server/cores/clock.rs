@@ -10,7 +10,7 @@
 use tidemark_engine::model::Version;
 use tidemark_runtime::SharedAtomics;
 
-use super::clock_history::{ClockHistory, Generation};
+use super::clock_history::{ClockHistory, Generation, LeaseEnd};
 
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.
@@ -114,11 +114,14 @@ impl Clock {
     }
 
     /// Like [`Self::merge_history`], for a node that has been down or cut off since the generation `last`.
-    pub(crate) fn rejoin(&self, last: Generation, other: ClockHistory, monotonic_ns: u64) {
+    pub(crate) fn rejoin(&self, last: Generation, end: LeaseEnd, other: ClockHistory, monotonic_ns: u64) {
         let own = self.history();
-        let has_mismatch = own.last_mismatch.max(other.last_mismatch) > other.started_at
-            || own.generation.skips_to(other.generation);
-        if has_mismatch && other.generation.follows(own.generation.max(last)) {
+        let has_mismatch = own.last_mismatch.max(other.last_mismatch) > other.started_at;
+        let (now, old_now) = (self.now(monotonic_ns), end.origin.saturating_add(monotonic_ns));
+        // Only the start of the last generation is known.
+        let overlaps = !other.started_after(now, end.timestamp, old_now) || last.skips_to(other.generation);
+        let is_unordered = has_mismatch && overlaps || own.generation.skips_to(other.generation);
+        if is_unordered && other.generation.follows(own.generation.max(last)) {
             self.record_superseded(monotonic_ns);
         }
         self.merge_history(other, monotonic_ns);
@@ -178,5 +181,56 @@ mod tests {
         let issued: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
         assert!(issued.is_sorted_by(|earlier, later| earlier.0 < later.0), "{issued:?}");
         assert!(issued.into_iter().all(|(_, issuer)| issuer & ((1 << NODE_BITS) - 1) == 1));
+    }
+
+    fn history(number: u64, started_at: u64, last_mismatch: u64) -> ClockHistory {
+        ClockHistory { generation: Generation { id: number << 32 }, started_at, last_mismatch }
+    }
+
+    fn two_cores() -> [Clock; 2] {
+        let shared = SharedClock::new(2);
+        [0, 1].map(|core| Clock::new(shared.clone(), core, 1, 0, 0))
+    }
+
+    #[test]
+    fn clock_is_superseded_once_by_a_later_generation_with_a_mismatch() {
+        let end = LeaseEnd { timestamp: 800, origin: 0 };
+        let check = |own: ClockHistory, last: u64, other: ClockHistory, is_superseded: bool| {
+            let ([core_0, core_1], last) = (two_cores(), Generation { id: last << 32 });
+            core_0.merge_history(own, 900);
+            core_1.rejoin(last, end, other, 1_000);
+            core_0.rejoin(last, end, other, 2_000);
+            let expected = if is_superseded { 1_000 } else { 0 };
+            assert_eq!(core_0.superseded_at(), expected, "{own:?}, {last:?}, {other:?}");
+        };
+        check(history(2, 100, 0), 2, history(3, 500, 0), false);
+        // Either side may have found the mismatch, but it must follow the generation's start.
+        check(history(2, 100, 501), 2, history(3, 500, 0), true);
+        check(history(2, 100, 0), 2, history(3, 500, 501), true);
+        check(history(2, 100, 400), 2, history(3, 500, 500), false);
+        // A skipped generation can no longer be compared.
+        check(history(2, 100, 0), 2, history(4, 500, 0), true);
+        check(history(4, 500, 0), 4, history(2, 100, 0), false);
+        check(history(3, 500, 0), 3, history(3, 500, 600), false);
+        // After a reboot, only the saved generation is known.
+        check(history(0, 0, 0), 2, history(3, 500, 600), true);
+        check(history(0, 0, 0), 3, history(3, 500, 600), false);
+        check(history(0, 0, 0), 2, history(4, 500, 0), false);
+        // A new node has no generation, nor has release b23b4cde.
+        check(history(0, 0, 0), 0, history(3, 500, 600), false);
+        check(history(2, 100, 600), 2, history(0, 0, 0), false);
+    }
+
+    #[test]
+    fn generation_that_started_after_the_lease_ended_supersedes_nothing() {
+        let is_superseded = |timestamp: u64, origin: u64| {
+            let [clock, _] = two_cores();
+            clock.observe(6_000, 1_000);
+            clock.rejoin(Generation::FIRST, LeaseEnd { timestamp, origin }, history(2, 5_500, 5_900), 1_000);
+            clock.superseded_at() > 0
+        };
+        assert!(!is_superseded(5_400, 5_000) && !is_superseded(400, 0) && !is_superseded(5_400, u64::MAX));
+        assert!(is_superseded(5_600, 5_000) && is_superseded(5_600, u64::MAX), "by timestamp");
+        assert!(is_superseded(600, 0), "by elapsed time");
     }
 }

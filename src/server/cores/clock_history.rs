@@ -4,8 +4,8 @@
 //! estimates it from system time, which starts a *generation*. A *mismatch* is recorded when two clocks that
 //! were in use turn out to differ, or when a generation has ended before it was compared with an earlier one.
 //!
-//! A node's clock is *superseded* if the node returns to a cluster that has meanwhile used a later
-//! generation, with a mismatch. Even writes that had the lease may then be misordered.
+//! A node's clock is *superseded* if the node returns to a later generation with a mismatch, which started
+//! before the node's lease ended. Even writes that had the lease may then be misordered.
 
 use tidemark_engine::binary_struct;
 
@@ -52,6 +52,22 @@ pub(crate) struct ClockHistory {
     pub started_at: u64,
     /// The timestamp of the last mismatch, or 0.
     pub last_mismatch: u64,
+}
+
+/// When a node's metadata lease ended at the latest, by the clock that it then had.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseEnd {
+    pub timestamp: u64,
+    /// That clock minus monotonic time, or `u64::MAX` if a reboot has ended it.
+    pub origin: u64,
+}
+
+impl ClockHistory {
+    /// Returns whether the generation, whose clock reads `now`, started after another clock read `then`, both
+    /// by timestamp and by elapsed time. Their versions are then in order, however the clocks differ.
+    pub(crate) fn started_after(self, now: u64, then: u64, other_now: u64) -> bool {
+        then < self.started_at && now.saturating_sub(self.started_at) < other_now.saturating_sub(then)
+    }
 }
 
 binary_struct!(Generation { id });

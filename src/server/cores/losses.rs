@@ -55,11 +55,17 @@ fn spawn_report<D: Disk>(cores: &Cores, disk: &D, cause: LossCause) {
     cores.runtime().spawn(Priority::Control, report(cores.clone(), disk.clone(), cause));
 }
 
-/// Reports all shards of this node, retrying until there is a quorum.
+/// Reports all shards that the finding concerns, retrying until there is a quorum.
 async fn report<D: Disk>(cores: Cores, disk: D, cause: LossCause) {
     let (node, now) = (NodeId(cores.node()), cores.runtime().wall_ns());
-    let shards =
-        || -> Vec<ShardId> { cores.view().current().shards_on(node).map(|(_, shard, _)| shard.id).collect() };
+    let shards = || -> Vec<ShardId> {
+        let meta = cores.view().current();
+        match cause {
+            // The node's clock has versioned writes to other nodes too.
+            LossCause::WrongClock => meta.live_shards().map(|(_, shard)| shard.id).collect(),
+            _ => meta.shards_on(node).map(|(_, shard, _)| shard.id).collect(),
+        }
+    };
     while cause == LossCause::WrongClock
         && cores.view().current().feature_level < LossCause::WRONG_CLOCK_LEVEL
     {

@@ -353,4 +353,19 @@ mod tests {
             assert_eq!(loaded, Ceiling { timestamp: 7, header: None });
         });
     }
+
+    #[test]
+    fn history_is_saved_and_only_a_clean_stop_has_a_last_reading() {
+        futures_lite::future::block_on(async {
+            let history = ClockHistory { started_at: 3, last_mismatch: 4, ..ClockHistory::default() };
+            for (lead_ns, stopped_at) in [(0, Some(6)), (LEAD_NS, None)] {
+                let (disk, mut journal) = (SimDisk::new(1), None);
+                let header = Header { lead_ns, history, ..Header::default() };
+                save(&disk, &mut journal, 6, header).await.expect("failed to save the ceiling");
+                let loaded = load(&disk.crash()).await.expect("failed to load the ceiling");
+                assert_eq!((loaded.stopped_at(), loaded.history()), (stopped_at, history));
+            }
+            assert_eq!(Ceiling { timestamp: 6, header: None }.stopped_at(), None);
+        });
+    }
 }

@@ -20,7 +20,7 @@ use tidemark_engine::task::join::join_all;
 use super::ceiling::Ceiling;
 use super::raft_transport::MetaService;
 use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::clock_history::{ClockHistory, Generation};
+use crate::cores::clock_history::{ClockHistory, Generation, LeaseEnd};
 use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
@@ -60,15 +60,11 @@ impl Request {
         cores.observe_unused_timestamp(timestamp);
     }
 
-    /// Returns whether the caller stopped before the peer's generation started, by timestamp and by elapsed
-    /// time. Their versions are then in order, however the clocks differ.
+    /// Returns whether the caller stopped before the peer's generation started.
     fn stopped_before(self, peer_now: u64, peer: ClockHistory) -> bool {
-        let age_ns = peer_now.saturating_sub(peer.started_at);
         peer.generation.follows(self.generation)
             && !self.generation.skips_to(peer.generation)
-            && self
-                .stopped_at
-                .is_some_and(|at| at < peer.started_at && age_ns < self.previous.saturating_sub(at))
+            && self.stopped_at.is_some_and(|at| peer.started_after(peer_now, at, self.previous))
     }
 }
 
@@ -90,6 +86,10 @@ pub(crate) async fn initialize(
     let is_continued = resume(cores, ceiling);
     let origin = || cores.next_version().0.saturating_sub(runtime.monotonic_ns());
     let (previous_origin, generation) = (origin(), ceiling.history().generation);
+    cores.inherit_lease_end(LeaseEnd {
+        timestamp: ceiling.stopped_at().unwrap_or(ceiling.timestamp.max(cores.next_version().0)),
+        origin: if is_continued { previous_origin } else { u64::MAX },
+    });
     let exchange_with_all = async |own_origin: u64| {
         let [timestamp, previous] =
             [own_origin, previous_origin].map(|it| it.saturating_add(runtime.monotonic_ns()));
@@ -167,7 +167,7 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, address: &str, request: Requ
         if !request.is_continued && request.generation.is_new_to(history.generation) {
             cores.clock().record_mismatch(cores.next_version().0);
         }
-        cores.clock().rejoin(request.generation, history, runtime.monotonic_ns());
+        cores.clock().rejoin(request.generation, cores.last_lease_end(), history, runtime.monotonic_ns());
     }
     Some(runtime.monotonic_ns() - sent_ns)
 }
@@ -188,4 +188,33 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
         cores.observe_unused_timestamp(timestamp);
         (cores.next_version().0, cores.clock().history())
     })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_must_precede_the_next_generation_by_timestamp_and_by_elapsed_time() {
+        let (first, second) = (Generation::FIRST, Generation::FIRST.next(0));
+        let check = |stopped_at: Option<u64>, generation: Generation, started_at: u64, peer_now: u64| {
+            let request = Request {
+                timestamp: 1_000,
+                previous: 1_000,
+                generation: first,
+                drift_ns: 0,
+                stopped_at,
+                is_continued: true,
+            };
+            request.stopped_before(peer_now, ClockHistory { generation, started_at, last_mismatch: 0 })
+        };
+        assert!(check(Some(100), second, 500, 1_000));
+        assert!(check(Some(100), second, 5_000, 5_899));
+        assert!(!check(Some(100), second, 5_000, 5_900), "a fast clock that overlapped");
+        assert!(!check(Some(100), second, 100, 200), "a slow clock");
+        assert!(!check(None, second, 500, 1_000), "a crash");
+        assert!(!check(Some(100), first, 500, 1_000), "the same generation");
+        assert!(!check(Some(100), second.next(0), 500, 1_000), "a skipped generation");
+        assert!(!check(Some(100), Generation::default(), 500, 1_000), "release b23b4cde");
+    }
 }
