@@ -30,22 +30,27 @@
 //! ```
 //! Pages are LZ4-compressed on disk if that saves space, because keys share more than their prefixes.
 
+mod builder;
+mod top_level;
+
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-use super::block::{BlockExtent, BlockLayout, GroupChunks, take_chunks};
-use super::key_compression::{put_key, take_key};
+use super::block::{BlockExtent, GroupChunks, take_chunks};
+use super::key_compression::take_key;
 use super::page_layouts::{LayoutRef, PageLayouts};
 use crate::codec::DecodeError;
 use crate::codec::varint::{
-    put_scaled, put_varint, take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64,
-    take_varint,
+    take_byte, take_bytes, take_count, take_length, take_scaled, take_u32, take_u64, take_varint,
 };
 use crate::limits::BLOCK_ROWS_MAX;
 use crate::model::TimeRange;
 use crate::pool::MemoryCharge;
+
+pub(crate) use self::builder::PageBuilder;
+pub use self::top_level::{TopEntry, TopLevel};
 
 /// Target page size. A series lookup reads one page, but smaller pages enlarge the in-memory top level.
 pub(crate) const PAGE_BYTES: usize = 16 << 10;
@@ -54,283 +59,6 @@ const CONTINUES: u32 = 1;
 
 const INLINE: u8 = 1;
 const NEGATIVE_START: u8 = 2;
-
-/// Builds one index page.
-#[derive(Debug, Default)]
-pub(crate) struct PageBuilder {
-    /// Entries of finished series, without the header.
-    entries: Vec<u8>,
-    series: u32,
-    layouts: Vec<BlockLayout>,
-    /// The key of the last finished series.
-    key: Vec<u8>,
-    /// Block entries of the current series.
-    blocks: Vec<u8>,
-    /// Scratch buffer for the current series' encoded block count and data offset.
-    head: Vec<u8>,
-    block_count: u64,
-    /// Offset from `data_base` of the current series' first block that is not inline.
-    data_offset: Option<u64>,
-    last_max_time: i64,
-    /// The min time of the page's first block. Each series' start time is stored relative to it.
-    base_time: Option<i64>,
-    /// File offset at which the page's block data begins.
-    data_base: u64,
-    first_position: u32,
-    /// True if the first series continues from the previous page.
-    continues: bool,
-    first_key: Vec<u8>,
-    min_time: i64,
-    max_time: i64,
-}
-
-impl PageBuilder {
-    /// Starts a page whose block data begins at file offset `data_base` and whose first series has position
-    /// `first_position`.
-    pub(crate) fn start(&mut self, data_base: u64, first_position: u32, continues: bool) {
-        self.entries.clear();
-        self.layouts.clear();
-        self.series = 0;
-        self.key.clear();
-        self.blocks.clear();
-        self.block_count = 0;
-        self.data_offset = None;
-        self.base_time = None;
-        self.data_base = data_base;
-        self.first_position = first_position;
-        self.continues = continues;
-        self.first_key.clear();
-        (self.min_time, self.max_time) = (i64::MAX, i64::MIN);
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.block_count == 0
-    }
-
-    pub(crate) fn is_full(&self) -> bool {
-        self.entries.len() + self.blocks.len() >= PAGE_BYTES
-    }
-
-    /// Adds a block to the current series. Inline `data` is copied into the page. Otherwise the data must be
-    /// at file offset `offset`.
-    pub(crate) fn add_block(
-        &mut self,
-        layout: &BlockLayout,
-        extent: BlockExtent,
-        chunk_table: &[u8],
-        offset: u64,
-        data: &[u8],
-    ) {
-        let base = *self.base_time.get_or_insert(extent.min_time);
-        let layout_at = self.layouts.iter().rposition(|other| other == layout).unwrap_or_else(|| {
-            self.layouts.push(layout.clone());
-            self.layouts.len() - 1
-        });
-        let out = &mut self.blocks;
-        let reference_time = if self.block_count == 0 { base } else { self.last_max_time };
-        let is_negative_start = extent.min_time < reference_time;
-        out.push((u8::from(extent.is_inline) * INLINE) | (u8::from(is_negative_start) * NEGATIVE_START));
-        put_varint(out, extent.rows as u64);
-        put_scaled(out, extent.min_time.abs_diff(reference_time));
-        put_scaled(out, extent.max_time.abs_diff(extent.min_time));
-        put_varint(out, layout_at as u64);
-        if extent.is_inline {
-            put_varint(out, (chunk_table.len() + data.len()) as u64);
-            out.extend_from_slice(chunk_table);
-            out.extend_from_slice(data);
-        } else {
-            put_varint(out, chunk_table.len() as u64);
-            put_varint(out, data.len() as u64);
-            out.extend_from_slice(chunk_table);
-            self.data_offset.get_or_insert(offset - self.data_base);
-        }
-        self.block_count += 1;
-        self.last_max_time = extent.max_time;
-        self.min_time = self.min_time.min(extent.min_time);
-        self.max_time = self.max_time.max(extent.max_time);
-    }
-
-    /// Finishes the current series. Does nothing if it has no blocks in this page.
-    pub(crate) fn end_series(&mut self, key: &[u8]) {
-        if self.block_count == 0 {
-            return;
-        }
-        if self.series == 0 {
-            self.first_key = key.to_vec();
-        }
-        self.head.clear();
-        put_varint(&mut self.head, self.block_count * 2 + u64::from(self.data_offset.is_some()));
-        if let Some(offset) = self.data_offset {
-            put_varint(&mut self.head, offset);
-        }
-        put_key(&mut self.entries, &self.key, key);
-        put_varint(&mut self.entries, (self.head.len() + self.blocks.len()) as u64);
-        self.entries.extend_from_slice(&self.head);
-        self.entries.extend_from_slice(&self.blocks);
-        self.key.clear();
-        self.key.extend_from_slice(key);
-        self.series += 1;
-        self.blocks.clear();
-        self.block_count = 0;
-        self.data_offset = None;
-    }
-
-    /// Returns the uncompressed page and its top-level entry. The caller fills in the offset, lengths and
-    /// checksum.
-    pub(crate) fn finish(&mut self) -> (Vec<u8>, TopEntry) {
-        debug_assert!(self.block_count == 0, "BUG: page finished in the middle of a series");
-        let mut out = Vec::with_capacity(PAGE_HEADER_BYTES + self.entries.len() + 64);
-        out.extend_from_slice(&self.base_time.unwrap_or(0).to_le_bytes());
-        out.extend_from_slice(&self.data_base.to_le_bytes());
-        out.extend_from_slice(&self.first_position.to_le_bytes());
-        out.extend_from_slice(&self.series.to_le_bytes());
-        out.extend_from_slice(&((PAGE_HEADER_BYTES + self.entries.len()) as u32).to_le_bytes());
-        out.extend_from_slice(&(u32::from(self.continues) * CONTINUES).to_le_bytes());
-        out.extend_from_slice(&self.entries);
-        put_varint(&mut out, self.layouts.len() as u64);
-        for layout in &self.layouts {
-            layout.put(&mut out);
-        }
-        let top = TopEntry {
-            key: std::mem::take(&mut self.first_key),
-            offset: 0,
-            length: 0,
-            crc: 0,
-            raw_length: 0,
-            first_position: self.first_position,
-            series: self.series - u32::from(self.continues),
-            continues: self.continues,
-            min_time: self.min_time,
-            max_time: self.max_time,
-        };
-        (out, top)
-    }
-}
-
-/// The top-level entry for one index page.
-#[derive(Debug, Clone, PartialEq)]
-pub struct TopEntry {
-    /// The key of the first series.
-    pub key: Vec<u8>,
-    pub offset: u64,
-    /// Length on disk.
-    pub length: u32,
-    pub crc: u32,
-    /// Decompressed length, or 0 if the page is not compressed.
-    pub raw_length: u32,
-    /// Position of the first series.
-    pub first_position: u32,
-    /// The number of series that start in this page.
-    pub series: u32,
-    /// True if the first series continues from the previous page.
-    pub continues: bool,
-    /// Minimum and maximum timestamp of the page's blocks.
-    pub min_time: i64,
-    pub max_time: i64,
-}
-
-impl TopEntry {
-    /// Returns the memory usage in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.key.capacity()
-    }
-}
-
-/// The sparse top level of the index, with one entry per page in key order.
-#[derive(Debug, Default)]
-pub struct TopLevel {
-    pub pages: Vec<TopEntry>,
-}
-
-impl TopLevel {
-    pub fn put(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.pages.len() as u64);
-        let mut key: &[u8] = &[];
-        let mut end = 0;
-        for page in &self.pages {
-            put_key(out, key, &page.key);
-            put_varint(out, page.offset - end);
-            put_varint(out, u64::from(page.length));
-            out.extend_from_slice(&page.crc.to_le_bytes());
-            put_varint(out, u64::from(page.raw_length));
-            put_varint(out, u64::from(page.series));
-            out.push(u8::from(page.continues));
-            out.extend_from_slice(&page.min_time.to_le_bytes());
-            put_varint(out, page.max_time.wrapping_sub(page.min_time) as u64);
-            key = &page.key;
-            end = page.offset + u64::from(page.length);
-        }
-    }
-
-    /// Decodes the top level. All pages must end at or before file offset `limit`.
-    pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const MALFORMED: DecodeError = DecodeError("invalid top-level index");
-        let bytes = &mut bytes;
-        let count = take_length(bytes)?;
-        let mut pages: Vec<TopEntry> = Vec::with_capacity(count);
-        let (mut key, mut end, mut position) = (Vec::new(), 0u64, 0u32);
-        for _ in 0..count {
-            take_key(bytes, &mut key)?;
-            let offset = end.checked_add(take_varint(bytes)?).ok_or(MALFORMED)?;
-            let length = take_count(bytes, u32::MAX as usize)? as u32;
-            let crc = take_u32(bytes)?;
-            let raw_length = take_count(bytes, u32::MAX as usize)? as u32;
-            let series = take_count(bytes, (u32::MAX - position) as usize)? as u32;
-            let continues = take_byte(bytes)? != 0;
-            let min_time = take_u64(bytes)? as i64;
-            let max_time = min_time.wrapping_add(take_varint(bytes)? as i64);
-            end = offset.checked_add(u64::from(length)).ok_or(MALFORMED)?;
-            let is_ordered = pages.last().is_none_or(|previous| match continues {
-                true => previous.key <= key,
-                false => previous.key < key,
-            });
-            if end > limit || !is_ordered || (continues && pages.is_empty()) {
-                return Err(MALFORMED);
-            }
-            pages.push(TopEntry {
-                key: key.clone(),
-                offset,
-                length,
-                crc,
-                raw_length,
-                first_position: position.saturating_sub(u32::from(continues)),
-                series,
-                continues,
-                min_time,
-                max_time,
-            });
-            position += series;
-        }
-        if bytes.is_empty() { Ok(Self { pages }) } else { Err(MALFORMED) }
-    }
-
-    /// Returns the page at which to start scanning for the first series whose key is at least `key`. That
-    /// series starts in this page or the next.
-    pub(crate) fn page_for_key(&self, key: &[u8]) -> usize {
-        let mut at = self.pages.partition_point(|page| page.key.as_slice() <= key);
-        // Skip back over continuation pages of this key to the page in which the series starts.
-        while at > 0 && self.pages[at - 1].key == key && self.pages[at - 1].continues {
-            at -= 1;
-        }
-        at.saturating_sub(1)
-    }
-
-    /// Returns the page in which the series at `position` starts.
-    pub(crate) fn page_for_position(&self, position: u32) -> Option<usize> {
-        let mut at = self.pages.partition_point(|page| page.first_position <= position);
-        while at > 0 && self.pages[at - 1].continues && self.pages[at - 1].first_position == position {
-            at -= 1;
-        }
-        let at = at.checked_sub(1)?;
-        let page = &self.pages[at];
-        (position - page.first_position < page.series + u32::from(page.continues)).then_some(at)
-    }
-
-    /// Returns the memory usage in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.pages.iter().map(TopEntry::memory_bytes).sum()
-    }
-}
 
 /// Compresses a page if that saves more than an eighth. Returns the bytes to write and the decompressed
 /// length, which is 0 if the page was not compressed.
