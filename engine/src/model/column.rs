@@ -112,8 +112,16 @@ impl StringColumn {
             length += end - start;
             length as u32
         });
-        let (ends, mut bytes) = (ends.collect(), Vec::with_capacity(length + SHORT_STRING_BYTES));
-        values.for_each(|(source, range)| append_range(source, range, &mut bytes));
+        let (ends, mut bytes) = (ends.collect(), vec![0; length + SHORT_STRING_BYTES]);
+        let mut rest = bytes.as_mut_slice();
+        for (source, (start, end)) in values {
+            match (source[start..].first_chunk::<SHORT_STRING_BYTES>(), rest.first_chunk_mut()) {
+                (Some(padded), Some(out)) if end - start <= SHORT_STRING_BYTES => *out = *padded,
+                _ => rest[..end - start].copy_from_slice(&source[start..end]),
+            }
+            rest = &mut rest[end - start..];
+        }
+        bytes.truncate(length);
         Self { ends, bytes }
     }
 

@@ -2,7 +2,11 @@
 
 use std::borrow::Cow;
 
-use super::series_key::tags;
+use memchr::memchr;
+
+use super::series_key::{escape_tag_into, tags};
+
+const WORD_BYTES: usize = size_of::<u128>();
 
 /// A set of tag names to look up. Each name has an *output position*: the index at which its value is
 /// returned.
@@ -10,6 +14,8 @@ use super::series_key::tags;
 pub struct TagNames {
     /// Each name and its output position, sorted by name.
     names: Vec<(Vec<u8>, usize)>,
+    /// For each name, what precedes its value in a key: `,name=`, and the first word of that.
+    prefixes: Vec<(Vec<u8>, u128)>,
 }
 
 impl TagNames {
@@ -22,7 +28,36 @@ impl TagNames {
     pub(crate) fn with_positions(names: impl Iterator<Item = (Vec<u8>, usize)>) -> Self {
         let mut names: Vec<(Vec<u8>, usize)> = names.collect();
         names.sort_unstable();
-        Self { names }
+        let prefix = |(name, _): &(Vec<u8>, usize)| {
+            let mut prefix = vec![b','];
+            escape_tag_into(&mut prefix, name);
+            prefix.push(b'=');
+            let word = first_word(&prefix);
+            (prefix, word)
+        };
+        Self { prefixes: names.iter().map(prefix).collect(), names }
+    }
+
+    /// Calls `visit` with the output position of each tag and the range of its value in `key`. Returns false,
+    /// possibly after some calls, unless the key has all of the tags and no escapes.
+    #[inline]
+    pub(crate) fn locate_all(&self, key: &[u8], mut visit: impl FnMut(usize, (usize, usize))) -> bool {
+        let mut at = next_comma(key, 0);
+        for ((prefix, word), (_, position)) in self.prefixes.iter().zip(&self.names) {
+            let unused_bits = 8 * WORD_BYTES.saturating_sub(prefix.len());
+            while (first_word(&key[at..]) ^ word) << unused_bits != 0
+                || prefix.len() > WORD_BYTES && !key[at..].starts_with(prefix)
+            {
+                if at == key.len() {
+                    return false;
+                }
+                at = next_comma(key, at + 1);
+            }
+            let start = at + prefix.len();
+            at = next_comma(key, start);
+            visit(*position, (start, at));
+        }
+        memchr(b'\\', &key[..at]).is_none()
     }
 
     /// Calls `visit` with the output position and value of each requested tag that the series has.
@@ -68,6 +103,30 @@ impl TagNames {
     }
 }
 
+/// Returns the first bytes as a little-endian number, padded with zeros.
+#[inline(always)]
+fn first_word(bytes: &[u8]) -> u128 {
+    match bytes.first_chunk() {
+        Some(word) => u128::from_le_bytes(*word),
+        None => bytes.iter().rfold(0, |word, byte| word << 8 | u128::from(*byte)),
+    }
+}
+
+/// Returns the position of the first comma from `at` on, or the length of the key.
+#[inline(always)]
+fn next_comma(key: &[u8], mut at: usize) -> usize {
+    const ONES: u128 = u128::from_le_bytes([1; WORD_BYTES]);
+    while at < key.len() {
+        let difference = first_word(&key[at..]) ^ (ONES * u128::from(b','));
+        // The lowest set bit marks the first zero byte.
+        match difference.wrapping_sub(ONES) & !difference & (ONES << 7) {
+            0 => at += WORD_BYTES,
+            zeros => return at + zeros.trailing_zeros() as usize / 8,
+        }
+    }
+    key.len()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,5 +145,24 @@ mod tests {
         assert_eq!(values(&[b"c", b"none", b"a"]), ["3", "", "1"]);
         assert_eq!(values(&[b"d,", b"b=", b"a", b"a", b"c"]), ["4", "x y", "1", "1", "3"]);
         assert_eq!(values(&[]), [""; 0]);
+    }
+
+    #[test]
+    fn values_are_located_only_if_all_are_present_and_unescaped() {
+        let check = |key: &str, names: &[&str], expected: Option<&[&str]>| {
+            let mut values = vec![""; names.len()];
+            let names = TagNames::new(names.iter().map(|name| name.as_bytes()));
+            let is_found = names.locate_all(key.as_bytes(), |at, (start, end)| values[at] = &key[start..end]);
+            assert_eq!(is_found.then_some(values.as_slice()), expected, "{key}");
+        };
+        let key = "m,a=1,ab=a-value-of-more-than-one-word,service_environment1=x,service_environment2=y,z=2";
+        check(key, &["z", "ab", "a"], Some(&["2", "a-value-of-more-than-one-word", "1"]));
+        check(key, &["service_environment2"], Some(&["y"]));
+        for names in [&["b"][..], &["a", "a"], &["service_environment"], &["z=2"], &[""], &["z\0"]] {
+            check(key, names, None);
+        }
+        for key in ["m", r"m\,a=1", r"m,a=1\,2", r"m,A\,a=1", r"m,a=1\ 2"] {
+            check(key, &["a"], None);
+        }
     }
 }

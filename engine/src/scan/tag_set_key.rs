@@ -5,19 +5,14 @@
 
 use std::cmp::Ordering;
 
-use memchr::memchr;
-use memchr::memmem::Finder;
-
 use super::request::ScanGroup;
-use crate::model::{TagNames, series_key};
+use crate::model::TagNames;
 use crate::task::YieldBudget;
 
 const END: u8 = 0;
 const ESCAPE: u8 = 1;
 const HEAD_BYTES: usize = 16;
 
-/// With more tags, one pass over a series key is cheaper than a search for each tag.
-const SEARCHED_TAGS_MAX: usize = 4;
 /// The number of keys that are sorted or merged without yielding.
 const STEP_KEYS: usize = 1024;
 /// Approximate cost in nanoseconds of building or sorting a key.
@@ -26,25 +21,16 @@ pub(crate) const KEY_NS: u64 = 100;
 /// Finds the tag sets of series.
 pub(crate) struct KeyEncoder {
     names: TagNames,
-    /// A search for `,name=` for each tag, if they are few.
-    finders: Vec<Finder<'static>>,
+    ranges: Vec<(usize, usize)>,
     values: Vec<Vec<u8>>,
     key: Vec<u8>,
 }
 
 impl KeyEncoder {
     pub(crate) fn new(dimensions: &[Vec<u8>]) -> Self {
-        let finder = |name: &Vec<u8>| {
-            let mut needle = vec![b','];
-            series_key::escape_tag_into(&mut needle, name);
-            needle.push(b'=');
-            Finder::new(&needle).into_owned()
-        };
-        let finders =
-            dimensions.iter().filter(|_| dimensions.len() <= SEARCHED_TAGS_MAX).map(finder).collect();
         Self {
             names: TagNames::new(dimensions.iter().map(Vec::as_slice)),
-            finders,
+            ranges: vec![(0, 0); dimensions.len()],
             values: Vec::new(),
             key: Vec::new(),
         }
@@ -53,14 +39,11 @@ impl KeyEncoder {
     /// Returns the key of a series' tag set.
     pub(crate) fn encode(&mut self, series: &[u8]) -> &[u8] {
         self.key.clear();
-        if self.finders.is_empty() || memchr(b'\\', series).is_some() {
+        if self.names.locate_all(series, |at, range| self.ranges[at] = range) {
+            self.ranges.iter().for_each(|(start, end)| put_value(&series[*start..*end], &mut self.key));
+        } else {
             self.names.values_into(series, &mut self.values);
             self.values.iter().for_each(|value| put_value(value, &mut self.key));
-        } else {
-            for finder in &self.finders {
-                let rest = finder.find(series).map_or(&[][..], |at| &series[at + finder.needle().len()..]);
-                put_value(&rest[..memchr(b',', rest).unwrap_or(rest.len())], &mut self.key);
-            }
         }
         &self.key
     }
