@@ -34,6 +34,8 @@ pub(super) struct Aggregator {
     /// Whether block statistics can replace the rows for any of the calls.
     uses_statistics: bool,
     has_sketches: bool,
+    /// Whether all calls are `min` or `max`, over one window.
+    seeks_extremes: bool,
     /// How each series is read: whole (`None`), or from one end for the calls of `first` or of `last`.
     sweeps: Vec<Option<PartialKind>>,
     block_windows: BlockWindows,
@@ -99,6 +101,8 @@ impl Aggregator {
             uses_statistics: !projection.has_derivations()
                 && !calls.iter().all(|call| call.kind.has_summary()),
             has_sketches: calls.iter().any(|call| call.kind.is_sketch()),
+            seeks_extremes: window.is_none()
+                && calls.iter().all(|call| matches!(call.kind, PartialKind::Min | PartialKind::Max)),
             sweeps,
             block_windows: BlockWindows::default(),
             open_calls: (0..calls.len()).collect(),
@@ -131,7 +135,9 @@ impl Aggregator {
                 cursor.open(sources, matched.locations, time, limit);
                 while !self.open_calls.is_empty() && advance!(cursor, context, matched.key) {
                     let unread = cursor.block();
-                    if !projection.may_pass(&series, sources, &unread.block) {
+                    if !projection.may_pass(&series, sources, &unread.block)
+                        || self.is_outdone(context, unread)
+                    {
                         unread.finish();
                         continue;
                     }
@@ -230,6 +236,26 @@ impl Aggregator {
                 .add_to_sketch(at, &rows.times, &rows.columns[call.column], &context.sources.yield_budget)
                 .await;
         }
+    }
+
+    /// Returns whether the statistics of a block show that its rows within the time range change no extreme.
+    #[inline]
+    fn is_outdone<D: Disk>(&mut self, context: &ReadContext<'_, D>, unread: &UnreadBlock) -> bool {
+        if !self.seeks_extremes || unread.is_whole() {
+            return false;
+        }
+        let Some(known) = context.sources.statistics(&unread.block) else { return false };
+        context.sources.yield_budget.record(STATS_NS * (4 + self.calls.len() as u64));
+        let slot = self.table.get_or_create_slot(context.time.start);
+        let bound = |call: &PartialCall| {
+            let (field, as_type) = context.projection.stored_field(call.column)?;
+            let column = known.column(field).filter(|column| column.field_type() == as_type)?;
+            Some(known.of(column)?.extreme(call.kind == PartialKind::Max))
+        };
+        let TimeRange { start, end } = unread.time;
+        self.calls.iter().enumerate().all(|(at, call)| {
+            bound(call).is_some_and(|value| !self.table.could_win(slot, at, &value, start, end - 1))
+        })
     }
 
     /// Returns the slot of a block whose rows all count, and are all in one window.

@@ -413,6 +413,11 @@ impl<T: kernel::Scalar> SelectorState<T> {
         is_better: impl Fn(T, T) -> bool,
     ) {
         for SlotRun { slot, rows, .. } in runs {
+            // Most series do not reach the value that an earlier one has set.
+            let current = self.values[*slot];
+            if self.present[*slot] && values[rows.clone()].iter().all(|value| is_better(current, *value)) {
+                continue;
+            }
             let (mut best_row, mut best) = (rows.start, values[rows.start]);
             if is_nan(&best) {
                 self.add_rows(*slot, times, values, None, rows.clone());

@@ -54,14 +54,16 @@ fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, V
     }
 }
 
+/// Column 3 is the integer field, read as a float.
+const COLUMNS: [(&str, usize); 4] = [("f", 0), ("i", 1), ("i", 3), ("s", 4)];
+
 fn check_partials(
     case: &Case,
     sources: Vec<ShardSources<SimDisk>>,
     window: Option<Window>,
     kinds: &[PartialKind],
+    columns: &[(&str, usize)],
 ) {
-    // Column 3 is the integer field, read as a float.
-    let columns = [("f", 0usize), ("i", 1), ("i", 3), ("s", 4)];
     let calls: Vec<PartialCall> = columns
         .iter()
         .flat_map(|(_, column)| kinds.iter().map(|kind| PartialCall { column: *column, kind: *kind }))
@@ -126,13 +128,16 @@ proptest! {
         every in prop::option::of(prop_oneof![1i64..90, Just(1_000)]),
         kind in 0usize..8,
         has_random_steps: bool,
+        // A block is skipped only if statistics settle every column.
+        columns in 1usize..=4,
     ) {
         case.steps.truncate(if has_random_steps { 12 } else { 0 });
         case.steps.splice(0..0, dense);
         case.condition = if case.condition == 1 { 1 } else { 0 };
         let window = every.map(|every| Window::Fixed { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
-        check_partials(&case, block_on(build_shards_with_block_rows(&case.steps, 40)), window, kinds);
+        let sources = block_on(build_shards_with_block_rows(&case.steps, 40));
+        check_partials(&case, sources, window, kinds, &COLUMNS[..columns]);
     }
 
     /// The count makes the scan use block statistics, and then read single columns for the sketch.
@@ -168,7 +173,7 @@ proptest! {
     ) {
         let window = every.map(|every| Window::Fixed { every, offset: 7 });
         let kinds = KINDS.get(kind..=kind).unwrap_or(&KINDS);
-        check_partials(&case, block_on(build_shards(&case.steps)), window, kinds);
+        check_partials(&case, block_on(build_shards(&case.steps)), window, kinds, &COLUMNS);
     }
 }
 
