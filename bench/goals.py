@@ -14,7 +14,7 @@ BENCH = Path(__file__).parent
 SYSTEMS = {"tidemark": "Tidemark", "duckdb": "DuckDB", "influxd": "influxd"}
 # The speedup goal applies to queries that take influxd more than SLOW_MS.
 SPEEDUP, SLOW_MS = 10, 5
-MEAN_RATIO = 0.5
+MEAN_RATIO, WORST_RATIO = 0.4, 1.5
 # Data set, title, maximum CPU per value relative to integers.
 TYPES = [
     ("integers", "Small integers", None),
@@ -48,13 +48,14 @@ def ratios(timings: Timings, numerator: str, denominator: str) -> dict[str, floa
 
 def query_table(timings: Timings) -> str:
     relative, speedups = ratios(timings, "tidemark", "duckdb"), ratios(timings, "influxd", "tidemark")
-    text = head("Query, ms", *SYSTEMS.values(), "Ratio to DuckDB (goal: 1)", "Speedup over influxd", "Goal")
+    ratio_title = f"Ratio to DuckDB (goal: {WORST_RATIO})"
+    text = head("Query, ms", *SYSTEMS.values(), ratio_title, "Speedup over influxd", "Goal")
     for query, ms in timings.items():
         goal = SPEEDUP if ms.get("influxd", 0) > SLOW_MS else 1
         text += row(
             f"`{query}`",
             *(cell(ms[name]) if name in ms else "–" for name in SYSTEMS),
-            cell(relative[query], relative[query] > 1) if query in relative else "–",
+            cell(relative[query], relative[query] > WORST_RATIO) if query in relative else "–",
             *((cell(speedups[query], speedups[query] < goal), goal) if query in speedups else ("–", "–")),
         )
     return text
@@ -69,8 +70,8 @@ def summary_table(title: str, timings: Timings) -> str:
     if relative := ratios(timings, "tidemark", "duckdb"):
         mean, worst = geometric_mean(relative.values()), max(relative.values())
         text += row("Time relative to DuckDB, geometric mean", MEAN_RATIO, cell(mean, mean > MEAN_RATIO))
-        text += row("Time relative to DuckDB, worst query", 1, cell(worst, worst > 1))
-        text += miss_count("Queries slower than DuckDB", [it > 1 for it in relative.values()])
+        text += row("Time relative to DuckDB, worst query", WORST_RATIO, cell(worst, worst > WORST_RATIO))
+        text += miss_count("Queries above that goal", [it > WORST_RATIO for it in relative.values()])
     if speedups := ratios(timings, "influxd", "tidemark"):
         slow = [it < SPEEDUP for query, it in speedups.items() if timings[query]["influxd"] > SLOW_MS]
         text += row("Speedup over influxd, geometric mean", "", cell(geometric_mean(speedups.values())))
