@@ -226,10 +226,27 @@ fn write_partial([first, second]: [impl Lanes; 2], slots: &mut [MaybeUninit<i64>
 /// Returns the value at index `at`. Bits past the end of `bytes` read as zero.
 #[inline]
 pub(crate) fn get(bytes: &[u8], width: u32, at: usize) -> u64 {
+    get_padded(bytes, width, at * width as usize)
+}
+
+/// Returns the value that starts at `bit`. It must lie within `bytes`, and have at least one bit.
+#[inline(always)]
+pub(super) fn get_at_bit(bytes: &[u8], width: u32, bit: usize) -> u64 {
+    // Loading the last word instead of fewer bytes avoids an unpredictable branch.
+    let start = (bit / 8).min(bytes.len().saturating_sub(8));
+    match bytes[start..].first_chunk() {
+        Some(word) if width as usize <= WIDTH_MAX => {
+            u64::from_le_bytes(*word) >> (bit - 8 * start) & ((1 << width) - 1)
+        }
+        _ => get_padded(bytes, width, bit),
+    }
+}
+
+#[inline]
+fn get_padded(bytes: &[u8], width: u32, bit: usize) -> u64 {
     if width == 0 {
         return 0;
     }
-    let bit = at * width as usize;
     if width as usize <= WIDTH_MAX {
         let rest = bytes.get(bit / 8..).unwrap_or_default();
         let word = match rest.first_chunk() {

@@ -7,7 +7,7 @@
 //! Positions are packed at the bit width of the value count. The low-bit width is chosen from a histogram of
 //! the values' widths.
 
-use super::bitpack::{get, pack, packed_len, unpack_prefix, width_of};
+use super::bitpack::{get_at_bit, pack, packed_len, unpack_prefix, width_of};
 use super::varint::{put_varint, take_byte, take_bytes, take_count};
 use super::{DecodeError, Prefix};
 use crate::dispatch;
@@ -81,7 +81,7 @@ pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
 
 /// Decodes `count` values, appends them to `out` as `i64` bits, and advances `bytes`.
 pub(crate) fn decode(bytes: &mut &[u8], prefix: Prefix, out: &mut Vec<i64>) -> Result<(), DecodeError> {
-    let count = prefix.count;
+    let (count, all) = (prefix.count, *bytes);
     let width = u32::from(take_byte(bytes)?);
     if width > 64 {
         return Err(DecodeError("bit width exceeds 64"));
@@ -97,14 +97,16 @@ pub(crate) fn decode(bytes: &mut &[u8], prefix: Prefix, out: &mut Vec<i64>) -> R
         return Err(DecodeError("invalid patch bit width"));
     }
     let position_width = width_of(count as u64);
-    let positions = *bytes;
+    let positions = 8 * (all.len() - bytes.len());
     take_bytes(bytes, packed_len(patches, position_width))?;
-    let highs = take_bytes(bytes, packed_len(patches, high_width))?;
+    let highs = 8 * (all.len() - bytes.len());
+    take_bytes(bytes, packed_len(patches, high_width))?;
     let values = &mut out[start..];
     for patch in 0..patches {
-        let position = get(positions, position_width, patch) as usize;
+        let get = |first_bit: usize, width: u32| get_at_bit(all, width, first_bit + patch * width as usize);
+        let position = get(positions, position_width) as usize;
         match values.get_mut(position) {
-            Some(slot) => *slot |= (get(highs, high_width, patch) << width) as i64,
+            Some(slot) => *slot |= (get(highs, high_width) << width) as i64,
             // Positions ascend.
             None if position < count => break,
             None => return Err(DecodeError("patch position is out of range")),

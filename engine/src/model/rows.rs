@@ -314,6 +314,13 @@ impl Column {
     pub fn append_range(&mut self, later: &Column, rows: Range<usize>) {
         let before = self.len();
         match (&mut self.data, &later.data) {
+            // The last point of many series is appended row by row, which needs no call to copy.
+            (ColumnData::Float(values), ColumnData::Float(more)) if rows.len() == 1 => {
+                values.push(more[rows.start])
+            }
+            (ColumnData::Integer(values), ColumnData::Integer(more)) if rows.len() == 1 => {
+                values.push(more[rows.start])
+            }
             (ColumnData::Float(values), ColumnData::Float(more)) => {
                 values.extend_from_slice(&more[rows.clone()])
             }

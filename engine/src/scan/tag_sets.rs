@@ -17,6 +17,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::index::tag_filter::MEASUREMENT;
 use crate::model::TagFilter;
+use crate::prefetch::prefetch;
 
 /// Iterates over the tag sets of one scan, and over the series of each.
 pub(crate) struct TagSets<D: Disk> {
@@ -124,10 +125,12 @@ impl<D: Disk> TagSets<D> {
 
     fn listed_series(&self, at: usize) -> SeriesRef<'_> {
         // The processor cannot predict the order of tag sets.
-        if at + 1 < self.list.len()
-            && let Some(blocks) = &self.list.series(at + 1).locations[0].blocks
-        {
-            blocks.prefetch();
+        if at + 2 < self.list.len() {
+            let SeriesRef { key, locations } = self.list.series(at + 2);
+            (0..3).for_each(|line| prefetch(key, 64 * line));
+            prefetch(locations, 0);
+            let next = self.list.series(at + 1).locations;
+            next.iter().rev().take(2).filter_map(|it| it.blocks.as_ref()).for_each(|it| it.prefetch());
         }
         self.list.series(at)
     }

@@ -15,6 +15,7 @@ use crate::codec::alp::DecimalPlaces;
 use crate::codec::varint::{put_varint, put_zigzag, take_byte, take_u64, take_varint, take_zigzag};
 use crate::codec::{DecodeError, Values};
 use crate::dispatch;
+use crate::model::varint::take_varints;
 use crate::model::{FieldType, Value, kernel};
 
 /// Aggregates of a column's non-null values, in time order. Integer sums wrap, float sums use
@@ -195,7 +196,7 @@ fn put_floats(aggregates: &Aggregates<f64>, decimal_places: Option<DecimalPlaces
 }
 
 /// Decodes the statistics of a column of `count` values from the front of `bytes`.
-#[inline]
+#[inline(always)]
 pub fn take(field_type: FieldType, count: u64, bytes: &mut &[u8]) -> Result<Option<Statistics>, DecodeError> {
     Ok(match field_type {
         FieldType::Integer => {
@@ -256,10 +257,10 @@ fn short_varints_length(bytes: &[u8], count: usize) -> Option<usize> {
     (ends != 0).then(|| ends.trailing_zeros() as usize / 8 + 1)
 }
 
-#[inline]
+#[inline(always)]
 fn take_offsets(min: u64, count: u64, bytes: &mut &[u8]) -> Result<Aggregates<u64>, DecodeError> {
-    let mut next = || Ok(take_varint(bytes)?.wrapping_add(min));
-    let (max, first, last) = (next()?, next()?, next()?);
+    let offsets = take_varints(bytes).ok_or(DecodeError("invalid varint"))?;
+    let [max, first, last] = offsets.map(|offset| offset.wrapping_add(min));
     let sum = take_varint(bytes)?.wrapping_add(min.wrapping_mul(count));
     Ok(Aggregates { min, max, sum, first, last })
 }

@@ -15,6 +15,8 @@ use crate::result::{ChunkSplit, Series};
 pub struct JsonEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
+    /// The size that `out` had when it was last taken. It will probably reach that again.
+    taken_bytes: usize,
     indenter: Option<Indenter>,
     rows: RowWriter,
     /// The column names of the last series, and their encoding.
@@ -119,6 +121,7 @@ impl JsonEncoder {
     pub(crate) fn series(&mut self, part: &Part<'_>) {
         let Part { series, encoded, .. } = *part;
         let Some(id) = self.statement_id else { return };
+        self.out.reserve(std::mem::take(&mut self.taken_bytes));
         let (mut at, rows) = (part.rows.start, part.rows.end);
         let is_continued =
             |open: &OpenSeries| open.header.as_ref().is_some_and(|header| part.continues(header));
@@ -241,6 +244,7 @@ impl JsonEncoder {
         // Output that has been sent can no longer be replaced by an error.
         self.statement_offset = None;
         let bytes = std::mem::take(&mut self.out);
+        self.taken_bytes = bytes.len();
         match &mut self.indenter {
             None => bytes,
             Some(indenter) => indenter.indent(&bytes),

@@ -35,7 +35,7 @@ impl LazyBlockList {
     /// Loads the first entry into the processor's cache.
     #[inline]
     pub(crate) fn prefetch(&self) {
-        (0..3).for_each(|line| prefetch(&self.page.bytes, self.entries.start + 64 * line));
+        (0..4).for_each(|line| prefetch(&self.page.bytes, self.entries.start + 64 * line));
     }
 
     /// Returns the size of the pages that this keeps in memory.

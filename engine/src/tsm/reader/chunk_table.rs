@@ -66,7 +66,7 @@ impl TableColumn {
     }
 
     /// Returns `None` for strings, small blocks, and columns that contain NaN.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn statistics(&self, block: &BlockEntry) -> Option<Statistics> {
         if (block.rows as usize) < STATISTICS_ROWS_MIN {
             return None;
