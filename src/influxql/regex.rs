@@ -98,9 +98,8 @@ pub(crate) fn compile_within(pattern: &str, budget: &mut MemoryBudget) -> Result
     // Matches what `regex::bytes::Regex` does. That type does not report its size.
     let config = meta::Config::new()
         .utf8_empty(false)
-        // These take far longer to build than they save on short texts such as names.
+        // A full DFA takes far longer to build than it saves over the lazy one.
         .dfa(false)
-        .auto_prefilter(false)
         .nfa_size_limit(Some(bytes_max.min(affordable)))
         .hybrid_cache_capacity(cache_bytes);
     match meta::Builder::new().configure(config).syntax(syntax::Config::new().utf8(false)).build(&translated)
