@@ -72,6 +72,8 @@ def summary_table(title: str, timings: Timings) -> str:
         text += row("Time relative to DuckDB, geometric mean", MEAN_RATIO, cell(mean, mean > MEAN_RATIO))
         text += row("Time relative to DuckDB, worst query", WORST_RATIO, cell(worst, worst > WORST_RATIO))
         text += miss_count("Queries above that goal", [it > WORST_RATIO for it in relative.values()])
+        slower = sum(it > 1 for it in relative.values())
+        text += row("Queries slower than DuckDB", "", f"{slower} of {len(relative)}")
     if speedups := ratios(timings, "influxd", "tidemark"):
         slow = [it < SPEEDUP for query, it in speedups.items() if timings[query]["influxd"] > SLOW_MS]
         text += row("Speedup over influxd, geometric mean", "", cell(geometric_mean(speedups.values())))
