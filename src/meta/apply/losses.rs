@@ -36,8 +36,9 @@ pub(super) fn add(
     shards.retain(|shard| seen.insert(shard.id));
     let losses = Arc::make_mut(&mut meta.losses);
     let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
-    // Every lost node reports dropped hints for most shards, which must leave room for the other causes.
-    let listed_max = if cause == LossCause::DroppedHints { LISTED_SHARDS_MAX / 2 } else { LISTED_SHARDS_MAX };
+    // A node reports these for most shards, which must leave room for the other causes.
+    let is_broad = matches!(cause, LossCause::DroppedHints | LossCause::WrongClock);
+    let listed_max = if is_broad { LISTED_SHARDS_MAX / 2 } else { LISTED_SHARDS_MAX };
     let room = listed_max.saturating_sub(listed).max(usize::from(is_required));
     losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
     // Keep the newest shards, which are the most likely to lack writes.

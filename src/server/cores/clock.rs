@@ -96,12 +96,12 @@ impl Clock {
     }
 
     pub(crate) fn history(&self) -> ClockHistory {
-        let generation = Generation { id: self.shared.generations.max() };
-        ClockHistory {
-            generation,
-            started_at: self.shared.starts.max(),
-            last_mismatch: self.shared.mismatches.max(),
-        }
+        let of_core = |core| ClockHistory {
+            generation: Generation { id: self.shared.generations.get(core) },
+            started_at: self.shared.starts.get(core),
+            last_mismatch: self.shared.mismatches.get(core),
+        };
+        (0..self.shared.starts.len()).map(of_core).fold(ClockHistory::default(), ClockHistory::merge)
     }
 
     /// Returns when this process last found its clock [superseded](super::clock_history), or 0.
@@ -120,7 +120,10 @@ impl Clock {
         let (now, old_now) = (self.now(monotonic_ns), end.origin.saturating_add(monotonic_ns));
         // Only the start of the last generation is known.
         let overlaps = !other.started_after(now, end.timestamp, old_now) || last.skips_to(other.generation);
-        let is_unordered = has_mismatch && overlaps || own.generation.skips_to(other.generation);
+        // It has not advanced this clock. The nodes whose leases it overlaps may since have rebooted.
+        let was_slow = now.abs_diff(old_now) <= CLOCK_ERROR_MAX_NS;
+        let is_unordered =
+            has_mismatch && (overlaps || was_slow) || own.generation.skips_to(other.generation);
         if is_unordered && other.generation.follows(own.generation.max(last)) {
             self.record_superseded(monotonic_ns);
         }
@@ -134,8 +137,9 @@ impl Clock {
             self.record_mismatch(self.now(monotonic_ns));
         }
         self.record_mismatch(other.last_mismatch);
-        self.shared.starts.set(self.core, other.started_at.max(self.shared.starts.max()));
-        self.shared.generations.set(self.core, own.max(other.generation).id);
+        let merged = self.history().merge(other);
+        self.shared.starts.set(self.core, merged.started_at);
+        self.shared.generations.set(self.core, merged.generation.id);
     }
 
     pub(crate) fn record_mismatch(&self, timestamp: u64) {
@@ -222,15 +226,27 @@ mod tests {
     }
 
     #[test]
-    fn generation_that_started_after_the_lease_ended_supersedes_nothing() {
-        let is_superseded = |timestamp: u64, origin: u64| {
+    fn generation_that_started_after_the_lease_ended_supersedes_nothing_unless_it_was_slow() {
+        const MS: u64 = 1_000_000;
+        let is_superseded = |timestamp_ms: u64, origin_ms: u64| {
             let [clock, _] = two_cores();
-            clock.observe(6_000, 1_000);
-            clock.rejoin(Generation::FIRST, LeaseEnd { timestamp, origin }, history(2, 5_500, 5_900), 1_000);
+            let end = LeaseEnd { timestamp: timestamp_ms * MS, origin: origin_ms.saturating_mul(MS) };
+            clock.observe(6_000 * MS, 1_000 * MS);
+            clock.rejoin(Generation::FIRST, end, history(2, 5_500 * MS, 5_900 * MS), 1_000 * MS);
             clock.superseded_at() > 0
         };
-        assert!(!is_superseded(5_400, 5_000) && !is_superseded(400, 0) && !is_superseded(5_400, u64::MAX));
-        assert!(is_superseded(5_600, 5_000) && is_superseded(5_600, u64::MAX), "by timestamp");
-        assert!(is_superseded(600, 0), "by elapsed time");
+        assert!(!is_superseded(400, 0) && !is_superseded(5_400, u64::MAX));
+        assert!(is_superseded(5_600, u64::MAX), "an overlap by timestamp");
+        assert!(is_superseded(600, 0), "an overlap by elapsed time");
+        assert!(is_superseded(5_400, 5_000), "a slow clock");
+    }
+
+    #[test]
+    fn history_keeps_the_earliest_start_of_the_latest_generation() {
+        let [core_0, core_1] = two_cores();
+        core_0.merge_history(history(3, 700, 0), 1_000);
+        core_1.merge_history(history(3, 500, 0), 1_000);
+        core_0.merge_history(history(2, 100, 600), 1_000);
+        assert_eq!(core_0.history(), history(3, 500, 600));
     }
 }

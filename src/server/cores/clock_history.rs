@@ -4,8 +4,10 @@
 //! estimates it from system time, which starts a *generation*. A *mismatch* is recorded when two clocks that
 //! were in use turn out to differ, or when a generation has ended before it was compared with an earlier one.
 //!
-//! A node's clock is *superseded* if the node returns to a later generation with a mismatch, which started
-//! before the node's lease ended. Even writes that had the lease may then be misordered.
+//! A node's clock is *superseded* if the node returns to a later generation with a mismatch, which was slow
+//! or started before the node's lease ended. Even writes that had the lease may then be misordered.
+
+use std::cmp::{Reverse, min_by_key};
 
 use tidemark_engine::binary_struct;
 
@@ -44,11 +46,11 @@ impl Generation {
     }
 }
 
-/// Nodes save this, and send it with their clocks. Each keeps the greatest value of each field.
+/// Nodes save this, and send it with their clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ClockHistory {
     pub generation: Generation,
-    /// The timestamp at which the generation started.
+    /// The timestamp at which the generation started: the earliest, if several nodes estimated it.
     pub started_at: u64,
     /// The timestamp of the last mismatch, or 0.
     pub last_mismatch: u64,
@@ -63,6 +65,15 @@ pub(crate) struct LeaseEnd {
 }
 
 impl ClockHistory {
+    pub(super) fn merge(self, other: Self) -> Self {
+        let first = min_by_key(self, other, |it| (Reverse(it.generation.number()), it.started_at));
+        Self {
+            generation: self.generation.max(other.generation),
+            started_at: first.started_at,
+            last_mismatch: self.last_mismatch.max(other.last_mismatch),
+        }
+    }
+
     /// Returns whether the generation, whose clock reads `now`, started after another clock read `then`, both
     /// by timestamp and by elapsed time. Their versions are then in order, however the clocks differ.
     pub(crate) fn started_after(self, now: u64, then: u64, other_now: u64) -> bool {
