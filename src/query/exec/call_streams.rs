@@ -12,6 +12,7 @@ use super::by_series::{self, BySeriesSource};
 use super::input_batch::InputBatch;
 use super::pushed::{MergedPartials, Pushed, PushedSource};
 use super::read_mode::{ReadMode, SeriesOverlap, overlap_sample, series_overlap};
+use super::run_limit::RESCAN_VALUES_MIN;
 use super::selector_columns;
 use super::sources::SourceMerger;
 use crate::context::QueryContext;
@@ -20,8 +21,6 @@ use crate::plan::{Plan, PlannedSource};
 use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 
-/// A shorter series is not worth a rescan, because starting a scan costs as much as thousands of rows.
-pub(super) const RESCAN_VALUES_MIN: u64 = 4096;
 /// Rescans run one at a time, so a query gets only a few at first, and then one for every few series.
 const INITIAL_RESCANS: u64 = 3;
 const SERIES_PER_RESCAN: u64 = 8;

@@ -8,6 +8,9 @@ use crate::functions::reduce::Reduce;
 use crate::functions::steps::STEP_ROWS;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
 
+/// A shorter series is not worth a rescan, because starting a scan costs as much as thousands of rows.
+pub(super) const RESCAN_VALUES_MIN: u64 = 4096;
+
 /// The most cells of a run. They take about 0.3 ms to encode.
 const CELLS_MAX: u64 = 16 << 10;
 /// A run gets one cell for this many bytes of the query's budget. A cell and its timestamp take 16.

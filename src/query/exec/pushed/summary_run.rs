@@ -5,9 +5,8 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind};
 use tidemark_engine::scan::summary::{Moments, ValueCounts};
 
 use super::{MergedPartials, Pushed};
-use crate::exec::call_streams::RESCAN_VALUES_MIN;
 use crate::exec::input_batch::InputBatch;
-use crate::exec::run_limit::RunLimit;
+use crate::exec::run_limit::{RESCAN_VALUES_MIN, RunLimit};
 use crate::rows::column_bytes;
 
 /// Enough to share the fixed cost of a batch. More would be wasted if the query falls back to rows.
