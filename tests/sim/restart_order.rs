@@ -421,9 +421,3 @@ fn cold_start_in_which_two_nodes_meet_late_is_no_loss() {
     let steps = [Stop(0), Stop(1), Stop(2), PowerOff(&[0, 1, 2]), Start(&[2], 300), Start(&[0], 0)];
     check_report(&steps, &[Start(&[1], 0)], false);
 }
-
-#[test]
-fn generation_of_a_minority_does_not_supersede_a_node_that_was_stopped() {
-    let steps = [Stop(0), Stop(1), PowerOff(&[2]), Start(&[2], 300), Start(&[0, 1], 0)];
-    check_report(&steps, &[], false);
-}

@@ -37,8 +37,11 @@ pub(super) fn add(
     let losses = Arc::make_mut(&mut meta.losses);
     let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
     // A node reports these for most shards, which must leave room for the other causes.
-    let is_broad = matches!(cause, LossCause::DroppedHints | LossCause::WrongClock);
-    let listed_max = if is_broad { LISTED_SHARDS_MAX / 2 } else { LISTED_SHARDS_MAX };
+    let listed_max = match cause {
+        LossCause::DroppedHints => LISTED_SHARDS_MAX / 2,
+        LossCause::WrongClock => LISTED_SHARDS_MAX / 4 * 3,
+        _ => LISTED_SHARDS_MAX,
+    };
     let room = listed_max.saturating_sub(listed).max(usize::from(is_required));
     losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
     // Keep the newest shards, which are the most likely to lack writes.

@@ -16,7 +16,6 @@ use tidemark_meta::MetaStore;
 use tidemark_runtime::SharedAtomics;
 
 use super::Cores;
-use super::clock_history::LeaseEnd;
 use super::destination::Queue;
 use super::health::SharedReadiness;
 
@@ -51,8 +50,6 @@ pub(super) struct Admission {
     regained_at: SharedAtomics,
     /// The monotonic time [`LEASE_STEADY_NS`] after that.
     steady_from_ns: SharedAtomics,
-    /// The fields of a [`LeaseEnd`], for the latest lease and for the one that expired before it.
-    lease_ends: [SharedAtomics; 2],
     pub(super) unconfirmed_writes: Queue,
     readiness: SharedReadiness,
 }
@@ -71,7 +68,6 @@ impl Default for Admission {
             wait_until_ns: never(),
             regained_at: SharedAtomics::new(1),
             steady_from_ns: SharedAtomics::new(1),
-            lease_ends: [SharedAtomics::new(2), SharedAtomics::new(2)],
             unconfirmed_writes: Queue::default(),
             readiness: SharedReadiness::default(),
         }
@@ -79,11 +75,6 @@ impl Default for Admission {
 }
 
 impl Admission {
-    fn set_lease_end(&self, at: usize, end: LeaseEnd) {
-        self.lease_ends[at].set(0, end.timestamp);
-        self.lease_ends[at].set(1, end.origin);
-    }
-
     /// Ends the exemption of a single node from the lease.
     pub(super) fn require_lease(&self) {
         if self.lease_expiry_ns.get(0) == NEVER {
@@ -156,17 +147,6 @@ impl Cores {
         self.has_lease() && self.runtime().monotonic_ns() >= self.admission().steady_from_ns.get(0)
     }
 
-    /// Returns the end of the last lease that has expired.
-    pub(crate) fn last_lease_end(&self) -> LeaseEnd {
-        let end = &self.admission().lease_ends[usize::from(self.has_lease())];
-        LeaseEnd { timestamp: end.get(0), origin: end.get(1) }
-    }
-
-    /// Records the end of the previous process's lease.
-    pub(crate) fn inherit_lease_end(&self, end: LeaseEnd) {
-        (0..2).for_each(|at| self.admission().set_lease_end(at, end));
-    }
-
     /// Like [`has_lease`](Self::has_lease), but waits briefly if a renewal is expected.
     pub(crate) async fn confirm_lease(&self) -> bool {
         let (admission, runtime) = (self.admission(), self.runtime());
@@ -202,11 +182,8 @@ impl Cores {
                 if !self.has_lease() {
                     admission.regained_at.set(0, runtime.wall_ns() as u64);
                     admission.steady_from_ns.set(0, runtime.monotonic_ns() + LEASE_STEADY_NS);
-                    admission.set_lease_end(1, self.last_lease_end());
                 }
                 admission.lease_expiry_ns.set(0, expiry_ns);
-                let origin = self.next_version().0.saturating_sub(runtime.monotonic_ns());
-                admission.set_lease_end(0, LeaseEnd { timestamp: origin.saturating_add(expiry_ns), origin });
                 admission.wait_until_ns.set(0, NEVER);
                 runtime.housekeeping_tick().await;
             } else {

@@ -10,7 +10,7 @@
 use tidemark_engine::model::Version;
 use tidemark_runtime::SharedAtomics;
 
-use super::clock_history::{ClockHistory, Generation, LeaseEnd};
+use super::clock_history::{ClockHistory, Generation};
 
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.
@@ -114,17 +114,11 @@ impl Clock {
     }
 
     /// Like [`Self::merge_history`], for a node that has been down or cut off since the generation `last`.
-    pub(crate) fn rejoin(&self, last: Generation, end: LeaseEnd, other: ClockHistory, monotonic_ns: u64) {
+    pub(crate) fn rejoin(&self, last: Generation, other: ClockHistory, monotonic_ns: u64) {
         let own = self.history();
-        let has_mismatch = own.last_mismatch.max(other.last_mismatch) > other.started_at;
-        let (now, old_now) = (self.now(monotonic_ns), end.origin.saturating_add(monotonic_ns));
-        // Only the start of the last generation is known.
-        let overlaps = !other.started_after(now, end.timestamp, old_now) || last.skips_to(other.generation);
-        // It has not advanced this clock. The nodes whose leases it overlaps may since have rebooted.
-        let was_slow = now.abs_diff(old_now) <= CLOCK_ERROR_MAX_NS;
-        let is_unordered =
-            has_mismatch && (overlaps || was_slow) || own.generation.skips_to(other.generation);
-        if is_unordered && other.generation.follows(own.generation.max(last)) {
+        let has_mismatch = own.last_mismatch.max(other.last_mismatch) > other.started_at
+            || own.generation.skips_to(other.generation);
+        if has_mismatch && other.generation.follows(own.generation.max(last)) {
             self.record_superseded(monotonic_ns);
         }
         self.merge_history(other, monotonic_ns);
@@ -198,12 +192,11 @@ mod tests {
 
     #[test]
     fn clock_is_superseded_once_by_a_later_generation_with_a_mismatch() {
-        let end = LeaseEnd { timestamp: 800, origin: 0 };
         let check = |own: ClockHistory, last: u64, other: ClockHistory, is_superseded: bool| {
             let ([core_0, core_1], last) = (two_cores(), Generation { id: last << 32 });
             core_0.merge_history(own, 900);
-            core_1.rejoin(last, end, other, 1_000);
-            core_0.rejoin(last, end, other, 2_000);
+            core_1.rejoin(last, other, 1_000);
+            core_0.rejoin(last, other, 2_000);
             let expected = if is_superseded { 1_000 } else { 0 };
             assert_eq!(core_0.superseded_at(), expected, "{own:?}, {last:?}, {other:?}");
         };
@@ -223,22 +216,6 @@ mod tests {
         // A new node has no generation, nor has release b23b4cde.
         check(history(0, 0, 0), 0, history(3, 500, 600), false);
         check(history(2, 100, 600), 2, history(0, 0, 0), false);
-    }
-
-    #[test]
-    fn generation_that_started_after_the_lease_ended_supersedes_nothing_unless_it_was_slow() {
-        const MS: u64 = 1_000_000;
-        let is_superseded = |timestamp_ms: u64, origin_ms: u64| {
-            let [clock, _] = two_cores();
-            let end = LeaseEnd { timestamp: timestamp_ms * MS, origin: origin_ms.saturating_mul(MS) };
-            clock.observe(6_000 * MS, 1_000 * MS);
-            clock.rejoin(Generation::FIRST, end, history(2, 5_500 * MS, 5_900 * MS), 1_000 * MS);
-            clock.superseded_at() > 0
-        };
-        assert!(!is_superseded(400, 0) && !is_superseded(5_400, u64::MAX));
-        assert!(is_superseded(5_600, u64::MAX), "an overlap by timestamp");
-        assert!(is_superseded(600, 0), "an overlap by elapsed time");
-        assert!(is_superseded(5_400, 5_000), "a slow clock");
     }
 
     #[test]

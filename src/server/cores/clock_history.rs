@@ -4,8 +4,8 @@
 //! estimates it from system time, which starts a *generation*. A *mismatch* is recorded when two clocks that
 //! were in use turn out to differ, or when a generation has ended before it was compared with an earlier one.
 //!
-//! A node's clock is *superseded* if the node returns to a later generation with a mismatch, which was slow
-//! or started before the node's lease ended. Even writes that had the lease may then be misordered.
+//! A node's clock is *superseded* if the node returns to a cluster that has meanwhile used a later
+//! generation, with a mismatch. Even writes that had the lease may then be misordered.
 
 use std::cmp::{Reverse, min_by_key};
 
@@ -56,14 +56,6 @@ pub(crate) struct ClockHistory {
     pub last_mismatch: u64,
 }
 
-/// When a node's metadata lease ended at the latest, by the clock that it then had.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LeaseEnd {
-    pub timestamp: u64,
-    /// That clock minus monotonic time, or `u64::MAX` if a reboot has ended it.
-    pub origin: u64,
-}
-
 impl ClockHistory {
     pub(super) fn merge(self, other: Self) -> Self {
         let first = min_by_key(self, other, |it| (Reverse(it.generation.number()), it.started_at));
@@ -72,12 +64,6 @@ impl ClockHistory {
             started_at: first.started_at,
             last_mismatch: self.last_mismatch.max(other.last_mismatch),
         }
-    }
-
-    /// Returns whether the generation, whose clock reads `now`, started after another clock read `then`, both
-    /// by timestamp and by elapsed time. Their versions are then in order, however the clocks differ.
-    pub(crate) fn started_after(self, now: u64, then: u64, other_now: u64) -> bool {
-        then < self.started_at && now.saturating_sub(self.started_at) < other_now.saturating_sub(then)
     }
 }
 

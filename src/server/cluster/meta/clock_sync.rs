@@ -20,7 +20,7 @@ use tidemark_engine::task::join::join_all;
 use super::ceiling::Ceiling;
 use super::raft_transport::MetaService;
 use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::clock_history::{ClockHistory, Generation, LeaseEnd};
+use crate::cores::clock_history::{ClockHistory, Generation};
 use crate::cores::{CLOCK_ERROR_MAX_NS, Cores};
 
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
@@ -60,11 +60,15 @@ impl Request {
         cores.observe_unused_timestamp(timestamp);
     }
 
-    /// Returns whether the caller stopped before the peer's generation started.
+    /// Returns whether the caller stopped before the peer's generation started, by timestamp and by elapsed
+    /// time. Their versions are then in order, however the clocks differ.
     fn stopped_before(self, peer_now: u64, peer: ClockHistory) -> bool {
+        let age_ns = peer_now.saturating_sub(peer.started_at);
         peer.generation.follows(self.generation)
             && !self.generation.skips_to(peer.generation)
-            && self.stopped_at.is_some_and(|at| peer.started_after(peer_now, at, self.previous))
+            && self
+                .stopped_at
+                .is_some_and(|at| at < peer.started_at && age_ns < self.previous.saturating_sub(at))
     }
 }
 
@@ -86,10 +90,7 @@ pub(crate) async fn initialize(
     let is_continued = resume(cores, ceiling);
     let origin = || cores.next_version().0.saturating_sub(runtime.monotonic_ns());
     let (previous_origin, generation) = (origin(), ceiling.history().generation);
-    cores.inherit_lease_end(LeaseEnd {
-        timestamp: ceiling.stopped_at().unwrap_or(ceiling.timestamp.max(cores.next_version().0)),
-        origin: if is_continued { previous_origin } else { u64::MAX },
-    });
+    let rebooted_at = (!is_continued).then(|| ceiling.timestamp.max(cores.next_version().0));
     let exchange_with_all = async |own_origin: u64| {
         let [timestamp, previous] =
             [own_origin, previous_origin].map(|it| it.saturating_add(runtime.monotonic_ns()));
@@ -102,7 +103,7 @@ pub(crate) async fn initialize(
             stopped_at: ceiling.stopped_at(),
             is_continued,
         };
-        let exchanges = addresses.iter().map(|it| exchange(cores, nodes, it, request));
+        let exchanges = addresses.iter().map(|it| exchange(cores, nodes, it, request, rebooted_at));
         join_all(exchanges.collect()).await.into_iter().flatten().max()
     };
     let round_trip_ns = exchange_with_all(previous_origin).await;
@@ -152,7 +153,14 @@ async fn wait_until(cores: &Cores, ceiling: u64) {
 }
 
 /// Exchanges clocks with a peer. Returns the round trip in nanoseconds, if the peer has a clock.
-async fn exchange(cores: &Cores, nodes: &dyn Nodes, address: &str, request: Request) -> Option<u64> {
+/// `rebooted_at` is the last timestamp that this node knows from before its reboot.
+async fn exchange(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    address: &str,
+    request: Request,
+    rebooted_at: Option<u64>,
+) -> Option<u64> {
     let (runtime, sent_ns) = (cores.runtime(), cores.runtime().monotonic_ns());
     let call = nodes.call_at(address.to_owned(), RpcMethod::SyncClock, encode(&request), RPC_TIMEOUT);
     let response = runtime.timeout(RPC_TIMEOUT, call).await?.ok()?;
@@ -167,7 +175,12 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, address: &str, request: Requ
         if !request.is_continued && request.generation.is_new_to(history.generation) {
             cores.clock().record_mismatch(cores.next_version().0);
         }
-        cores.clock().rejoin(request.generation, cores.last_lease_end(), history, runtime.monotonic_ns());
+        // With no clock left to compare, the timestamps decide, as in any cold start.
+        let is_earlier = rebooted_at.is_some_and(|at| at < history.started_at);
+        match is_earlier && !request.generation.skips_to(history.generation) {
+            true => cores.clock().merge_history(history, runtime.monotonic_ns()),
+            false => cores.clock().rejoin(request.generation, history, runtime.monotonic_ns()),
+        }
     }
     Some(runtime.monotonic_ns() - sent_ns)
 }

@@ -125,7 +125,7 @@ pub(crate) async fn peer_status(
     }
     match cores.has_steady_lease() {
         true => clock.merge_history(history, now_ns),
-        false => clock.rejoin(clock.history().generation, cores.last_lease_end(), history, now_ns),
+        false => clock.rejoin(clock.history().generation, history, now_ns),
     }
     clock.record_accuracy(now_ns - requested_ns);
     Some(status)
