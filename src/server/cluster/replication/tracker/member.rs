@@ -20,6 +20,10 @@ const FAILURE_DELAY_MAX_NS: u64 = STATUS_TIMEOUT.as_nanos() as u64 + 1_000_000_0
 const STEADY_AFTER_NS: u64 = 3_000_000_000;
 const STEADY_AGE_MAX_NS: u64 = 1_500_000_000;
 
+/// How much later than one owner another may store a write. It leaves a slow reconnection within
+/// `STEADY_AFTER_NS`.
+const IN_FLIGHT_MAX_NS: u64 = 500_000_000;
+
 /// Whether a node's replicas can be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Contact {
@@ -137,6 +141,14 @@ impl Member {
         } else {
             Contact::Awaited
         };
+    }
+
+    /// If the node has just returned, returns how long its newest write may still be in flight to others.
+    pub(super) fn in_flight_on_return_ns(&self) -> Option<u64> {
+        let has_returned =
+            self.previous.is_none() && self.failed_ns.is_none() && self.contact != Contact::Awaited;
+        let status = self.status.as_ref().filter(|status| has_returned && status.is_complete)?;
+        IN_FLIGHT_MAX_NS.checked_sub(status.clock.saturating_sub(status.newest?.0))
     }
 
     pub(super) fn is_steady(&self, now_ns: u64) -> bool {

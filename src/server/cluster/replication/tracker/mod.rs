@@ -152,6 +152,12 @@ impl Tracker {
         }
     }
 
+    /// Returns how long to wait between the peers' statuses and the local one. A peer that has just returned
+    /// has no earlier state to compare with, so a write in flight would make the only current replica stale.
+    pub(crate) fn comparison_delay_ns(&self) -> Option<u64> {
+        self.members.values().filter_map(Member::in_flight_on_return_ns).max()
+    }
+
     /// Records that this node holds the metadata lease. Later steps must use metadata from after this call.
     pub(crate) fn record_lease(&mut self) {
         self.has_had_lease = true;

@@ -180,6 +180,28 @@ fn missing_batch_is_fetched_and_makes_the_replica_stale_within_five_seconds() {
 }
 
 #[test]
+fn first_comparison_with_a_returning_peer_waits_for_its_writes_in_flight() {
+    let delay_ms = |seconds_down: usize, incarnation: u64, age_ms: u64| {
+        let mut cluster = Cluster::new(2);
+        cluster.nodes[1].incarnation = None;
+        cluster.steps(seconds_down);
+        let status = ReplicationStatus {
+            clock: SECOND + age_ms * 1_000_000,
+            newest: Some((SECOND, cluster.shard().id)),
+            cursor: Cursor { incarnation, by_core: vec![1] },
+            is_complete: true,
+            ..ReplicationStatus::default()
+        };
+        cluster.tracker.record(NodeId(2), Some(status), cluster.now_ns, cluster.now_ns);
+        cluster.tracker.comparison_delay_ns().map(|ns| ns / 1_000_000)
+    };
+    assert_eq!(delay_ms(5, 1, 100), Some(400), "after a partition");
+    assert_eq!(delay_ms(0, 2, 100), Some(400), "after a quick restart");
+    assert_eq!(delay_ms(5, 2, 1_000), None, "without a recent write");
+    assert_eq!(delay_ms(0, 1, 100), None, "in steady operation");
+}
+
+#[test]
 fn fetch_waits_for_hints_but_not_forever() {
     let mut cluster = Cluster::new(2);
     (cluster.nodes[1].state, cluster.nodes[1].pending) = (up_to(20), vec![(LOCAL, 15)]);
