@@ -18,16 +18,17 @@ INGEST = {
     "peak RSS, MiB": "The same load: peak memory, MiB",
     "disk bytes per value": "The same load: bytes on disk per value",
 }
+SYSTEMS = {"Tidemark": "Tidemark", "DuckDB": "DuckDB", "influxd": "InfluxDB"}
 QUERIES = {
-    "single-groupby-1-1-1": "Query one field of one host over an hour: median ms",
-    "double-groupby-all": "Query hourly means of ten fields of 100 hosts over 12 hours: median ms",
+    "fill-null": "Graph one host",
+    "count-sum-mean": "Aggregate one field of all hosts",
+    "last-point": "Last point of every host",
 }
-FUNCTIONS = {
+SUMMARY = {
     "Speedup over influxd, geometric mean": "Speedup over InfluxDB, geometric mean",
     "Time relative to DuckDB, geometric mean": "Time relative to DuckDB, geometric mean",
     "Queries slower than DuckDB": "Queries slower than DuckDB",
 }
-SIZES = {"100 hosts × 25,920 points": "100 hosts", "4,000 hosts × 360 points": "4,000 hosts"}
 
 
 def find_row(report: str, section: str, *key: str) -> dict[str, str]:
@@ -46,13 +47,13 @@ def figures() -> str:
     loads = [find_row("compare.md", "Ingest", "CpuOnly 4000 x 300", server) for server in SERVERS]
     for column, title in INGEST.items():
         text += row(title, *(short(float(load[column])) for load in loads))
+    text += "\n" + row("Live data, median ms", *SYSTEMS.values()) + "|---|--:|--:|--:|\n"
     for query, title in QUERIES.items():
-        latencies = find_row("compare.md", "Queries on CpuOnly 100 x 25920", query)
-        text += row(title, *(short(float(latencies[server].split()[0])) for server in SERVERS))
-    text += "\n" + row("Queries that cover every InfluxQL function", *SIZES.values()) + "|---|--:|--:|\n"
-    for name, title in FUNCTIONS.items():
-        results = (find_row("functions.md", size, name)["Result"] for size in SIZES)
-        text += row(title, *(result.replace("**", "") for result in results))
+        latencies = find_row("states.md", "Live data", f"`{query}`")
+        text += row(title, *(short(float(latencies[name].replace(",", ""))) for name in SYSTEMS))
+    text += "\n" + row("Live data, every InfluxQL function", "Result") + "|---|--:|\n"
+    for name, title in SUMMARY.items():
+        text += row(title, find_row("states.md", "Live data", name)["Result"].replace("**", ""))
     return text
 
 
