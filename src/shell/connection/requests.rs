@@ -94,7 +94,7 @@ impl Connection {
         if self.node_count() > 1 && failover::is_unavailable(response.status().as_u16()) {
             return Err(rejection(response));
         }
-        Ok(ResponseStream::new(response, request.chunked, self.wait_hooks.interrupt.clone()))
+        Ok(ResponseStream::new(response, &request.text, request.chunked, self.wait_hooks.interrupt.clone()))
     }
 
     /// Sends a query and buffers the entire response. Use it only for small results.

@@ -2,6 +2,7 @@
 
 use std::io::{BufReader, Read};
 
+use tidemark_influxql::{Parameters, parse_query};
 use ureq::http::Response;
 
 use super::error::{RequestError, error_message, read_error_body};
@@ -18,6 +19,8 @@ pub(crate) struct ResponseStream {
     is_finished: bool,
     /// True once a chunk has contained an error, so that an error status need not be reported separately.
     has_error: bool,
+    /// The fewest results that must still end. A proxy can make a truncated body look complete.
+    results_due: usize,
     interrupt: Interrupt,
 }
 
@@ -28,7 +31,12 @@ type Documents = serde_json::StreamDeserializer<
 >;
 
 impl ResponseStream {
-    pub(super) fn new(response: Response<ureq::Body>, is_chunked: bool, interrupt: Interrupt) -> Self {
+    pub(super) fn new(
+        response: Response<ureq::Body>,
+        query: &str,
+        is_chunked: bool,
+        interrupt: Interrupt,
+    ) -> Self {
         let status = response.status().as_u16();
         let is_json = response
             .headers()
@@ -50,6 +58,7 @@ impl ResponseStream {
             is_chunked,
             is_finished: false,
             has_error: false,
+            results_due: parse_query(query, &Parameters::new()).map_or(0, |query| query.statements.len()),
             interrupt,
         }
     }
@@ -72,6 +81,12 @@ impl Iterator for ResponseStream {
             Some(Ok(chunk)) => {
                 self.has_error |= chunk.first_error().is_some();
                 self.is_finished = chunk.error.is_some() || !self.is_chunked;
+                for result in &chunk.results {
+                    self.results_due = match result.partial {
+                        true => self.results_due.max(1),
+                        false => self.results_due.saturating_sub(1),
+                    };
+                }
                 Some(Ok(chunk))
             }
             Some(Err(error)) => {
@@ -86,6 +101,10 @@ impl Iterator for ResponseStream {
             }
             None => {
                 self.is_finished = true;
+                if self.status == 200 && !self.has_error && self.results_due > 0 {
+                    let cause = "connection lost: the response ended before its last chunk";
+                    return Some(Err(RequestError::Unreachable(cause.to_owned())));
+                }
                 let is_rejected = self.status != 200 && !self.has_error;
                 is_rejected.then(|| {
                     Err(RequestError::Rejected {

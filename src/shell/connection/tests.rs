@@ -53,6 +53,21 @@ fn chunked_response_yields_each_chunk() {
 }
 
 #[test]
+fn response_that_ends_between_chunks_is_an_error() {
+    let check = |text: &str, body: &str, is_complete: bool| {
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let request = QueryRequest { text: text.into(), chunked: true, ..QueryRequest::default() };
+        assert_eq!(server(response.leak()).0.query_buffered(&request).is_ok(), is_complete, "{text}: {body}");
+    };
+    check("SHOW USERS", "", false);
+    check("SHOW USERS", r#"{"results":[{"partial":true}]}"#, false);
+    check("SHOW USERS", r#"{"results":[{"partial":true}]}{"results":[{}]}"#, true);
+    check("SHOW USERS; SHOW USERS", r#"{"results":[{}]}"#, false);
+    check("SHOW USERS; SHOW USERS", r#"{"results":[{"error":"e"}]}"#, true);
+    check("NEWER SYNTAX", r#"{"results":[{"partial":true}]}"#, false);
+}
+
+#[test]
 fn non_json_error_body_is_reported() {
     let (connection, _server_thread) =
         server("HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\nContent-Length: 9\r\n\r\nnot here\n");
