@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, thread};
 
+use tidemark_trust::{TlsConnector, Trust};
 use ureq::Agent;
 use ureq::http::{Request, Response, Uri};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
 use ureq::unversioned::resolver::DefaultResolver;
 
 use crate::asynchronous::Connections;
@@ -26,10 +26,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum number of bytes read from the body of an error response.
 const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
-
-/// Locations of the system CA bundle on common Linux distributions.
-const CERTIFICATE_FILES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// A blocking client for one server or cluster. Clones are cheap and share a connection pool.
 #[derive(Clone)]
@@ -91,10 +87,10 @@ impl Client {
 
     fn with_urls(urls: Vec<String>) -> Self {
         let uses_tls = urls.iter().any(|url| url.starts_with("https"));
-        let trusted = if uses_tls { trusted_certificates() } else { Vec::new() };
-        let agent = agent(trusted);
+        let tls = TlsConnector::new(if uses_tls { Trust::system() } else { Trust::none() });
+        let agent = agent(tls.clone());
         Self {
-            connections: Connections::new(agent.config().clone()),
+            connections: Connections::new(agent.config().clone(), tls),
             agent,
             nodes: Arc::new(Nodes::new(urls)),
             target: Target::default(),
@@ -114,12 +110,13 @@ impl Client {
     /// They replace the system's certificates and those of any earlier call, so pass all of them in one
     /// bundle. Returns [`Error::Invalid`] if `pem` contains no certificate.
     pub fn add_root_certificate(mut self, pem: &[u8]) -> Result<Self, Error> {
-        let trusted = certificates(pem);
+        let trusted = Trust::from_pem(pem);
         if trusted.is_empty() {
             return Err(Error::Invalid("no certificate found in the PEM data".to_owned()));
         }
-        self.agent = agent(trusted);
-        self.connections = Connections::new(self.agent.config().clone());
+        let tls = TlsConnector::new(trusted);
+        self.agent = agent(tls.clone());
+        self.connections = Connections::new(self.agent.config().clone(), tls);
         Ok(self)
     }
 
@@ -308,35 +305,13 @@ fn base_url(address: &str, default_scheme: &str) -> String {
 }
 
 /// Creates the HTTP agent, which owns the connection pool.
-fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
-    let tls = TlsConfig::builder()
-        .provider(TlsProvider::Rustls)
-        .root_certs(RootCerts::Specific(Arc::new(trusted)))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .build();
+fn agent(tls: TlsConnector) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .user_agent(concat!("tidemark-client/", env!("CARGO_PKG_VERSION")))
-        .tls_config(tls)
         .build();
-    Agent::with_parts(config, transport::connector(), DefaultResolver::default())
-}
-
-/// Loads the root certificates from `SSL_CERT_FILE` or the system's CA bundle.
-fn trusted_certificates() -> Vec<Certificate<'static>> {
-    let configured_file = std::env::var("SSL_CERT_FILE").ok();
-    let files = configured_file.iter().map(String::as_str).chain(CERTIFICATE_FILES);
-    let mut bundles = files.filter_map(|file| std::fs::read(file).ok()).map(|pem| certificates(&pem));
-    bundles.find(|certificates| !certificates.is_empty()).unwrap_or_default()
-}
-
-fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
-    let certificate = |item| match item {
-        PemItem::Certificate(certificate) => Some(certificate),
-        _ => None,
-    };
-    parse_pem(pem).flatten().filter_map(certificate).collect()
+    Agent::with_parts(config, transport::connector(tls), DefaultResolver::default())
 }

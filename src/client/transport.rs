@@ -5,13 +5,14 @@
 
 use std::io::ErrorKind;
 
+use tidemark_trust::TlsConnector;
 use ureq::Error;
 use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, NextTimeout, RustlsConnector, TcpConnector, Transport,
+    Buffers, ConnectionDetails, Connector, NextTimeout, TcpConnector, Transport,
 };
 
-pub(crate) fn connector() -> impl Connector {
-    ().chain(TcpConnector::default()).chain(EarlyResponseConnector).chain(RustlsConnector::default())
+pub(crate) fn connector(tls: TlsConnector) -> impl Connector {
+    ().chain(TcpConnector::default()).chain(EarlyResponseConnector).chain(tls)
 }
 
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use tidemark_trust::TlsConnector;
 use ureq::Agent;
 use ureq::config::Config;
 use ureq::http::Uri;
@@ -19,13 +20,14 @@ use crate::{Error, transport};
 /// The threads and idle connections that a client and its clones use for asynchronous requests.
 pub(crate) struct Connections {
     config: Config,
+    tls: TlsConnector,
     idle: Mutex<Vec<Agent>>,
     threads: ThreadPool,
 }
 
 impl Connections {
-    pub fn new(config: Config) -> Arc<Self> {
-        Arc::new(Self { config, idle: Mutex::default(), threads: ThreadPool::default() })
+    pub fn new(config: Config, tls: TlsConnector) -> Arc<Self> {
+        Arc::new(Self { config, tls, idle: Mutex::default(), threads: ThreadPool::default() })
     }
 }
 
@@ -49,7 +51,8 @@ impl ConnectionLease {
             return None;
         }
         let agent = lock(&self.connections.idle).pop().unwrap_or_else(|| {
-            Agent::with_parts(self.connections.config.clone(), transport::connector(), InlineResolver)
+            let connector = transport::connector(self.connections.tls.clone());
+            Agent::with_parts(self.connections.config.clone(), connector, InlineResolver)
         });
         *state = LeaseState::Active(agent.clone());
         Some(agent)

@@ -18,7 +18,6 @@ pub(crate) use self::address::reject_embedded_password;
 pub use self::address::{Address, DEFAULT_PORT, Target};
 use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::PROBE_TIMEOUT;
-pub use self::endpoint::trusted_certificates;
 pub use self::error::RequestError;
 pub use self::message_pack::Node;
 pub(crate) use self::requests::VERSION_HEADER;

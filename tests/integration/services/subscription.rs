@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
-use crate::support::receiver::LOCALHOST_PEM;
+use crate::support::receiver::SELF_SIGNED_PEM;
 use crate::support::{Node, Receiver, free_port, wait_until};
 
 #[test]
@@ -118,7 +118,7 @@ fn udp_subscribers_receive_complete_lines() {
 fn https_subscribers_need_a_trusted_certificate() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trusted = dir.path().join("trusted.pem");
-    std::fs::write(&trusted, LOCALHOST_PEM).expect("failed to write the file");
+    std::fs::write(&trusted, SELF_SIGNED_PEM).expect("failed to write the file");
     let create = |port: u16| {
         format!(
             "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL \

@@ -13,9 +13,12 @@ use super::WAIT_TIMEOUT;
 /// PEM certificate and key for 127.0.0.1.
 pub const LOCALHOST_PEM: &str = include_str!("localhost.pem");
 
+/// The same from `openssl req -x509`, which marks the certificate as a CA.
+pub const SELF_SIGNED_PEM: &str = include_str!("self_signed.pem");
+
 fn tls_config() -> Arc<rustls::ServerConfig> {
-    let chain = CertificateDer::pem_slice_iter(LOCALHOST_PEM.as_bytes()).flatten().collect();
-    let key = PrivateKeyDer::from_pem_slice(LOCALHOST_PEM.as_bytes()).expect("invalid private key");
+    let chain = CertificateDer::pem_slice_iter(SELF_SIGNED_PEM.as_bytes()).flatten().collect();
+    let key = PrivateKeyDer::from_pem_slice(SELF_SIGNED_PEM.as_bytes()).expect("invalid private key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider);
     let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
@@ -46,7 +49,7 @@ impl Receiver {
         Self::start_with(move |stream, received| serve(stream, status, received))
     }
 
-    /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST_PEM`] certificate.
+    /// Like [`start`](Self::start), but serves TLS with the [`SELF_SIGNED_PEM`] certificate.
     pub fn start_tls(status: u16) -> Self {
         let config = tls_config();
         Self::start_with(move |stream, received| {

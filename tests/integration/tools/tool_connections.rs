@@ -1,17 +1,17 @@
 //! The tools fail at once, with the cause and the remedy, if waiting cannot help. They announce a retry.
 
 use std::io::{BufRead, BufReader};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::backups::backup::{command, tidemarkd};
-use crate::support::receiver::LOCALHOST_PEM;
+use crate::backups::backup::{command, stdout_of_success, tidemarkd};
+use crate::support::receiver::SELF_SIGNED_PEM;
 use crate::support::{Node, Receiver, free_port, wait_until};
 
 fn start_with_tls() -> Node {
     let mut node = Node::start("");
     node.kill();
     let pem = node.data_root().join("localhost.pem");
-    std::fs::write(&pem, LOCALHOST_PEM).expect("failed to write the certificate");
+    std::fs::write(&pem, SELF_SIGNED_PEM).expect("failed to write the certificate");
     node.configuration = format!("https-enabled = true\nhttps-certificate = {pem:?}");
     node.spawn();
     wait_until("the node responds", || node.client().try_request("GET", "/ping", &[], b"").is_some());
@@ -41,6 +41,18 @@ fn wrong_address_or_login_fails_without_retries() {
         assert_eq!(output.status.code(), Some(1), "{host}: {error}");
         assert!(error.contains(expected) && !error.contains("retrying"), "{host}: {error}");
     }
+}
+
+#[test]
+fn self_signed_certificate_is_trusted_if_it_is_named() {
+    let node = start_with_tls();
+    let host = format!("https://{}", node.client().address);
+    let pem = node.data_root().join("localhost.pem");
+    let mut shell = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+    shell.args(["-host", &host, "-execute", "CREATE DATABASE db"]).env("SSL_CERT_FILE", &pem);
+    wait_until("the shell succeeds", || shell.output().is_ok_and(|output| output.status.success()));
+    let backup = command(&node, &["backup", "-host", &host, "backup"]).env("SSL_CERT_FILE", &pem).output();
+    stdout_of_success(&backup.expect("failed to run the backup"));
 }
 
 #[test]

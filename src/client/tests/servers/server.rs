@@ -294,7 +294,7 @@ fn large_results_parameters_and_write_errors() {
 
 #[test]
 fn https_requires_a_trusted_certificate() {
-    let certificate = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/localhost.pem");
+    let certificate = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/integration/support/self_signed.pem");
     let pem = std::fs::read(certificate).unwrap();
     let trusting =
         |address: &str| Client::new(&format!("https://{address}")).add_root_certificate(&pem).unwrap();

@@ -4,17 +4,14 @@ pub(crate) mod certificates;
 pub(crate) mod node;
 pub(crate) mod pem;
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::SupportedProtocolVersion;
+use rustls::crypto::CryptoProvider;
 use rustls::version::{TLS12, TLS13};
-use rustls::{DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use tidemark_config::{Config, Tls};
+use tidemark_trust::Trust;
 
 /// The validated `[tls]` settings.
 struct TlsPolicy {
@@ -35,10 +32,6 @@ pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::Clien
         .then(|| TlsPolicy::new(&config.tls)?.client(&section.ca_certs, section.insecure_skip_verify))
         .transpose()
 }
-
-/// Common locations of the system CA bundle.
-const SYSTEM_CERTIFICATES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 impl TlsPolicy {
     fn new(tls: &Tls) -> Result<Self, String> {
@@ -77,24 +70,17 @@ impl TlsPolicy {
             .with_protocol_versions(&self.versions)
             .map_err(|error| error.to_string())?;
         if skip_verify {
-            let verifier = Arc::new(InsecureVerifier(Arc::clone(&self.provider)));
-            let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-            return Ok(Arc::new(builder.with_no_client_auth()));
+            return Ok(Trust::insecure().configure(builder));
         }
-        let mut trusted = rustls::RootCertStore::empty();
         if ca_certs.is_empty() {
-            // Without a system CA bundle, no server is trusted.
-            let system_bundle =
-                SYSTEM_CERTIFICATES.iter().find_map(|file| fs::read(file).ok()).unwrap_or_default();
-            trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&system_bundle).flatten());
-        } else {
-            let with_key = |message: String| format!("subscriber.ca-certs {message}");
-            let ca_certificates = pem::certificates(Path::new(ca_certs)).map_err(with_key)?;
-            if trusted.add_parsable_certificates(ca_certificates).0 == 0 {
-                return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found")));
-            }
+            return Ok(Trust::system().configure(builder));
         }
-        Ok(Arc::new(builder.with_root_certificates(trusted).with_no_client_auth()))
+        let with_key = |message: String| format!("subscriber.ca-certs {message}");
+        let trust = Trust::only(pem::certificates(Path::new(ca_certs)).map_err(with_key)?);
+        if trust.is_empty() {
+            return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found")));
+        }
+        Ok(trust.configure(builder))
     }
 
     /// Builds a server configuration. If `key` is empty, the key is read from the certificate file. `name` is
@@ -114,45 +100,6 @@ impl TlsPolicy {
             .map_err(|error| {
                 format!("failed to configure TLS with certificate {}: {error}", certificate.display())
             })
-    }
-}
-
-/// Accepts any server certificate. Implements `insecure-skip-verify`.
-#[derive(Debug)]
-struct InsecureVerifier(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for InsecureVerifier {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }
 

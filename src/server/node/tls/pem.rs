@@ -21,7 +21,9 @@ pub(crate) fn read(
     let private = private_key(key)?;
     let with_path = |message: &str| format!("{}: {message}", key.display());
     let key = provider.key_provider.load_private_key(private).map_err(|_| {
-        with_path("unsupported private key; use RSA (2048 bits or more), ECDSA (P-256, P-384) or Ed25519")
+        with_path(
+            "unsupported private key; use RSA (2048, 3072 or 4096 bits), ECDSA (P-256, P-384) or Ed25519",
+        )
     })?;
     // Compare the keys here, because rustls's own check rejects X.509 v1 certificates that clients accept.
     let public = key.public_key();
@@ -139,7 +141,7 @@ VA==
         check(&format!("{KEY}{VERSION_1}"), "", Ok(()));
         check(KEY, "", Err("no certificate found"));
         check(VERSION_1, "", Err("no private key found"));
-        check(VERSION_1, OTHER_KEY, Err("unsupported private key; use RSA"));
+        check(VERSION_1, OTHER_KEY, Err("unsupported private key; use RSA (2048, 3072 or 4096 bits)"));
         check(VERSION_1, ENCRYPTED, Err("the private key is encrypted"));
         check(&VERSION_1[..200], KEY, Err("invalid PEM: the -----END line is missing"));
         check(&VERSION_1.replace('\n', "\r\n"), &KEY.replace('\n', "\r\n"), Ok(()));

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -12,7 +12,8 @@ use chrono::{DateTime, Utc};
 use md5::{Digest, Md5};
 use ring::digest;
 use ureq::http::{self, Method};
-use ureq::tls::{RootCerts, TlsConfig, TlsProvider};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
 use ureq::{Agent, AsSendBody, BodyReader, SendBody};
 
 use super::config::{Config, locked};
@@ -175,12 +176,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(config: Config) -> Self {
-        let tls = TlsConfig::builder()
-            .provider(TlsProvider::Rustls)
-            .root_certs(RootCerts::new_with_certs(&config.certificates))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
-        let agent = Agent::config_builder()
+        let settings = Agent::config_builder()
             .http_status_as_error(false)
             .proxy(config.endpoint.proxy.clone())
             .max_redirects(0)
@@ -190,9 +186,12 @@ impl Client {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(config.stall_timeout))
             .timeout_per_write(Some(config.stall_timeout))
-            .tls_config(tls)
-            .build()
-            .new_agent();
+            .build();
+        let connector =
+            ().chain(ConnectProxyConnector::default())
+                .chain(TcpConnector::default())
+                .chain(config.tls.clone());
+        let agent = Agent::with_parts(settings, connector, DefaultResolver::default());
         Self { config, agent, first_success: OnceLock::new() }
     }
 

@@ -5,8 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use tidemark_shell::connection::trusted_certificates;
-use ureq::tls::Certificate;
+use tidemark_trust::{TlsConnector, Trust};
 
 use super::credentials::Credentials;
 use super::endpoint::Endpoint;
@@ -25,7 +24,7 @@ pub(super) struct Config {
     pub credentials: Mutex<Credentials>,
     /// The headers that request server-side encryption of a new object.
     pub encryption: Vec<(&'static str, String)>,
-    pub certificates: Vec<Certificate<'static>>,
+    pub tls: TlsConnector,
     pub attempts_max: u32,
     /// The longest wait before the first retry. It doubles with each further one.
     pub backoff: Duration,
@@ -59,12 +58,12 @@ impl Config {
             None => "us-east-1".to_owned(),
         };
         let endpoint = Endpoint::new(bucket, &region, settings)?;
-        let certificates = match settings.find(&["AWS_CA_BUNDLE"], &["ca_bundle"]) {
-            _ if endpoint.scheme == "http" && endpoint.proxy.is_none() => Vec::new(),
+        let trust = match settings.find(&["AWS_CA_BUNDLE"], &["ca_bundle"]) {
+            _ if endpoint.scheme == "http" && endpoint.proxy.is_none() => Trust::none(),
             Some((name, path)) => {
                 read_certificates(Path::new(&path)).map_err(|error| format!("{name}: {error}"))?
             }
-            None => trusted_certificates(),
+            None => Trust::system(),
         };
         let attempts_max = match settings.find(&["AWS_MAX_ATTEMPTS"], &["max_attempts"]) {
             Some((name, text)) => {
@@ -80,7 +79,7 @@ impl Config {
             endpoint,
             encryption: encryption_headers(settings)?,
             credentials: Mutex::new(Credentials::find(settings)?),
-            certificates,
+            tls: TlsConnector::new(trust),
             attempts_max,
             backoff: Duration::from_millis(200),
             stall_timeout: Duration::from_secs(60),
@@ -120,13 +119,13 @@ fn parse_path(path: &str) -> Result<(&str, String)> {
     }
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<Certificate<'static>>> {
+fn read_certificates(path: &Path) -> Result<Trust> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let certificates = read.map_err(failed_to("read", path))?;
     if certificates.is_empty() {
         return Err(format!("{} contains no certificate in PEM format", path.display()));
     }
-    Ok(certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
+    Ok(Trust::only(certificates))
 }
 
 fn encryption_headers(settings: &Settings<'_>) -> Result<Vec<(&'static str, String)>> {
