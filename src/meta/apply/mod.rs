@@ -37,6 +37,8 @@ use super::shard_group;
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
 /// Upper limit on the default replication factor.
 pub const DEFAULT_REPLICAS_MAX: u32 = 3;
+/// From this feature level on, the name of a dropped default policy stays the default, as in InfluxDB.
+const KEPT_DEFAULT_LEVEL: u32 = 5;
 
 /// Applies one command.
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
@@ -440,12 +442,13 @@ fn alter_retention_policy(
 }
 
 fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Outcome {
+    let clears_default = meta.feature_level < KEPT_DEFAULT_LEVEL;
     let Ok(database) = database_mut(meta, database) else { return Outcome::default() };
     let Some(at) = database.retention_policies.iter().position(|policy| policy.name == name) else {
         return Outcome::default();
     };
     let policy = database.retention_policies.remove(at);
-    if database.default_retention_policy == name {
+    if clears_default && database.default_retention_policy == name {
         database.default_retention_policy.clear();
     }
     Outcome { id: policy.id.0, dropped_shards: live_shard_ids(&policy) }

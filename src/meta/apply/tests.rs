@@ -287,3 +287,13 @@ fn delete_is_pending_until_every_owner_has_applied_it() {
     apply(&mut meta, &Command::FinishDelete { id }).unwrap();
     assert!(meta.pending_deletes.is_empty());
 }
+
+#[test]
+fn dropped_default_keeps_its_name_only_after_the_upgrade() {
+    for (feature_level, expected) in [(4, ""), (5, "autogen")] {
+        let mut meta = ClusterMeta { feature_level, ..ClusterMeta::default() };
+        super::create_database(&mut meta, "db", None, true).unwrap();
+        super::drop_retention_policy(&mut meta, "db", "autogen");
+        assert_eq!(meta.databases[0].default_retention_policy, expected);
+    }
+}

@@ -131,3 +131,14 @@ fn float_results_of_large_integers_do_not_wrap() {
     node.restart();
     check_all();
 }
+
+#[test]
+fn recreated_default_policy_is_still_the_default() {
+    let node = Node::start("");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db; DROP RETENTION POLICY autogen ON db");
+    client.query("", "CREATE RETENTION POLICY other ON db DURATION 30d REPLICATION 1");
+    assert!(client.write("db=db", "m v=1").body.contains("retention policy not found: autogen"));
+    client.query("", "CREATE RETENTION POLICY autogen ON db DURATION 30d REPLICATION 1");
+    assert_eq!(client.write("db=db", "m v=1").body, "");
+}

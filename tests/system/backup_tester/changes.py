@@ -72,6 +72,8 @@ class Site:
         self.removed_shards: set[int] = set()
         self.state = State()
         self.drops: Counter[Entry] = Counter()
+        # The default policy of each database that has dropped it and has chosen no other.
+        self.dropped_defaults: set[Entry] = set()
         self._subscriber = subscriber
         self._random = random
         self._journal = journal
@@ -164,6 +166,7 @@ class Site:
         self.execute(f"DROP DATABASE {database}")
         self.drops.update(entry for entry in self.state.metadata if entry.database == database)
         self.state.remove_entries(lambda entry: entry.database == database)
+        self.update_defaults()
         self.state.remove_points(lambda point: point.database == database)
 
     def create_policy(self) -> None:
@@ -186,6 +189,7 @@ class Site:
         )
         if self.state.metadata.get(Entry("default", entry.database)) == entry.name:
             del self.state.metadata[Entry("default", entry.database)]
+            self.dropped_defaults.add(entry)
         self.state.remove_points(lambda point: point[:2] == (entry.database, entry.name))
 
     def expire(self) -> None:
@@ -319,6 +323,17 @@ class Site:
         self.state.metadata[entry] = policy
         if default:
             self.state.metadata[Entry("default", entry.database)] = entry.name
+        self.update_defaults()
+
+    def update_defaults(self) -> None:
+        """Makes a dropped default policy the default again if it has returned."""
+        metadata = self.state.metadata
+        for entry in list(self.dropped_defaults):
+            default = Entry("default", entry.database)
+            if entry in metadata:
+                metadata.setdefault(default, entry.name)
+            if default in metadata or Entry("database", entry.database) not in metadata:
+                self.dropped_defaults.remove(entry)
 
 
 def duration_since(period_start: int) -> int:

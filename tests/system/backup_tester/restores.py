@@ -128,6 +128,7 @@ class Restores:
         # Without a MISSING line, a gap excuses nothing.
         expected.gaps = expected.gaps if plan.missing else []
         site.state.metadata |= {entry: snapshot.state.metadata[entry] for entry in created}
+        site.update_defaults()
         self._check_result(
             predict.possible_values(
                 site.state.points, unreadable or set(), expected, options, self._journal.written

@@ -132,6 +132,7 @@ class Sequence:
             for entry in target.state.entries("user"):
                 target.execute(f"DROP USER {entry.name}")
             target.state = State()
+            target.update_defaults()
         if sent := set(received) - allowed:
             raise Violation(f"a drill has sent points of {sent} to the subscriber")
 
