@@ -101,6 +101,9 @@ fn print_config(args: &ConfigArgs) -> Result<(), String> {
     let message = |error: ConfigError| error.to_string();
     let effective =
         EffectiveConfig::load(file.as_deref(), |name| std::env::var(name).ok()).map_err(message)?;
+    for warning in effective.variable_warnings() {
+        errln!("{warning}");
+    }
     node::validate_config(&effective.config().map_err(message)?)?;
     let ignored = effective.ignored_keys();
     if !ignored.is_empty() {

@@ -1,5 +1,7 @@
 //! The merged configuration before it is deserialized into [`Config`]. `tidemarkd config` prints it.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use toml::{Table, Value};
@@ -39,6 +41,8 @@ pub struct EffectiveConfig {
     keys: Table,
     /// The keys of `ignored.toml` (InfluxDB keys that are accepted but unused), with their effective values.
     legacy: Table,
+    /// The names of all environment variables that would set a key.
+    variables: BTreeSet<String>,
 }
 
 impl EffectiveConfig {
@@ -67,6 +71,11 @@ impl EffectiveConfig {
         unknown_keys
             .retain(|section, _| defaults.contains_key(section) || !legacy_defaults.contains_key(section));
         layers::report_unknown(&unknown_keys, &defaults, &defaults, "", &mut errors);
+        let variables = RefCell::new(BTreeSet::new());
+        let environment = |name: &str| {
+            variables.borrow_mut().insert(name.to_owned());
+            environment(name)
+        };
         environment::apply_overrides(&mut keys, &defaults, &environment, &mut errors);
         environment::apply_overrides(&mut legacy, &legacy_defaults, &environment, &mut errors);
         errors.extend(UNSUPPORTED_SECURITY_KEYS.iter().filter_map(|(section, key, feature)| {
@@ -79,7 +88,7 @@ impl EffectiveConfig {
         if !errors.is_empty() {
             return Err(ConfigError(errors.join("; ")));
         }
-        Ok(Self { keys, legacy })
+        Ok(Self { keys, legacy, variables: variables.into_inner() })
     }
 
     /// Formats the configuration as a loadable file, with the order and comments of `defaults.toml`. Redacted
@@ -115,6 +124,13 @@ impl EffectiveConfig {
         let changed_keys = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
         names.extend(changed_keys.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
         names
+    }
+
+    /// Returns a warning for each unknown `TIDEMARK_` variable of this process. They are not errors, because
+    /// the environment also belongs to other programs.
+    pub fn variable_warnings(&self) -> Vec<String> {
+        let names = std::env::vars_os().map(|(name, _)| name);
+        names.filter_map(|name| environment::check_name(name.to_str()?, &self.variables)).collect()
     }
 
     /// Deserializes and validates the configuration.

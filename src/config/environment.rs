@@ -1,5 +1,7 @@
 //! Overrides from environment variables. `TIDEMARK_SECTION_KEY` takes precedence over `INFLUXDB_SECTION_KEY`.
 
+use std::collections::BTreeSet;
+
 use toml::{Table, Value};
 
 use super::aliases::{self, OLD_SECTIONS};
@@ -9,6 +11,29 @@ use super::value::parse_size;
 
 /// Environment variable prefixes, lowest precedence first.
 const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
+
+/// How the variables begin, after `TIDEMARK_`, that have another purpose than setting a key.
+const OTHER_VARIABLES: [&str; 8] =
+    ["CONFIG_PATH", "CONSOLE_DIST", "HISTORY", "INIT_", "NO_AVX2", "S3_SSE", "SHELL_STRICT", "TEST_"];
+
+/// The most edits between a misspelled variable and the suggested one.
+const TYPO_DISTANCE_MAX: usize = 3;
+
+/// Returns a warning if `name` looks like one of Tidemark's variables, but has no effect.
+pub(crate) fn check_name(name: &str, known: &BTreeSet<String>) -> Option<String> {
+    let rest = name.strip_prefix("TIDEMARK_")?;
+    // Kubernetes sets these for each service whose name starts with `tidemark`.
+    let is_service_link = rest.split('_').any(|word| matches!(word, "SERVICE" | "PORT"));
+    if known.contains(name) || is_service_link || OTHER_VARIABLES.iter().any(|other| rest.starts_with(other))
+    {
+        return None;
+    }
+    let warning = format!("ignoring the unknown environment variable {name}");
+    Some(match known.iter().map(|known| (strsim::damerau_levenshtein(known, name), known)).min() {
+        Some((..=TYPO_DISTANCE_MAX, closest)) => format!("{warning}, did you mean {closest}?"),
+        _ => warning,
+    })
+}
 
 /// Applies environment overrides to `target`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
 /// `INFLUXDB_UDP_ENABLED` to all UDP listeners.

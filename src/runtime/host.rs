@@ -243,10 +243,10 @@ impl ControlGroups {
         dirs
     }
 
-    /// Returns the lowest memory limit of these cgroups.
+    /// Returns the lowest memory limit of these cgroups. Above `memory.high`, the kernel stalls the process.
     fn memory(&self) -> Option<u64> {
         let number = |file: PathBuf| fs::read_to_string(file).ok()?.trim().parse().ok();
-        let v2 = self.dirs("").into_iter().map(|dir| dir.join("memory.max"));
+        let v2 = self.dirs("").into_iter().flat_map(|dir| [dir.join("memory.max"), dir.join("memory.high")]);
         let v1 = self.dirs("memory").into_iter().map(|dir| dir.join("memory.limit_in_bytes"));
         v2.chain(v1).filter_map(number).min()
     }
@@ -297,6 +297,7 @@ mod tests {
         let v2 =
             [("cpu.max", "max 100000\n"), ("a/cpu.max", "150000 100000\n"), ("a/b/memory.max", "1000\n")];
         check("0::/a/b\n", &v2, (Some(2), Some(1000)));
+        check("0::/a\n", &[("a/memory.max", "1000\n"), ("a/memory.high", "800\n")], (None, Some(800)));
         let v1 = [
             ("cpu,cpuacct/cpu.cfs_quota_us", "-1\n"),
             ("cpu,cpuacct/cpu.cfs_period_us", "100000\n"),

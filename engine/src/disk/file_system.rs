@@ -61,7 +61,8 @@ pub(super) fn create_and_sync_dirs(path: &Path, root: &Path) -> io::Result<()> {
 /// exists.
 pub fn create_root(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    if !path.is_dir() {
+    let existed = path.is_dir();
+    if !existed {
         if let Some(parent) = path.parent() {
             create_root(parent)?;
         }
@@ -73,6 +74,8 @@ pub fn create_root(path: &Path) -> io::Result<()> {
     match path.parent().map_or(Ok(()), sync_dir) {
         // A more privileged user created the directory, and this user cannot open its parent.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        // The parent of a mount point may be on a file system without syncs, such as SquashFS.
+        Err(error) if existed && error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         synced => synced,
     }
 }

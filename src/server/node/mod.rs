@@ -87,6 +87,7 @@ pub struct RunOptions {
 pub fn run(options: &RunOptions) -> Result<(), String> {
     let effective = EffectiveConfig::load(options.config.as_deref(), |name| std::env::var(name).ok());
     let ignored_keys = effective.as_ref().map(EffectiveConfig::ignored_keys).unwrap_or_default();
+    let variable_warnings = effective.as_ref().map(EffectiveConfig::variable_warnings).unwrap_or_default();
     let mut config = effective.and_then(|effective| effective.config()).map_err(|error| {
         format!(
             "{error}. To generate a valid configuration file run `tidemarkd config > tidemark.generated.conf`"
@@ -104,6 +105,9 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         .map_err(|error| format!("failed to start logging: {error}"))?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
+    }
+    for warning in variable_warnings {
+        tracing::warn!("{warning}");
     }
     if !ignored_keys.is_empty() {
         tracing::warn!(

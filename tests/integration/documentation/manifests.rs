@@ -176,3 +176,12 @@ fn stateful_set_forms_a_cluster_that_passes_its_probes() {
         values(KUBERNETES, "path").iter().for_each(|path| container.wait_for_probe(path));
     }
 }
+
+#[test]
+fn systemd_unit_waits_for_its_disk_and_the_clock() {
+    let unit = include_str!("../../../scripts/packaging/tidemark.service");
+    let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect(key);
+    let config = include_str!("../../../scripts/packaging/tidemark.conf");
+    assert!(config.contains(&format!("\ndir = {:?}", value("RequiresMountsFor="))));
+    assert!(value("After=").contains("time-sync.target"));
+}

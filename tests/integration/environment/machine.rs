@@ -1,10 +1,11 @@
-//! Behavior with few file descriptors or a wrong system clock.
+//! Behavior with scarce resources, an unsuitable file system, a mistyped variable or a wrong system clock.
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::support::seccomp::Filter;
 use crate::support::{Node, free_port, wait_until};
 
 const DAY_NS: i64 = 86_400 * 1_000_000_000;
@@ -31,6 +32,33 @@ fn too_few_descriptors_prevent_startup_with_advice() {
         });
         assert!(log.contains("ulimit -n") && !log.contains("panicked"), "{log}");
     }
+}
+
+#[test]
+fn default_core_count_fits_the_memory_budget() {
+    let node = Node::start_prepared("", |command| {
+        command.env("TIDEMARK_ENGINE_CORES", "0").env("TIDEMARK_ENGINE_MEMORY", "100m");
+    });
+    wait_until("one core has the whole budget", || node.log().contains("memory_per_core_mib=100"));
+}
+
+#[test]
+fn file_system_without_directory_syncs_is_named_as_the_cause() {
+    let log = Node::startup_error_with_command("", |command| {
+        Filter::argument(libc::SYS_fsync, 0, u32::MAX, libc::EINVAL).apply_to(command);
+    });
+    assert!(log.contains("cannot sync directories"), "{log}");
+}
+
+#[test]
+fn misspelled_variable_is_logged_without_its_value() {
+    let node = Node::start_prepared("", |command| {
+        let names = ["HTTP_SHARED_SECRT", "UDP_0_DATABASE", "SERVICE_HOST", "HISTORY"];
+        command.envs(names.map(|name| (format!("TIDEMARK_{name}"), "hunter2")));
+    });
+    wait_until("the warning is logged", || node.log().contains("did you mean TIDEMARK_HTTP_SHARED_SECRET?"));
+    let log = node.log();
+    assert!(!["UDP_0", "SERVICE_HOST", "HISTORY", "hunter2"].iter().any(|text| log.contains(text)), "{log}");
 }
 
 #[test]

@@ -16,10 +16,6 @@ use super::wal_link::{claim_wal, link_wal, wal_ids};
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
 pub(crate) const CORE_BYTES_MIN: u64 = 64 << 20;
 
-/// Host memory required per core when choosing the default core count. For example, a host with 512 MiB runs
-/// at most 4 cores.
-const HOST_BYTES_PER_CORE: u64 = 128 << 20;
-
 /// Lower bound on `Resources::files_open_max`, even if the process has few file descriptors.
 const FILES_OPEN_MIN: usize = 8;
 
@@ -45,7 +41,7 @@ impl Resources {
         };
         let cores = match config.engine.cores {
             0 => {
-                let cores = host.cpu_quota.min((host.memory_bytes / HOST_BYTES_PER_CORE) as usize).max(1);
+                let cores = host.cpu_quota.min((memory / CORE_BYTES_MIN) as usize).max(1);
                 let lockable = match io {
                     IoBackend::IoUring => (host.memlock_bytes / host.memlock_bytes_per_core) as usize,
                     IoBackend::Epoll => usize::MAX,
@@ -100,22 +96,20 @@ pub(crate) struct Dirs {
 
 impl Dirs {
     pub(crate) fn open(config: &Config) -> Result<Self, String> {
-        let path_error =
-            |action: &str, path: &Path, error: io::Error| format!("{action} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
         reject_backup_dirs(config)?;
         reject_influxdb_dirs(&data, &meta)?;
         for dir in [&data, &meta] {
-            create_root(dir).map_err(|error| path_error("cannot create", dir, error))?;
+            create_durable_dir(dir)?;
         }
         let lock = lock(&data)?;
         restrict_meta(&meta);
         let (wal, link) = (&config.data.wal_dir, data.join("wal"));
         let is_new = !has_metadata(&meta);
         if !wal.as_os_str().is_empty() && *wal != link {
-            create_root(wal).map_err(|error| path_error("cannot create", wal, error))?;
+            create_durable_dir(wal)?;
             link_wal(&link, wal, is_new)?;
-            sync_dir(&data).map_err(|error| path_error("cannot sync", &data, error))?;
+            sync_dir(&data).map_err(|error| format!("cannot sync {}: {error}", data.display()))?;
         } else if let (Ok(target), false) = (fs::read_link(&link), link.exists()) {
             return Err(format!(
                 "the WAL directory {} does not exist; mount it, or set data.wal-dir to its new location",
@@ -130,6 +124,18 @@ impl Dirs {
     pub(crate) fn wal_ids(&self) -> Vec<u64> {
         wal_ids(&self.data.join("wal"))
     }
+}
+
+/// Creates a directory, and checks that its file system can make new files durable.
+fn create_durable_dir(dir: &Path) -> Result<(), String> {
+    create_root(dir).and_then(|()| sync_dir(dir)).map_err(|error| match error.raw_os_error() {
+        Some(libc::EINVAL) => format!(
+            "the file system of {} cannot sync directories, so a crash could lose acknowledged writes; use \
+             a local file system such as ext4 or XFS",
+            dir.display()
+        ),
+        _ => format!("cannot create or open {}: {error}", dir.display()),
+    })
 }
 
 /// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory itself
