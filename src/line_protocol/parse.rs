@@ -225,6 +225,9 @@ impl Parser {
         self.errors.push_str(&quoted(text));
         self.errors.push_str("': ");
         self.errors.push_str(reason);
+        if memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n')) {
+            self.errors.push_str(" (a carriage return does not end a line; use LF or CRLF line endings)");
+        }
     }
 
     /// Parses one line on the slow path.

@@ -60,7 +60,17 @@ pub(crate) fn text_error(status: u16, text: &'static str) -> Response<ResponseBo
 /// `WWW-Authenticate` header with the realm instead.
 pub(crate) fn error(error: &ApiError, realm: &str, format: Format) -> Response<ResponseBody> {
     let content_type = HeaderValue::from_static(format.content_type());
-    let mut reply = with_body(error.status, content_type, encode::error_body(format, &error.text));
+    error_with_body(error, realm, content_type, encode::error_body(format, &error.text))
+}
+
+/// Like [`error`], but the caller supplies the body.
+pub(crate) fn error_with_body(
+    error: &ApiError,
+    realm: &str,
+    content_type: HeaderValue,
+    body: impl Into<bytes::Bytes>,
+) -> Response<ResponseBody> {
+    let mut reply = with_body(error.status, content_type, body);
     let headers = reply.headers_mut();
     if error.status == 401 {
         if let Ok(value) = HeaderValue::from_str(&format!("Basic realm=\"{realm}\"")) {

@@ -13,7 +13,7 @@ use tidemark_runtime::{Priority, allocator};
 
 use super::access_log::loggable_user;
 use super::reply::HttpResult;
-use super::v2::{BUCKET_PATH, ORGANIZATION_PATH};
+use super::v2::{self, BUCKET_PATH, MAPPING_PATH, ORGANIZATION_PATH};
 use super::{Head, Http, Parameters, console, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
@@ -31,6 +31,7 @@ enum Route {
     WriteV2,
     WriteV3,
     Buckets,
+    Mappings,
     DeleteV2,
     Organizations,
     Query,
@@ -58,7 +59,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 47] = [
+const ROUTES: [(&str, &[Method], Route); 51] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -68,6 +69,8 @@ const ROUTES: [(&str, &[Method], Route); 47] = [
     ("/api/v2/delete", &[Method::POST], Route::DeleteV2),
     ("/api/v2/buckets", &[Method::GET, Method::POST], Route::Buckets),
     (BUCKET_PATH, &[Method::GET, Method::PATCH, Method::DELETE], Route::Buckets),
+    ("/api/v2/dbrps", &[Method::GET, Method::POST], Route::Mappings),
+    (MAPPING_PATH, &[Method::GET], Route::Mappings),
     ("/api/v2/orgs", &[Method::GET], Route::Organizations),
     (ORGANIZATION_PATH, &[Method::GET], Route::Organizations),
     ("/api/v1/prom/write", &[Method::POST], Route::PrometheusWrite),
@@ -105,6 +108,8 @@ const ROUTES: [(&str, &[Method], Route); 47] = [
     ("/api/v2/delete", &[Method::OPTIONS], Route::Options),
     ("/api/v2/buckets", &[Method::OPTIONS], Route::Options),
     (BUCKET_PATH, &[Method::OPTIONS], Route::Options),
+    ("/api/v2/dbrps", &[Method::OPTIONS], Route::Options),
+    (MAPPING_PATH, &[Method::OPTIONS], Route::Options),
     ("/api/v2/orgs", &[Method::OPTIONS], Route::Options),
 ];
 
@@ -127,6 +132,7 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
     let path = match path.strip_prefix(ORGANIZATION_PATH) {
         Some(id) if !id.contains('/') => ORGANIZATION_PATH,
         _ if path.starts_with(BUCKET_PATH) => BUCKET_PATH,
+        _ if path.starts_with(MAPPING_PATH) => MAPPING_PATH,
         _ => path,
     };
     for &(route_path, methods, route) in &ROUTES {
@@ -157,7 +163,7 @@ impl Http {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
             match request.uri().path() {
-                "/query" | "/api/v1/prom/read" | "/api/v2/delete" | "/api/v2/buckets" => {
+                "/query" | "/api/v1/prom/read" | "/api/v2/delete" | "/api/v2/buckets" | "/api/v2/dbrps" => {
                     priority.set(Priority::Interactive)
                 }
                 // Console requests must not delay writes.
@@ -207,8 +213,11 @@ impl Http {
             (Ok(_), Some(error)) => Err(error),
             (Ok(route), None) => self.handle(route, &head, body).await,
         };
-        let mut reply =
-            handled.unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format()));
+        let realm = &self.config.http.realm;
+        let mut reply = handled.unwrap_or_else(|error| match head.parts.uri.path().starts_with("/api/v2/") {
+            true => reply::error_with_body(&error, realm, reply::JSON, v2::error_body(&error)),
+            false => reply::error(&error, realm, head.format()),
+        });
         self.add_response_headers(&head, &mut reply);
 
         let elapsed_ns = runtime.monotonic_ns() - started_ns;
@@ -263,6 +272,7 @@ impl Http {
             Route::WriteV2 => self.write_v2(head, body).await,
             Route::WriteV3 => self.boxed(head, self.write_v3(head, body)).await,
             Route::Buckets => self.boxed(head, self.buckets(head, body)).await,
+            Route::Mappings => self.boxed(head, self.mappings(head, body)).await,
             Route::DeleteV2 => self.boxed(head, self.delete_v2(head, body)).await,
             Route::Organizations => self.boxed(head, self.organizations(head)).await,
             Route::Ping => self.ping(head).await,
@@ -284,11 +294,13 @@ impl Http {
             Route::CanStop => self.boxed(head, self.can_stop(head)).await,
             Route::Decommission => self.boxed(head, self.decommission(head)).await,
             Route::RemoveNode => self.boxed(head, self.remove_node(head)).await,
-            Route::FluxUnsupported => Err(ApiError::forbidden(
-                "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
+            // Chronograf takes any JSON response to mean that Flux is enabled.
+            Route::FluxUnsupported => Ok(reply::text_error(
+                403,
+                "Flux query service disabled. Flux is not supported; send InfluxQL to /query.\n",
             )),
             Route::V2Unsupported => Err(ApiError::not_found(format!(
-                "{} is not supported: the InfluxDB 2 endpoints are write, delete, buckets and orgs",
+                "{} is not supported: the InfluxDB 2 endpoints are write, delete, buckets, dbrps and orgs",
                 head.parts.uri.path()
             ))),
         }

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use http::header::CONTENT_ENCODING;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ContainerId, Privilege, UserInfo};
 use tidemark_net::http1::{Body, Encoding, RequestBody, content_length, is_length_missing};
@@ -22,6 +23,9 @@ const STREAMING_BYTES_MIN: u64 = 64 << 10;
 
 /// The parser stores offsets in 32 bits, which limits bodies regardless of `max-body-size`.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
+
+/// The accepted values of `Content-Encoding`. All but `gzip` are ways in which clients say "not compressed".
+const ENCODINGS: [&str; 6] = ["gzip", "identity", "", "none", "utf-8", "utf8"];
 
 /// The destination and precision of a write.
 pub(crate) struct WriteTarget<'a> {
@@ -104,6 +108,7 @@ impl Http {
 
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, user).await?;
+        check_encoding(head)?;
         let path = match head.parts.headers.get(FORWARDED_BY) {
             Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
             None => ForwardPath::default(),
@@ -195,6 +200,12 @@ impl Http {
         };
         // Read the grants again, because a rename may have changed them since the user was authenticated.
         self.authorize_write(user.and_then(|user| meta.user(&user.name)), database)?;
+        if head.parts.uri.path() == "/api/v2/write" && meta.retention_policy(database, policy).is_none() {
+            return Err(ApiError::not_found(format!(
+                "bucket not found: {:?}",
+                head.parameters.get("bucket")
+            )));
+        }
         Ok(AuthorizedWrite {
             destination_id,
             consistency: consistency.ok_or(WriteError::InvalidConsistency)?,
@@ -214,8 +225,8 @@ impl Http {
             precision: target.precision,
             consistency: authorized.consistency,
             now: self.cores.runtime().wall_ns(),
-            // Official InfluxDB builds reject integers with a `u` suffix, but exports contain them.
-            unsigned: head.parameters.is_true("unsigned"),
+            // InfluxDB 1.x rejects integers with a `u` suffix, but exports contain them.
+            unsigned: head.parts.uri.path() != "/write" || head.parameters.is_true("unsigned"),
             validate_keys: self.config.data.validate_keys,
         }
     }
@@ -314,6 +325,16 @@ impl Http {
             user.name
         )))
     }
+}
+
+/// Refuses line protocol in an unknown encoding, because parts of a compressed body can parse as points.
+pub(super) fn check_encoding(head: &Head) -> Result<(), ApiError> {
+    for value in head.parts.headers.get_all(CONTENT_ENCODING) {
+        if !ENCODINGS.iter().any(|known| value.as_bytes().eq_ignore_ascii_case(known.as_bytes())) {
+            return Err(ApiError::new(415, "unsupported Content-Encoding (use gzip or identity)"));
+        }
+    }
+    Ok(())
 }
 
 impl From<WriteError> for ApiError {

@@ -41,7 +41,7 @@ fn buckets_are_created_listed_changed_and_dropped() {
     assert_eq!((&created["id"], &created["retentionRules"]), (&json!(name), &rules(0, 604_800)));
     assert_eq!(send(&client, "POST /api/v2/buckets", &created, 201), created);
     assert_eq!(send(&client, &format!("GET {path}"), "", 200), created);
-    for (name, every) in [("db", 0), ("db/x", -1), ("db/x", 60), ("db/x", i64::MAX), ("db/long", 7200)] {
+    for (name, every) in [("db/", 0), ("db/x", -1), ("db/x", 60), ("db/x", i64::MAX)] {
         send(&client, "POST /api/v2/buckets", json!({"name": name, "retentionRules": rules(every, 0)}), 400);
     }
     send(&client, "POST /api/v2/buckets", " ".repeat(33 << 10), 413);
@@ -68,8 +68,75 @@ fn buckets_are_created_listed_changed_and_dropped() {
     for (suffix, status) in [("/labels/1", 404), ("", 204), ("", 404)] {
         send(&client, &format!("DELETE {path}{suffix}"), "", status);
     }
-    send(&client, "DELETE /api/v2/buckets/db", "", 400);
+    send(&client, "DELETE /api/v2/buckets/db/", "", 400);
     assert_eq!(send(&client, "PATCH /api/v2/buckets/db/long", json!({"name": "db/x"}), 200)["rp"], "x");
+}
+
+#[test]
+fn plain_bucket_name_means_the_default_policy() {
+    let (_node, client) = node_with_two_policies();
+    let garden = json!({"name": "garden"});
+    // The second round finds a database without policies.
+    for _ in 0..2 {
+        let created = send(&client, "POST /api/v2/buckets", &garden, 201);
+        assert_eq!([&created["id"], &created["name"]], ["garden"; 2]);
+        assert_eq!(send(&client, "POST /api/v2/buckets", &garden, 201), created);
+        assert_eq!(send(&client, "GET /api/v2/buckets?offset=2", "", 200)["buckets"], json!([created]));
+        send(&client, "POST /api/v2/write?bucket=garden", "m v=7u 1", 204);
+        assert_eq!(rows(&client, "SELECT v FROM garden..m"), json!([[1, 7]]));
+        let shorter = json!({"name": "garden", "retentionRules": [{"everySeconds": 7200}]});
+        assert_eq!(send(&client, "POST /api/v2/buckets", &shorter, 422)["code"], "conflict");
+        assert_eq!(send(&client, "PATCH /api/v2/buckets/garden", &shorter, 200)["name"], "garden");
+        send(&client, "DELETE /api/v2/buckets/garden", "", 204);
+        for request in ["GET /api/v2/buckets/garden", "POST /api/v2/write?bucket=garden"] {
+            assert_eq!(send(&client, request, "", 404)["message"], "bucket not found: \"garden\"");
+        }
+    }
+    assert_eq!(send(&client, "POST /api/v2/buckets", json!({"name": "db"}), 201)["id"], "db/autogen");
+    send(&client, "PATCH /api/v2/buckets/db/long", json!({"name": "db"}), 400);
+}
+
+#[test]
+fn each_bucket_has_one_mapping() {
+    let (_node, client) = node_with_two_policies();
+    send(&client, "POST /api/v2/buckets", json!({"name": "garden"}), 201);
+    for (bucket, database, policy, status) in [
+        ("garden", "other", "autogen", 400),
+        ("garden", "garden", "", 400),
+        ("garden", "garden", "autogen", 201),
+        ("garden", "garden", "autogen", 201),
+        ("garden", "garden", "second", 400),
+        ("nope", "nope", "autogen", 404),
+        ("db/long", "db", "long", 201),
+    ] {
+        let body =
+            json!({"bucketID": bucket, "database": database, "retention_policy": policy, "default": true});
+        send(&client, "POST /api/v2/dbrps", body, status);
+    }
+    for (filter, id) in
+        [("bucketID=garden", "garden/autogen"), ("db=db&default=true", "db/long"), ("rp=long", "db/long")]
+    {
+        let one = send(&client, &format!("GET /api/v2/dbrps/{id}"), "", 200);
+        let all = send(&client, &format!("GET /api/v2/dbrps?{filter}"), "", 200);
+        assert_eq!(all["content"], json!([one["content"]]), "{filter}");
+    }
+}
+
+#[test]
+fn every_write_route_explains_an_unreadable_body() {
+    let (_node, client) = node_with_two_policies();
+    for path in ["/write?db=db", "/api/v2/write?bucket=db", "/api/v3/write_lp?db=db"] {
+        for (encoding, body, status, message) in [
+            ("zstd", "m v=1", 415, "Content-Encoding"),
+            ("snappy", "m v=1", 415, "Content-Encoding"),
+            ("identity", "m v=1 1\rm v=2 2\r", 400, "carriage return"),
+            ("UTF-8", "other v=1", 204, ""),
+        ] {
+            let reply = client.request("POST", path, &[("Content-Encoding", encoding)], body.as_bytes());
+            assert!(reply.status == status && reply.body.contains(message), "{path}: {}", reply.body);
+        }
+    }
+    assert_eq!(rows(&client, "SELECT v FROM m"), Value::Null);
 }
 
 #[test]

@@ -75,6 +75,22 @@ class Version2(DatabaseTest):
         buckets.delete_bucket(bucket)
         self.assertIsNone(buckets.find_bucket_by_name(bucket.name))
 
+    def test_plain_bucket_is_created_mapped_and_written(self) -> None:
+        buckets, mappings = self.client.buckets_api(), v2.DBRPsService(self.client.api_client)
+        bucket = buckets.create_bucket(bucket_name="garden")
+        self.assertEqual(buckets.find_bucket_by_name("garden").name, "garden")
+        mappings.post_dbrp(v2.DBRPCreate(bucket_id=bucket.id, database="garden", retention_policy="autogen"))
+        self.assertEqual([it.database for it in mappings.get_dbr_ps(bucket_id=bucket.id).content], ["garden"])
+        with self.client.write_api() as writer:
+            writer.write("garden", record="m v=7u")
+        self.assertEqual(self.column("SELECT v FROM garden.autogen.m", "v"), [7])
+        buckets.delete_bucket(bucket)
+        self.assertIsNone(buckets.find_bucket_by_name("garden"))
+
+    def test_flux_is_refused_with_the_reason(self) -> None:
+        with self.assertRaisesRegex(v2.rest.ApiException, "Flux is not supported"):
+            self.client.query_api().query("buckets()")
+
     def test_delete_affects_one_bucket(self) -> None:
         bucket, lines = f"{self.database}/long", ["m,host=a v=1 1", "m,host=b v=2 2"]
         self.write(lines)
@@ -95,6 +111,12 @@ class Version3(DatabaseTest):
     def test_default_route_accepts_points(self) -> None:
         self.connect().write(v3.Point("m").field("v", 1).time(5, "s"))
         self.assertEqual(self.column("SELECT v FROM m", "time"), [5])
+
+    def test_default_route_accepts_unsigned_and_explains_errors(self) -> None:
+        self.connect().write("m v=7u")
+        with self.assertRaisesRegex(Exception, "missing field value"):
+            self.connect().write("m v=")
+        self.assertEqual(self.column("SELECT v FROM m", "v"), [7])
 
     def test_v3_route_accepts_bearer_gzip_and_no_sync(self) -> None:
         client = self.connect(write_use_v2_api=False, auth_scheme="Bearer", enable_gzip=True)

@@ -11,10 +11,10 @@ use tidemark_meta::{ClusterMeta, Command, Privilege, RetentionPolicyChange, Rete
 use tidemark_net::http1::RequestBody;
 
 use super::organizations::ORGANIZATION_ID;
-use super::request::{BucketName, Request};
+use super::request::{BucketName, Request, UNNAMED_POLICY};
 use crate::error::ApiError;
 use crate::http::reply::HttpResult;
-use crate::http::{Head, Http, parameters, reply};
+use crate::http::{Head, Http, reply};
 
 /// The path of one bucket, without its ID.
 pub(crate) const BUCKET_PATH: &str = "/api/v2/buckets/";
@@ -58,15 +58,13 @@ impl Settings {
 impl Http {
     pub(crate) async fn buckets(self: &Rc<Self>, head: &Head, body: RequestBody) -> HttpResult {
         let request = Request::authenticate(self, head).await?;
-        let Some(id) = head.parts.uri.path().strip_prefix(BUCKET_PATH) else {
+        let Some(id) = request.path_id(BUCKET_PATH) else {
             return Ok(match head.parts.method {
                 Method::POST => reply::json(201, &create(&request, body).await?),
                 _ => reply::json(200, &list(&request).await?),
             });
         };
-        // A plus sign is a space only in a query string.
-        let id = parameters::decode(&id.replace('+', "%2B"));
-        let bucket = BucketName::qualified(&id)?;
+        let bucket = BucketName::parse(&id)?;
         if bucket.policy.contains('/') {
             return Err(ApiError::not_found("bucket labels, members and owners are not supported"));
         }
@@ -74,8 +72,9 @@ impl Http {
             Method::PATCH => Ok(reply::json(200, &update(&request, bucket, body).await?)),
             Method::DELETE => {
                 request.require(Privilege::Write, bucket.database)?;
-                request.find(bucket).await?;
-                request.execute(bucket.database, &format!("DROP {}", policy_clause(bucket))).await?;
+                let policy = request.find(bucket).await?;
+                let bucket = BucketName { policy: &policy.name, ..bucket };
+                request.execute(bucket.database, &format!("DROP {}", bucket.clause())).await?;
                 Ok(reply::no_content())
             }
             _ => {
@@ -86,16 +85,20 @@ impl Http {
     }
 }
 
-fn policy_clause(bucket: BucketName<'_>) -> String {
-    format!("RETENTION POLICY {} ON {}", quote_ident(bucket.policy), quote_ident(bucket.database))
-}
-
 async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiError> {
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
-    let bucket = BucketName::qualified(settings.name.as_deref().unwrap_or_default())?;
+    let mut bucket = BucketName::parse(settings.name.as_deref().unwrap_or_default())?;
     // The Python client sends "0" by default.
-    if let Some(other) = settings.rp.as_deref().filter(|name| !["", "0", bucket.policy].contains(name)) {
+    let rp = settings.rp.as_deref().filter(|name| !["", "0"].contains(name));
+    request.http.cores.catch_up().await;
+    let meta = request.http.cores.view().current();
+    let is_plain = bucket.policy.is_empty();
+    if is_plain {
+        let existing = meta.retention_policy(bucket.database, "").map(|policy| policy.name.as_str());
+        bucket.policy = existing.or(rp).unwrap_or(UNNAMED_POLICY);
+    }
+    if let Some(other) = rp.filter(|name| *name != bucket.policy) {
         return Err(ApiError::bad_request(format!(
             "two retention policies specified: {:?} differs from {other:?}",
             bucket.policy
@@ -107,8 +110,6 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     let rule = settings.rule()?;
     let duration = format!("DURATION {}s", rule.every_seconds.unwrap_or(0));
     let shards = format!("SHARD DURATION {}s", rule.shard_group_duration_seconds.unwrap_or(0));
-    request.http.cores.catch_up().await;
-    let meta = request.http.cores.view().current();
     let statement = match meta.database(bucket.database) {
         None => {
             let (database, policy) = (quote_ident(bucket.database), quote_ident(bucket.policy));
@@ -119,7 +120,8 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
             let model = database.retention_policy(bucket.policy).or(database.retention_policy(""));
             let data_nodes = meta.nodes.iter().filter(|node| node.is_data).count() as u32;
             let replicas = model.map_or(data_nodes.clamp(1, DEFAULT_REPLICAS_MAX), |model| model.replica_n);
-            format!("CREATE {} {duration} REPLICATION {replicas} {shards}", policy_clause(bucket))
+            let default = if is_plain { " DEFAULT" } else { "" };
+            format!("CREATE {} {duration} REPLICATION {replicas} {shards}{default}", bucket.clause())
         }
     };
     request.execute(bucket.database, &statement).await?;
@@ -129,23 +131,30 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
 async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody) -> Result<Value, ApiError> {
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
+    let policy = request.find(bucket).await?;
+    let bucket = BucketName { policy: &policy.name, ..bucket };
+    let meta = request.http.cores.view().current();
     let renamed = match settings.name.as_deref() {
         None | Some("") => bucket,
-        Some(name) => BucketName::qualified(name)?,
+        Some(name) if name == bucket.database && bucket.is_default(&meta) => bucket,
+        Some(name) => BucketName::parse(name)?,
     };
     if renamed.database != bucket.database {
         return Err(ApiError::bad_request(format!("cannot move bucket \"{bucket}\" to another database")));
     }
-    let rule = fit_shard_groups(settings.rule()?, &*request.find(bucket).await?);
-    check_rule(rule, bucket, &request.http.cores.view().current())?;
+    if renamed.policy.is_empty() {
+        return Err(ApiError::bad_request(format!("\"{renamed}\" is the name of the default policy")));
+    }
+    let rule = fit_shard_groups(settings.rule()?, &policy);
+    check_rule(rule, bucket, &meta)?;
     let changes = duration_clauses(rule);
     // A shorter duration deletes data, so it comes last and takes effect only if the request succeeds.
     if renamed != bucket {
-        let statement = format!("ALTER {} RENAME TO {}", policy_clause(bucket), quote_ident(renamed.policy));
+        let statement = format!("ALTER {} RENAME TO {}", bucket.clause(), quote_ident(renamed.policy));
         request.execute(bucket.database, &statement).await?;
     }
     if !changes.is_empty() {
-        request.execute(bucket.database, &format!("ALTER {}{changes}", policy_clause(renamed))).await?;
+        request.execute(bucket.database, &format!("ALTER {}{changes}", renamed.clause())).await?;
     }
     describe(request, renamed).await
 }
@@ -192,23 +201,13 @@ async fn list(request: &Request<'_>) -> Result<Value, ApiError> {
     let (limit, mut offset) = (number("limit", PAGE_BUCKETS)?, number("offset", 0)?);
     request.http.cores.catch_up().await;
     let meta = request.http.cores.view().current();
-    let policy_id = |name: &str| {
-        let BucketName { database, policy } = BucketName::new(name);
-        meta.retention_policy(database, policy).map(|policy| policy.id)
-    };
-    let mut buckets = Vec::new();
-    for database in meta.databases.iter().filter(|it| request.has_privilege(Privilege::Read, &it.name)) {
-        buckets.extend(database.retention_policies.iter().map(|policy| (&database.name, policy)));
-    }
-    for name in [parameters.get("name"), parameters.get("id")].into_iter().filter(|name| !name.is_empty()) {
-        let id = policy_id(name);
-        buckets.retain(|(_, policy)| Some(policy.id) == id);
-    }
+    let buckets = request.readable_buckets(&meta, ["name", "id"]);
     if let Some(after) = parameters.find("after").filter(|name| !name.is_empty()) {
         if offset > 0 {
             return Err(ApiError::bad_request("\"offset\" and \"after\" cannot be combined"));
         }
-        let id = policy_id(after);
+        let BucketName { database, policy } = BucketName::new(after);
+        let id = meta.retention_policy(database, policy).map(|policy| policy.id);
         let position = buckets.iter().position(|(_, policy)| Some(policy.id) == id);
         offset = 1 + position.ok_or_else(|| ApiError::not_found(format!("bucket not found: {after:?}")))?;
     }
@@ -217,16 +216,18 @@ async fn list(request: &Request<'_>) -> Result<Value, ApiError> {
     if end < buckets.len() {
         links["next"] = format!("/api/v2/buckets?limit={limit}&offset={end}").into();
     }
-    let page = buckets.iter().take(end).skip(offset).map(|(database, policy)| to_json(database, policy));
+    let page =
+        buckets.iter().take(end).skip(offset).map(|(database, policy)| to_json(&meta, database, policy));
     Ok(json!({"links": links, "buckets": page.collect::<Value>()}))
 }
 
 async fn describe(request: &Request<'_>, bucket: BucketName<'_>) -> Result<Value, ApiError> {
-    Ok(to_json(bucket.database, &*request.find(bucket).await?))
+    let policy = request.find(bucket).await?;
+    Ok(to_json(&request.http.cores.view().current(), bucket.database, &policy))
 }
 
-fn to_json(database: &str, policy: &RetentionPolicyInfo) -> Value {
-    let name = BucketName { database, policy: &policy.name }.to_string();
+fn to_json(meta: &ClusterMeta, database: &str, policy: &RetentionPolicyInfo) -> Value {
+    let name = BucketName { database, policy: &policy.name }.listed_name(meta);
     json!({
         "id": name,
         "name": name,

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use tidemark_influxql::parse_statement;
-use tidemark_meta::{MetaError, Privilege, RetentionPolicyInfo, UserInfo};
+use tidemark_influxql::{parse_statement, quote_ident};
+use tidemark_meta::{ClusterMeta, MetaError, Privilege, RetentionPolicyInfo, UserInfo};
 use tidemark_net::http1::{RequestBody, content_length};
 use tidemark_net::pool::Reservation;
 use tidemark_query::error::QueryError;
@@ -17,7 +17,7 @@ use crate::auth::privilege;
 use crate::error::ApiError;
 use crate::http::memory::{grow_query, query_claim};
 use crate::http::query_text::INLINE_PARSE_BYTES_MAX;
-use crate::http::{Head, Http};
+use crate::http::{Head, Http, parameters};
 use crate::statement::executor::RequestContext;
 
 /// Bodies and the statements made from them are parsed on the core.
@@ -25,6 +25,10 @@ const BODY_BYTES_MAX: u64 = INLINE_PARSE_BYTES_MAX as u64;
 
 /// The most memory that one byte of a body takes as JSON, as a statement, and as its syntax tree.
 pub(super) const EXPANSION: u64 = 128;
+
+/// The policy of a bucket that was created with a plain name. It cannot be `autogen`, because clients know
+/// those policies as `database/autogen`.
+pub(super) const UNNAMED_POLICY: &str = "_bucket";
 
 /// The name of a bucket, which is also its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,21 +44,42 @@ impl<'a> BucketName<'a> {
         Self { database, policy }
     }
 
-    /// Like [`new`](Self::new), but fails unless the name has both parts.
-    pub(super) fn qualified(name: &'a str) -> Result<Self, ApiError> {
+    /// Like [`new`](Self::new), but fails if a part of the name is empty.
+    pub(super) fn parse(name: &'a str) -> Result<Self, ApiError> {
         let bucket = Self::new(name);
-        if bucket.database.is_empty() || bucket.policy.is_empty() || name.contains(char::is_control) {
+        if bucket.database.is_empty()
+            || (bucket.policy.is_empty() && name.contains('/'))
+            || name.contains(char::is_control)
+        {
             return Err(ApiError::bad_request(format!(
-                "illegal bucket name {name:?}: use the form \"database/retention-policy\""
+                "illegal bucket name {name:?}: use \"database\" or \"database/retention-policy\""
             )));
         }
         Ok(bucket)
+    }
+
+    pub(super) fn is_default(self, meta: &ClusterMeta) -> bool {
+        meta.retention_policy(self.database, "").is_some_and(|default| default.name == self.policy)
+    }
+
+    /// Returns the name and ID that responses show.
+    pub(super) fn listed_name(self, meta: &ClusterMeta) -> String {
+        let is_plain = self.policy == UNNAMED_POLICY && self.is_default(meta);
+        if is_plain { self.database.to_owned() } else { self.to_string() }
+    }
+
+    /// Returns the words that name the policy in InfluxQL.
+    pub(super) fn clause(self) -> String {
+        format!("RETENTION POLICY {} ON {}", quote_ident(self.policy), quote_ident(self.database))
     }
 }
 
 impl fmt::Display for BucketName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.database, self.policy)
+        match self.policy {
+            "" => f.write_str(self.database),
+            policy => write!(f, "{}/{policy}", self.database),
+        }
     }
 }
 
@@ -77,7 +102,32 @@ impl<'a> Request<'a> {
         Ok(Self { http, head, user, memory: OnceCell::new() })
     }
 
-    pub(super) fn has_privilege(&self, privilege: Privilege, database: &str) -> bool {
+    /// Returns the decoded rest of the path, if it starts with `prefix`.
+    pub(super) fn path_id(&self, prefix: &str) -> Option<String> {
+        // A plus sign is a space only in a query string.
+        Some(parameters::decode(&self.head.parts.uri.path().strip_prefix(prefix)?.replace('+', "%2B")))
+    }
+
+    /// Returns the database and policy of each bucket that the user may read. `filters` are the parameters
+    /// that can select one bucket.
+    pub(super) fn readable_buckets<'m>(
+        &self,
+        meta: &'m ClusterMeta,
+        filters: [&str; 2],
+    ) -> Vec<(&'m str, &'m RetentionPolicyInfo)> {
+        let mut buckets = Vec::new();
+        for database in meta.databases.iter().filter(|it| self.has_privilege(Privilege::Read, &it.name)) {
+            buckets.extend(database.retention_policies.iter().map(|it| (database.name.as_str(), &**it)));
+        }
+        for name in filters.iter().map(|it| self.head.parameters.get(it)).filter(|name| !name.is_empty()) {
+            let BucketName { database, policy } = BucketName::new(name);
+            let id = meta.retention_policy(database, policy).map(|policy| policy.id);
+            buckets.retain(|(_, policy)| Some(policy.id) == id);
+        }
+        buckets
+    }
+
+    fn has_privilege(&self, privilege: Privilege, database: &str) -> bool {
         self.user.as_ref().is_none_or(|user| user.is_authorized(privilege, database))
     }
 
@@ -139,8 +189,9 @@ fn to_api_error(error: QueryError) -> ApiError {
     match error {
         _ if text.starts_with(&MetaError::Unavailable(String::new()).to_string()) => ApiError::overload(text),
         _ if error.is_not_found() => ApiError::not_found(text),
+        _ if text == MetaError::RetentionPolicyExists.to_string() => ApiError::new(422, text),
         QueryError::Statement(_) => ApiError::bad_request(text),
-        QueryError::Timeout | QueryError::Shutdown => ApiError::overload(text),
+        QueryError::Overloaded | QueryError::Timeout | QueryError::Shutdown => ApiError::overload(text),
         QueryError::Engine(error) => error.into(),
         _ => ApiError::internal(text),
     }
