@@ -1,0 +1,1 @@
+"""Tests of the configurations in docs/applications.md."""
