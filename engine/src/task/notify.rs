@@ -106,10 +106,10 @@ pub struct LocalMutex(Rc<LockState>);
 
 #[derive(Debug, Default)]
 struct LockState {
-    /// The ticket of the holder, followed by those of the waiters, in ascending order.
-    tickets: RefCell<VecDeque<u64>>,
+    /// The ticket of the holder, followed by those of the waiters, in ascending order. Unlocking wakes only
+    /// the next waiter, because waking all would cost the square of their number.
+    tickets: RefCell<VecDeque<(u64, Option<Waker>)>>,
     next_ticket: Cell<u64>,
-    unlocked: Signal,
 }
 
 /// Unlocks a [`LocalMutex`] on drop, or gives up the place in its queue.
@@ -127,25 +127,43 @@ impl LocalMutex {
     pub async fn lock(&self) -> LocalMutexGuard {
         let state = &self.0;
         let ticket = state.next_ticket.replace(state.next_ticket.get() + 1);
-        state.tickets.borrow_mut().push_back(ticket);
+        state.tickets.borrow_mut().push_back((ticket, None));
         let guard = LocalMutexGuard { state: Rc::clone(state), ticket };
-        state.unlocked.until(|| state.tickets.borrow().front() == Some(&ticket)).await;
+        poll_fn(|context| match guard.position() {
+            0 => Poll::Ready(()),
+            position => {
+                let _previous = state.tickets.borrow_mut()[position].1.replace(context.waker().clone());
+                Poll::Pending
+            }
+        })
+        .await;
         guard
+    }
+}
+
+impl LocalMutexGuard {
+    fn position(&self) -> usize {
+        self.state.tickets.borrow().partition_point(|(ticket, _)| *ticket < self.ticket)
     }
 }
 
 impl Drop for LocalMutexGuard {
     fn drop(&mut self) {
-        let position = self.state.tickets.borrow().partition_point(|ticket| *ticket < self.ticket);
-        self.state.tickets.borrow_mut().remove(position);
-        if position == 0 {
-            self.state.unlocked.raise();
+        let position = self.position();
+        // Wakers are used and dropped outside the borrows, because that may drop another waiting task.
+        let _own = self.state.tickets.borrow_mut().remove(position);
+        let next = self.state.tickets.borrow_mut().front_mut().and_then(|(_, waker)| waker.take());
+        if let Some(next) = next {
+            next.wake();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, mpsc};
+    use std::task::{Context, Wake};
+
     use futures_lite::future::{block_on, poll_once, zip};
 
     use super::*;
@@ -170,6 +188,28 @@ mod tests {
         assert!(block_on(poll_once(&mut later)).is_none());
         assert!(block_on(poll_once(&mut waiting)).is_some());
         assert!(block_on(poll_once(&mut later)).is_some());
+    }
+
+    #[test]
+    fn unlocking_wakes_only_the_next_waiter() {
+        struct Numbered(usize, mpsc::Sender<usize>);
+        impl Wake for Numbered {
+            fn wake(self: Arc<Self>) {
+                self.1.send(self.0).unwrap();
+            }
+        }
+        let (mutex, (sender, woken)) = (LocalMutex::new(), mpsc::channel());
+        let guard = block_on(mutex.lock());
+        let [first, _second, _third] = [1, 2, 3].map(|number| {
+            let waker = Waker::from(Arc::new(Numbered(number, sender.clone())));
+            let mut waiter = Box::pin(mutex.lock());
+            assert!(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+            waiter
+        });
+        drop(guard);
+        assert_eq!(Vec::from_iter(woken.try_iter()), [1]);
+        drop(first);
+        assert_eq!(Vec::from_iter(woken.try_iter()), [2]);
     }
 
     #[test]
