@@ -440,14 +440,13 @@ fn hints_dir(config: &Config, dirs: &Dirs) -> PathBuf {
 }
 
 fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]) -> StoreSetup {
-    let cores = resources.cores as u64;
     StoreSetup {
         wal_id: core as u64,
         wal_ids_replayed: bootstrap::resources::wals_replayed(core, resources.cores, wals),
         bytes: MemoryShares::of_core(resources.core_bytes).store,
         cache_bytes_max: match config.data.cache_max_memory_size.0 {
             0 => u64::MAX,
-            bytes => bytes / cores,
+            bytes => bytes,
         },
         cache_snapshot_bytes: config.data.cache_snapshot_memory_size.0,
         cache_cold_ns: config.data.cache_snapshot_write_cold_duration.0,
@@ -484,12 +483,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_limit_is_split_but_snapshot_size_is_per_core() {
+    fn cache_limit_and_snapshot_size_are_per_core() {
         let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n\
             cache-max-memory-size = \"800m\"\ncache-snapshot-memory-size = \"10m\"\n";
         let config = EffectiveConfig::from_text(text, |_| None).unwrap().config().unwrap();
         let resources = Resources { cores: 4, core_bytes: 1 << 30, files_open_max: 100, cpus: vec![None; 4] };
         let setup = store_setup(&config, &resources, 1, &[]);
-        assert_eq!((setup.cache_bytes_max, setup.cache_snapshot_bytes), (200 << 20, 10 << 20));
+        assert_eq!((setup.cache_bytes_max, setup.cache_snapshot_bytes), (800 << 20, 10 << 20));
     }
 }
