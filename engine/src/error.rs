@@ -33,7 +33,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Other queries hold the memory that a query needs. Nodes recognize this error by its text.
+    /// Other queries hold the memory that a query needs.
     pub const QUERY_POOL_FULL: Self = Self::Full { what: Cow::Borrowed("query pool") };
 
     /// Returns whether removing a file or directory failed while the disk is still writable. No data is lost,

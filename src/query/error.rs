@@ -29,7 +29,7 @@ pub enum QueryError {
     TooManyPoints { requested: u64, max: u64 },
     /// The per-query memory limit was exceeded.
     MemoryLimitExceeded { requested: u64, max: u64 },
-    /// Other queries hold the memory that this one needs, on this node or another.
+    /// A pool or queue that the query needs is full, on this node or another.
     Overloaded,
     /// Canceled by `KILL QUERY`.
     Killed,
@@ -78,7 +78,7 @@ impl fmt::Display for QueryError {
                 "query needs {requested} bytes of memory, {max} are allowed: narrow the time range, select \
                  fewer series, or group by a longer interval"
             ),
-            Self::Overloaded => f.write_str("other queries are using the query memory pool; retry later"),
+            Self::Overloaded => f.write_str("other queries or writes are using the memory; retry later"),
             Self::Killed => f.write_str("query interrupted"),
             Self::Timeout => f.write_str("query-timeout limit exceeded"),
             Self::Aborted => f.write_str("query aborted"),
@@ -104,7 +104,7 @@ impl From<EngineError> for QueryError {
                 Self::TooManySeries { requested, max }
             }
             EngineError::Cancelled => Self::Killed,
-            full if full == EngineError::QUERY_POOL_FULL => Self::Overloaded,
+            EngineError::Full { .. } => Self::Overloaded,
             other => Self::Engine(other),
         }
     }

@@ -26,6 +26,8 @@ const CHUNK_BYTES_MAX: usize = 256 << 20;
 pub enum RequestError {
     /// The request had no effect on the server.
     NotSent(String),
+    /// The server's memory pool is full. The request had no effect, and a retry may succeed.
+    Busy,
     /// The server may have executed the request.
     Unknown(String),
     /// The server does not know the method. The request had no effect.
@@ -124,7 +126,7 @@ impl From<ResetCode> for RequestError {
         match code {
             ResetCode::Unsupported => Self::Unsupported,
             ResetCode::TooLarge => Self::TooLarge,
-            ResetCode::Busy => Self::NotSent("the node has no memory available for the request".to_owned()),
+            ResetCode::Busy => Self::Busy,
             ResetCode::Canceled => Self::Unknown("the node canceled the request".to_owned()),
             ResetCode::Aborted => {
                 Self::Unknown("the node aborted the request before completing the response".to_owned())

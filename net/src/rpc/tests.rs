@@ -121,10 +121,7 @@ fn errors_report_whether_the_request_may_have_run() {
     let pool = Pool::new(1_000);
     let _held = pool.try_reserve(100).unwrap();
     with_connection(3, Faults::default(), pool, |client| async move {
-        assert!(
-            matches!(call_unary(&client, ECHO, 1_000).await, Err(RequestError::NotSent(_))),
-            "the pool is full"
-        );
+        assert_eq!(call_unary(&client, ECHO, 1_000).await, Err(RequestError::Busy));
         assert_eq!(call_unary(&client, ECHO, 1_001).await, Err(RequestError::TooLarge));
         assert_eq!(call_unary(&client, UNKNOWN, 5).await, Err(RequestError::Unsupported));
         assert!(matches!(call_unary(&client, ABORT, 5).await, Err(RequestError::Unknown(_))));

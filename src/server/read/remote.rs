@@ -95,13 +95,18 @@ pub(crate) enum RemoteError {
     Unavailable(String),
     /// The node refused a read because some of these shards are too stale.
     Stale(ShardStaleness),
-    /// The request would fail on any replica, or a query pool is full.
+    /// A pool or queue is full. Another replica or a later attempt may succeed.
+    Overloaded(Error),
+    /// The request would fail on any replica.
     Fatal(Error),
 }
 
 impl From<RpcError> for RemoteError {
     fn from(error: RpcError) -> Self {
-        Self::Unavailable(error.to_string())
+        match error {
+            RpcError::Busy => Self::Overloaded(Error::Full { what: "request pool".into() }),
+            _ => Self::Unavailable(error.to_string()),
+        }
     }
 }
 
@@ -115,7 +120,7 @@ impl From<Error> for RemoteError {
     fn from(error: Error) -> Self {
         match error {
             Error::Budget { .. } | Error::Limit { .. } | Error::Invalid(_) => Self::Fatal(error),
-            _ if error == Error::QUERY_POOL_FULL => Self::Fatal(error),
+            Error::Full { .. } => Self::Overloaded(error),
             Error::Closed => Self::Unavailable("shutting down, or no longer an owner".to_owned()),
             _ => Self::Unavailable(error.to_string()),
         }
@@ -255,7 +260,7 @@ impl Peers {
                         responses.push(response);
                         continue;
                     }
-                    Err(RemoteError::Fatal(error)) if error == Error::QUERY_POOL_FULL => {
+                    Err(RemoteError::Overloaded(error)) => {
                         selector.has_met_overload.set(true);
                         selector.record_failure(node, error.to_string());
                     }
@@ -563,7 +568,7 @@ impl PeerScan {
             let accepted = next_message(&mut *self.stream).await.and_then(|message| self.accept(message));
             let reason = match accepted {
                 Ok(()) => continue,
-                Err(RemoteError::Fatal(error)) => return Err(error),
+                Err(RemoteError::Fatal(error) | RemoteError::Overloaded(error)) => return Err(error),
                 Err(RemoteError::Stale(_)) => "replica has not caught up".to_owned(),
                 Err(RemoteError::Unavailable(reason)) => reason,
             };
@@ -582,5 +587,23 @@ impl OnDemandScan for PeerScan {
 
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>> {
         Box::pin(self.next_chunk())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_query::error::QueryError;
+
+    use super::*;
+
+    #[test]
+    fn any_full_pool_or_queue_of_a_node_is_overload() {
+        let check = |error: RemoteError| match error {
+            RemoteError::Overloaded(error) => assert_eq!(QueryError::from(error), QueryError::Overloaded),
+            other => panic!("{other:?}"),
+        };
+        check(Error::QUERY_POOL_FULL.into());
+        check(Error::Full { what: "core mailbox".into() }.into());
+        check(RpcError::Busy.into());
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct ReplicaSelector {
     lags: RefCell<Lags>,
     /// The nodes that failed to respond, with the reason.
     failed: RefCell<BTreeMap<NodeId, String>>,
-    /// Whether a node has failed only because its query pool was full.
+    /// Whether a node has failed only because it was overloaded.
     pub has_met_overload: Cell<bool>,
     has_changed: Cell<bool>,
     /// The time range that covers the shards that stale remote replicas have served.

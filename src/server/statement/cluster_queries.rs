@@ -144,8 +144,7 @@ impl ClusterQueries {
         let others = meta.nodes.iter().filter(|node| node.id != local_node);
         let requests = others.clone().map(|node| self.call::<Vec<QueryInfo>>(node.id, NodeRequest::List));
         let mut running = RunningQueries { queries: Vec::new(), unreachable: Vec::new() };
-        let mut queries_by_node =
-            vec![(local_node, local_queries(&self.cores).await.map_err(QueryError::Engine)?)];
+        let mut queries_by_node = vec![(local_node, local_queries(&self.cores).await?)];
         for (node, queries) in others.zip(join_all(requests.collect()).await) {
             match queries {
                 Some(queries) => queries_by_node.push((node.id, queries)),
@@ -170,8 +169,7 @@ impl ClusterQueries {
 
     pub(crate) async fn rejects(&self, meta: &ClusterMeta, database: &str) -> Result<Rejects> {
         let local_node = NodeId(self.cores.node());
-        let mut all_rejects =
-            self.cores.rejected_lines(database.to_owned()).await.map_err(QueryError::Engine)?;
+        let mut all_rejects = self.cores.rejected_lines(database.to_owned()).await?;
         let others: Vec<&NodeInfo> = meta.nodes.iter().filter(|node| node.id != local_node).collect();
         let requests = others
             .iter()
@@ -206,7 +204,7 @@ impl ClusterQueries {
         };
         let mut outcome = KillOutcome::Unknown;
         if host.is_none_or(is_local) {
-            outcome = kill_local(&self.cores, id).await.map_err(QueryError::Engine)?;
+            outcome = kill_local(&self.cores, id).await?;
         }
         if outcome == KillOutcome::Unknown && !others.is_empty() {
             match host {

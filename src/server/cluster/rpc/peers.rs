@@ -255,7 +255,11 @@ impl ResponseStream for TimedResponseStream {
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, RpcError>> + '_>> {
         Box::pin(async move {
             let chunk = self.runtime.timeout(self.timeout, self.response.next()).await;
-            Ok(chunk.ok_or_else(|| RpcError::Unknown(timeout_message(self.timeout)))??)
+            match chunk {
+                Some(chunk) => Ok(chunk?),
+                None if self.response.is_sent() => Err(RpcError::Unknown(timeout_message(self.timeout))),
+                None => Err(RpcError::Busy),
+            }
         })
     }
 }
@@ -265,6 +269,7 @@ impl From<RequestError> for RpcError {
         match error {
             RequestError::NotSent(reason) => Self::NotSent(reason),
             RequestError::Unknown(reason) => Self::Unknown(reason),
+            RequestError::Busy => Self::Busy,
             RequestError::Unsupported => Self::Unsupported,
             RequestError::TooLarge => Self::TooLarge,
         }

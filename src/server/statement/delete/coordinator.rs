@@ -147,6 +147,9 @@ impl Deletes {
                 Err(RemoteError::Fatal(error)) => fatal_error = Some(error),
                 // Only reads can fail as `Stale`.
                 Err(RemoteError::Stale(_)) => {}
+                Err(RemoteError::Overloaded(error)) => {
+                    tracing::info!(%node, id, %error, "overloaded node will apply the delete later");
+                }
                 Err(RemoteError::Unavailable(reason)) => {
                     tracing::info!(%node, id, reason, "unavailable node will apply the delete later");
                 }
