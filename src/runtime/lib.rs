@@ -5,7 +5,7 @@
 //! single thread, virtual time, and a task order determined by a seed.
 //!
 //! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
-//! [`SharedAtomics`] and the [`query_pool`] hold the only mutable state that cores share.
+//! [`SharedAtomics`], [`SharedSlots`] and the [`query_pool`] hold the only mutable state that cores share.
 //!
 //! [`host`] and [`allocator`] deal with the machine and the process, and [`steady_clock`] provides the
 //! time that retention uses.
@@ -29,6 +29,7 @@ mod locked_memory;
 pub mod malloc;
 mod policy;
 pub mod query_pool;
+mod shared_slots;
 mod short_query;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -44,6 +45,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 pub use clock::Uptime;
+pub use shared_slots::SharedSlots;
 
 /// How long a query on an otherwise idle core spins while it waits for another core. The other core needs 100
 /// to 150 µs to wake up and respond to a short request.

@@ -163,7 +163,7 @@ pub(super) mod tests {
         fn offload(&self, _: Box<dyn FnOnce() + Send>) {}
     }
 
-    fn read_request() -> CoreRequest {
+    pub fn read_request() -> CoreRequest {
         CoreRequest::SchemaQuery(
             SchemaQuery {
                 shards: Vec::new(),

@@ -15,8 +15,8 @@ use tidemark_runtime::{LocalFuture, Priority};
 
 use super::{
     ClientRequestCount, ClusterHealth, CoreHealth, CoreReply, CoreReport, CoreRequest, CoreStats, Cores,
-    FileRequest, KillOutcome, Lag, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, Replica,
-    ReportRequest, StatementStats, TaggedStats, placement,
+    FileRequest, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, ReportRequest,
+    StatementStats, TaggedStats, placement,
 };
 
 const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -104,18 +104,6 @@ impl Cores {
         request: ReportRequest,
     ) -> Result<Option<CoreReport>> {
         Ok(payload!(self.call(core, CoreRequest::ReplicationReport(request)).await?, ReplicationReport))
-    }
-
-    /// Returns the replicas that lack a write that any core has acknowledged, possibly with duplicates.
-    /// Ignores in-flight writes with an HLC timestamp after `until`.
-    pub(crate) async fn lagging_replicas(&self, until: u64) -> Result<Vec<(Replica, Lag)>> {
-        let cores = self.lagging().cores_with_records();
-        let calls = cores.map(|core| self.call(core, CoreRequest::LaggingReplicas { until }));
-        let mut replicas = Vec::new();
-        for reply in join_all(calls.collect()).await {
-            replicas.extend(payload!(reply?, LaggingReplicas));
-        }
-        Ok(replicas)
     }
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.

@@ -40,6 +40,9 @@ use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 use super::time_bounds::{Now, TimeBounds};
 
+/// The most cores that are woken on the guess that a query needs them: those of the narrowest shard group.
+const PREWAKE_CORES_MAX: usize = 2;
+
 /// Handles the requests addressed to a core. Implemented by [`super::serve::Server`].
 pub(super) trait RequestHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
@@ -85,7 +88,7 @@ struct Inner {
     repair_requests: RefCell<BTreeMap<ShardId, RepairRequest>>,
     progress: RefCell<Rc<ClusterProgress>>,
     progress_resumed_ns: Cell<Option<u64>>,
-    /// The other cores that took part in the last scan.
+    /// The other cores that took part in the last scan, if they were few and have not been woken since.
     last_scan_cores: RefCell<Vec<usize>>,
     write_timeout: Duration,
     node: u64,
@@ -423,13 +426,13 @@ impl Cores {
         Some(self.0.handler.get()?.field_types())
     }
 
-    /// Wakes the other cores that took part in the last scan. Called before a new query is parsed, because
-    /// consecutive queries tend to need the same cores.
+    /// Wakes the other cores that took part in the last scan, if they were few. Called before a new query is
+    /// parsed, because consecutive queries tend to need the same cores.
     pub(crate) fn prewake_scan_cores(&self) {
         if self.0.runtime.is_lightly_loaded() {
-            for core in self.0.last_scan_cores.borrow().iter() {
+            for core in self.0.last_scan_cores.take() {
                 // If the core is gone, the scan itself reports the error.
-                let _ = self.0.mailboxes[*core].send(Message::WakeForScan);
+                let _ = self.0.mailboxes[core].send(Message::WakeForScan);
             }
         }
     }
@@ -447,7 +450,8 @@ impl Cores {
         let is_only_scan = is_entire_query && requests.len() == 1;
         let is_long = inner.runtime.is_long_query();
         let others = requests.iter().map(|(core, _)| *core).filter(|core| *core != inner.index);
-        *inner.last_scan_cores.borrow_mut() = if is_only_scan { Vec::new() } else { others.collect() };
+        let is_worth_waking = !is_only_scan && others.clone().count() <= PREWAKE_CORES_MAX;
+        *inner.last_scan_cores.borrow_mut() = if is_worth_waking { others.collect() } else { Vec::new() };
         let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
         for (core, request) in requests {
             if core == inner.index && is_only_scan {

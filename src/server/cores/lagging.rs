@@ -1,15 +1,15 @@
 //! Tracks the replicas that lack a write that this node has acknowledged, so that its queries can avoid them.
 //!
 //! Below consistency level `all`, a write is acknowledged while some replicas are still storing it. The
-//! coordinating core records those replicas before it responds, and publishes whether it has any records. A
-//! query asks only the cores that do, so a single node or an idle cluster sends no requests.
+//! coordinating core records those replicas before it responds. A query reads the records directly, because
+//! any core may have some, and asking would wake them all. It skips the cores that have none.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::model::{NodeId, ShardId};
-use tidemark_runtime::SharedAtomics;
+use tidemark_runtime::{SharedAtomics, SharedSlots};
 
 /// A lost hint is remembered for at least this long, to include writes that have yet to be acknowledged.
 const UNHINTED_NS: u64 = 5_000_000_000;
@@ -31,38 +31,55 @@ pub enum Lag {
 pub struct LaggingReplicas(Rc<Inner>);
 
 struct Inner {
-    /// The replica and timestamp of each acknowledged batch that is in flight, by a unique id.
-    in_flight: RefCell<BTreeMap<u64, (Replica, u64)>>,
     next_id: Cell<u64>,
-    /// The timestamp of the newest write that each replica missed.
-    missed: RefCell<BTreeMap<Replica, u64>>,
     /// For each node, the time at which a hint was last dropped or could not be stored.
     unhinted: RefCell<BTreeMap<NodeId, u64>>,
-    /// Each core's number of records.
-    counts: SharedAtomics,
+    shared: SharedLags,
     core: usize,
 }
 
+/// The records of all cores. Each core changes only its own.
+#[derive(Clone)]
+pub(crate) struct SharedLags {
+    records: SharedSlots<Records>,
+    /// Each core's number of records.
+    counts: SharedAtomics,
+}
+
+#[derive(Default)]
+struct Records {
+    /// The replica and timestamp of each acknowledged batch that is in flight, by a unique id.
+    in_flight: BTreeMap<u64, (Replica, u64)>,
+    /// The timestamp of the newest write that each replica missed.
+    missed: BTreeMap<Replica, u64>,
+}
+
+impl SharedLags {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self { records: SharedSlots::new(cores), counts: SharedAtomics::new(cores) }
+    }
+}
+
 impl LaggingReplicas {
-    pub(crate) fn new(counts: SharedAtomics, core: usize) -> Self {
-        let (in_flight, next_id, missed, unhinted) = Default::default();
-        Self(Rc::new(Inner { in_flight, next_id, missed, unhinted, counts, core }))
+    pub(crate) fn new(shared: SharedLags, core: usize) -> Self {
+        let (next_id, unhinted) = Default::default();
+        Self(Rc::new(Inner { next_id, unhinted, shared, core }))
     }
 
-    /// Records a write as in flight to a replica until the guard is dropped.
+    /// Records a write as in flight to a replica until the guard is dropped. If the write fails, record that
+    /// first, because other cores may look in between.
     pub(crate) fn record_in_flight(&self, replica: Replica, timestamp: u64) -> LagGuard {
         let id = self.0.next_id.replace(self.0.next_id.get() + 1);
-        self.0.in_flight.borrow_mut().insert(id, (replica, timestamp));
-        self.publish_count();
+        self.update(|records| _ = records.in_flight.insert(id, (replica, timestamp)));
         LagGuard { tracker: self.clone(), id }
     }
 
     /// Records a write that a replica did not store. Its hint must already be stored, or recorded as failed.
     pub(crate) fn record_missed(&self, replica: Replica, timestamp: u64) {
-        let mut missed = self.0.missed.borrow_mut();
-        missed.entry(replica).and_modify(|newest| *newest = timestamp.max(*newest)).or_insert(timestamp);
-        drop(missed);
-        self.publish_count();
+        self.update(|records| {
+            let newest = records.missed.entry(replica).or_default();
+            *newest = timestamp.max(*newest);
+        });
     }
 
     /// Records that a hint for `node` is lost. Returns false if that also happened recently.
@@ -73,33 +90,40 @@ impl LaggingReplicas {
     /// Removes the missed writes that are older than everything that this core has `pending` for their node.
     /// If hints for that node were lost, a write stays until the cluster's `watermark` has passed it.
     pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, watermark: u64, now: u64) {
-        let (mut unhinted, mut missed) = (self.0.unhinted.borrow_mut(), self.0.missed.borrow_mut());
-        missed.retain(|(_, node), newest| {
-            unhinted.contains_key(node) && *newest >= watermark
-                || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
+        let mut unhinted = self.0.unhinted.borrow_mut();
+        self.update(|Records { missed, .. }| {
+            missed.retain(|(_, node), newest| {
+                unhinted.contains_key(node) && *newest >= watermark
+                    || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
+            });
+            unhinted.retain(|node, lost| {
+                now < *lost + UNHINTED_NS || missed.keys().any(|(_, other)| other == node)
+            });
         });
-        unhinted
-            .retain(|node, lost| now < *lost + UNHINTED_NS || missed.keys().any(|(_, other)| other == node));
-        drop(missed);
-        self.publish_count();
     }
 
-    /// Returns the lagging replicas, possibly with duplicates. Ignores in-flight writes after `until`.
-    pub(super) fn list(&self, until: u64) -> Vec<(Replica, Lag)> {
-        let (in_flight, missed) = (self.0.in_flight.borrow(), self.0.missed.borrow());
-        let in_flight = in_flight.values().filter(|(_, timestamp)| *timestamp <= until);
-        let in_flight = in_flight.map(|(replica, _)| (*replica, Lag::InFlight));
-        in_flight.chain(missed.keys().map(|replica| (*replica, Lag::Missed))).collect()
+    /// Returns the lagging replicas that `core` knows of, possibly with duplicates. Ignores in-flight writes
+    /// after `until`.
+    pub(crate) fn list(&self, core: usize, until: u64) -> Vec<(Replica, Lag)> {
+        self.0.shared.records.with(core, |Records { in_flight, missed }| {
+            let in_flight = in_flight.values().filter(|(_, timestamp)| *timestamp <= until);
+            let in_flight = in_flight.map(|(replica, _)| (*replica, Lag::InFlight));
+            in_flight.chain(missed.keys().map(|replica| (*replica, Lag::Missed))).collect()
+        })
     }
 
     /// Returns the cores of this node that know of a lagging replica.
     pub(crate) fn cores_with_records(&self) -> impl Iterator<Item = usize> {
-        (0..self.0.counts.len()).filter(|core| self.0.counts.get(*core) > 0)
+        let counts = &self.0.shared.counts;
+        (0..counts.len()).filter(|core| counts.get(*core) > 0)
     }
 
-    fn publish_count(&self) {
-        let count = self.0.in_flight.borrow().len() + self.0.missed.borrow().len();
-        self.0.counts.set(self.0.core, count as u64);
+    fn update(&self, change: impl FnOnce(&mut Records)) {
+        let Inner { shared, core, .. } = &*self.0;
+        shared.records.with(*core, |records| {
+            change(records);
+            shared.counts.set(*core, (records.in_flight.len() + records.missed.len()) as u64);
+        });
     }
 }
 
@@ -111,7 +135,6 @@ pub(crate) struct LagGuard {
 
 impl Drop for LagGuard {
     fn drop(&mut self) {
-        self.tracker.0.in_flight.borrow_mut().remove(&self.id);
-        self.tracker.publish_count();
+        self.tracker.update(|records| _ = records.in_flight.remove(&self.id));
     }
 }

@@ -7,6 +7,7 @@ use tidemark_runtime::query_pool::QueryPool;
 
 use super::admission::Admission;
 use super::clock::SharedClock;
+use super::lagging::SharedLags;
 use super::memory::MemoryShares;
 use super::message::Message;
 
@@ -25,7 +26,7 @@ pub(super) struct SharedGauges {
     /// Running queries.
     pub queries: SharedAtomics,
     /// Records of replicas that lack an acknowledged write.
-    pub lagging_replicas: SharedAtomics,
+    pub lagging_replicas: SharedLags,
     /// A single pool for the whole node.
     pub query_pool: QueryPool,
     pub clock: SharedClock,
@@ -64,7 +65,7 @@ impl MeshEndpoint {
             schema_changes: SharedAtomics::new(cores),
             schema_revocations: SharedAtomics::new(REVOCATION_SLOTS),
             queries: SharedAtomics::new(cores),
-            lagging_replicas: SharedAtomics::new(cores),
+            lagging_replicas: SharedLags::new(cores),
             query_pool: QueryPool::new(cores, memory.queries()),
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),

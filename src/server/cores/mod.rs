@@ -5,7 +5,7 @@
 //!
 //! * In-flight bytes to each core are limited. The sender reserves *credit* from that limit for the request
 //!   and its reply, and releases it when the reply arrives. This bounds the receiver's mailbox, and a reply
-//!   never waits. Small, rare requests need no credit and never queue behind data.
+//!   never waits. Reads and small, rare requests need no credit and never queue behind writes.
 //! * The mailbox loop spawns a task per request and never waits for another core.
 //! * Each scan has its own stream. Dropping a scan or a read-only request cancels the remote work at its next
 //!   yield point. Mutating requests always run to completion.

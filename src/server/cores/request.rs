@@ -20,7 +20,6 @@ use super::copies::CopyProgress;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::health::{ClusterHealth, CoreHealth};
-use super::lagging::{Lag, Replica};
 use super::progress::ClusterProgress;
 use super::report::{CoreReport, ReportRequest};
 
@@ -91,11 +90,6 @@ pub enum CoreRequest {
     InstallMetadata(Arc<ClusterMeta>),
     /// Returns the core's part of the node's replication status.
     ReplicationReport(ReportRequest),
-    /// Returns the replicas that lack a write that the core has acknowledged. Ignores in-flight writes with
-    /// an HLC timestamp after `until`.
-    LaggingReplicas {
-        until: u64,
-    },
     /// Raises the watermarks of the core's replicas.
     AdvanceWatermarks(Vec<(ShardRef, WatermarkAdvance)>),
     /// Distributes the replication progress that core 0 has collected.
@@ -296,7 +290,6 @@ pub enum CoreReply {
     ClusterActivity(RaftStatus, Vec<CopyProgress>),
     LeasesAwaited(Result<(), MetaError>),
     ReplicationReport(Option<CoreReport>),
-    LaggingReplicas(Vec<(Replica, Lag)>),
     Stats(Box<CoreStats>),
     CoreHealth(CoreHealth),
     ClusterHealth(ClusterHealth),
@@ -341,7 +334,6 @@ impl CoreRequest {
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)
             | Self::AdvanceWatermarks(_)
-            | Self::LaggingReplicas { .. }
             | Self::UpdateProgress(_)
             | Self::SetReadOnly(_)
             | Self::AdoptWalEntries(_)
@@ -381,7 +373,8 @@ impl CoreRequest {
     }
 
     /// Returns the bytes that the request and its reply count against the receiver's mailbox limit. `None`
-    /// marks a small, rare request that must get through even when data fills the mailbox.
+    /// marks a request that must get through even when writes fill the mailbox: a small, rare one, or a read,
+    /// which the query pool limits.
     pub(crate) fn bytes(&self) -> Option<u64> {
         let body: u64 = match self {
             Self::Write { writes } => {
@@ -391,7 +384,6 @@ impl CoreRequest {
                 .iter()
                 .map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128)
                 .sum(),
-            Self::SchemaQuery(request, _) => request.budget_bytes.min(1 << 20),
             Self::File(request) => request.bytes(),
             Self::StoreRejects(rejects) => {
                 rejects.iter().map(|(_, reject)| reject.line.len() as u64 + 256).sum()

@@ -14,7 +14,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::{Command, View};
 use tidemark_runtime::{LocalFuture, Runtime};
 
-use super::calls::tests::TaskCollector;
+use super::calls::tests::{TaskCollector, read_request};
 use super::handle::RequestHandler;
 use super::message::Message;
 use super::*;
@@ -91,13 +91,14 @@ fn local_mutation_completes_after_caller_is_dropped() {
 }
 
 #[test]
-fn control_requests_bypass_a_full_mailbox() {
+fn reads_and_control_requests_bypass_a_full_mailbox() {
     let tasks = Rc::new(TaskCollector::default());
     let (cores, other_mailbox) = two_core_mesh(&tasks);
     let mut writing = Box::pin(cores.call(1, request_of_size(cores.memory().mailbox)));
     assert!(block_on(poll_once(&mut writing)).is_none());
     assert_eq!(other_mailbox.drain().count(), 1);
     for request in [
+        read_request(),
         CoreRequest::InstallMetadata(Arc::default()),
         CoreRequest::SetReadOnly(Error::Closed),
         CoreRequest::DropShards(Vec::new()),

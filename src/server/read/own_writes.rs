@@ -4,9 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::Result;
+use tidemark_engine::task::YieldBudget;
 
 use crate::cores::{Cores, Lag, Replica};
+
+/// The approximate cost of merging one record, in nanoseconds.
+const RECORD_NS: u64 = 50;
 
 /// The replicas that lack a write that this node has acknowledged.
 pub(crate) type Lags = Rc<BTreeMap<Replica, Lag>>;
@@ -21,20 +24,21 @@ pub(super) struct OwnWrites {
 }
 
 impl OwnWrites {
-    /// Returns the lagging replicas. Asks the cores only once, until [`invalidate`](Self::invalidate).
-    pub(super) async fn lags(&self, cores: &Cores) -> Result<Lags> {
+    /// Returns the lagging replicas. Looks them up only once, until [`invalidate`](Self::invalidate).
+    pub(super) async fn lags(&self, cores: &Cores) -> Lags {
         if let Some(lags) = &*self.cached.borrow() {
-            return Ok(Rc::clone(lags));
+            return Rc::clone(lags);
         }
-        let mut lags = BTreeMap::new();
-        if cores.lagging().cores_with_records().next().is_some() {
+        let (mut lags, yield_budget) = (BTreeMap::new(), YieldBudget::new());
+        for core in cores.lagging().cores_with_records() {
             let until = self.until.get().unwrap_or_else(|| cores.next_version().0);
             self.until.set(Some(until));
-            for (replica, lag) in Box::pin(cores.lagging_replicas(until)).await? {
+            for (replica, lag) in cores.lagging().list(core, until) {
                 lags.entry(replica).and_modify(|worst| *worst = lag.max(*worst)).or_insert(lag);
+                yield_budget.consume(RECORD_NS).await;
             }
         }
-        Ok(Rc::clone(self.cached.borrow_mut().insert(Rc::new(lags))))
+        Rc::clone(self.cached.borrow_mut().insert(Rc::new(lags)))
     }
 
     pub(super) fn invalidate(&self) {

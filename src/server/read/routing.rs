@@ -56,7 +56,7 @@ impl FanOut {
         let runtime = self.cores.runtime();
         let selector =
             ReplicaSelector::new(self.failed_nodes.clone(), self.cores.cluster_progress().stopping());
-        selector.set_lags(self.own_writes.lags(&self.cores).await?);
+        selector.set_lags(self.own_writes.lags(&self.cores).await);
         // A statement does not wait once it is certain to carry a warning.
         let may_wait = self.stale_range().is_none();
         let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
@@ -81,7 +81,7 @@ impl FanOut {
                 if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
                     runtime.sleep(OWN_WRITE_POLL_INTERVAL).await;
                     self.own_writes.invalidate();
-                    selector.set_lags(self.own_writes.lags(&self.cores).await?);
+                    selector.set_lags(self.own_writes.lags(&self.cores).await);
                     continue;
                 }
             }
@@ -107,10 +107,10 @@ impl FanOut {
                     self.stale_range.set(covering_range(stale_ranges.into_iter().flatten()));
                     return Ok(result);
                 }
-                Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
-                Err(error) if is_overloaded || error == Error::QUERY_POOL_FULL => {
-                    return Err(Error::QUERY_POOL_FULL);
+                Err(error @ (Error::Budget { .. } | Error::Limit { .. } | Error::Full { .. })) => {
+                    return Err(error);
                 }
+                Err(_) if is_overloaded => return Err(Error::QUERY_POOL_FULL),
                 Err(error)
                     if is_local_fault(&error)
                         && self.has_peers()

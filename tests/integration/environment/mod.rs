@@ -3,4 +3,5 @@
 mod clock_steps;
 mod io_backend;
 mod machine;
+mod many_cores;
 mod start;

@@ -107,6 +107,22 @@ fn limit_of_a_query_does_not_shrink_with_more_cores() {
 }
 
 #[test]
+fn concurrent_schema_statements_do_not_fill_a_mailbox() {
+    let mut node = Node::start("[engine]\ncores = 2\nmemory = \"128m\"\n");
+    load(&node.client(), 1_000, 1);
+    node.stop();
+    // This also limits the wait for a mailbox.
+    node.configuration.push_str("[coordinator]\nwrite-timeout = \"1ms\"\n");
+    node.restart();
+    let client = node.client();
+    let sent: Vec<_> = (0..50).map(|_| send(&client, "", "SHOW SERIES WHERE host =~ /999/")).collect();
+    for (_, body) in sent.into_iter().map(receive) {
+        assert!(body.contains("h999"), "{body}");
+    }
+    assert_eq!(metric(&client, "mailbox_full_total"), 0);
+}
+
+#[test]
 fn buffered_responses_wait_their_turn() {
     let node = Node::start(SMALLEST);
     let client = node.client();

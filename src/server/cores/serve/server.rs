@@ -15,6 +15,7 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
+use tidemark_engine::task::notify::LocalMutex;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
 use tidemark_runtime::LocalFuture;
@@ -29,6 +30,7 @@ use super::services::NodeServices;
 use super::stall::StallWatch;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::handle::RequestHandler;
+use crate::cores::placement::type_authority_core;
 use crate::cores::scans::{next_batch, send_batch};
 use crate::cores::{
     CoreHealth, CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch, type_resets,
@@ -68,6 +70,9 @@ pub(crate) struct Server<D: Disk> {
     pub(super) moved: MovedShards,
     schema_leases: SchemaLeases,
     stall: StallWatch,
+    /// Allows one request to each type authority core at a time. Concurrent writes mostly lack the same
+    /// types, and that core would otherwise get a request for every write on every core.
+    type_lookups: Vec<LocalMutex>,
 }
 
 impl<D: Disk> RequestHandler for Rc<Server<D>> {
@@ -111,6 +116,7 @@ impl<D: Disk> Server<D> {
     ) -> Self {
         let (digest_throttle, checks, verifying, reports, moved, stall) = Default::default();
         let schema_leases = SchemaLeases::new(cores.clone());
+        let type_lookups = (0..cores.count()).map(|_| LocalMutex::new()).collect();
         Self {
             store,
             disk,
@@ -125,6 +131,7 @@ impl<D: Disk> Server<D> {
             moved,
             schema_leases,
             stall,
+            type_lookups,
         }
     }
 
@@ -205,9 +212,6 @@ impl<D: Disk> Server<D> {
             CoreRequest::ReplicationReport(request) => {
                 CoreReply::ReplicationReport(self.replication_report(request))
             }
-            CoreRequest::LaggingReplicas { until } => {
-                CoreReply::LaggingReplicas(self.cores.lagging().list(until))
-            }
             CoreRequest::AdvanceWatermarks(advances) => {
                 self.advance_watermarks(advances).await;
                 CoreReply::Done(Ok(()))
@@ -269,16 +273,25 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().monotonic_ns()
     }
 
+    /// Fetches the unknown field types of `write`, and removes its rows that conflict with them.
+    async fn resolve_types(&self, write: &mut ShardWrite) -> Result<WriteOutcome> {
+        let group = write.group;
+        let _turn = self.type_lookups[type_authority_core(group, self.cores.count())].lock().await;
+        if self.store.accepts_types(write) {
+            return Ok(WriteOutcome::default());
+        }
+        // A replica must store whatever a coordinator has accepted.
+        let is_accepted = write.batch.are_types_checked();
+        let bytes_max = if is_accepted { u64::MAX } else { self.cores.memory().group_names };
+        let register = |fields| self.cores.register_fields_within(group, fields, bytes_max);
+        self.store.resolve_types(write, register).await
+    }
+
     async fn write(&self, mut writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         let mut conflicts = Vec::new();
         for (at, write) in writes.iter_mut().enumerate() {
             if !self.store.accepts_types(write) {
-                let group = write.group;
-                // A replica must store whatever a coordinator has accepted.
-                let is_accepted = write.batch.are_types_checked();
-                let bytes_max = if is_accepted { u64::MAX } else { self.cores.memory().group_names };
-                let register = |fields| self.cores.register_fields_within(group, fields, bytes_max);
-                let outcome = Box::pin(self.store.resolve_types(write, register)).await?;
+                let outcome = Box::pin(self.resolve_types(write)).await?;
                 conflicts.extend((outcome.dropped > 0).then_some((at, outcome)));
             }
         }

@@ -11,8 +11,8 @@ use tidemark_line_protocol::Precision;
 use tidemark_meta::{
     Command, DatabaseInfo, NodeInfo, OwnerState, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
 };
+use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
-use tidemark_runtime::{LocalFuture, SharedAtomics};
 
 use super::*;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, decode_batches};
@@ -367,7 +367,7 @@ fn write_to(
         registered_types: RefCell::default(),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
-        lagging: LaggingReplicas::new(SharedAtomics::new(1), 0),
+        lagging: LaggingReplicas::new(crate::cores::lagging::SharedLags::new(1), 0),
     });
     simulation.block_on(async move {
         let node = Node(Rc::clone(&cluster), Rc::default());
