@@ -22,6 +22,8 @@ VALUE_BYTES = 750
 # Limits a response to about 25 MB.
 SERIES_PER_QUERY = 25
 WAIT_SECONDS_MAX = 1800
+# The default duration of a shard group.
+GROUP_SECONDS = 7 * 86_400
 
 
 def report(part: str, name: str, value: object, goal: str = "") -> None:
@@ -51,6 +53,8 @@ class Node:
         # In bytes per second. 0 means no limit.
         self.move_rate = 0
         self.environment: dict[str, str] = {}
+        # A command that runs the server, such as a profiler.
+        self.launcher: list[str] = []
         self.rpc_address = f"127.0.0.1:{port + 2}"
 
     def start(self) -> None:
@@ -73,7 +77,7 @@ class Node:
         self.directory.mkdir(parents=True, exist_ok=True)
         log_path = self.directory.with_suffix(".log")
         with log_path.open("ab") as output:
-            command = [str(self.binary), "run", "-config", "/dev/null"]
+            command = [*self.launcher, str(self.binary), "run", "-config", "/dev/null"]
             self.process = subprocess.Popen(command, env=environment, stdout=output, stderr=output)
 
         def is_ready() -> bool:

@@ -3,6 +3,7 @@
 
 Every case (series per request, seconds between requests) gets a fresh server of each kind, and all of them run at
 the same time. The figure is the growth of `write_bytes` in /proc/PID/io over whole intervals, scaled to a day.
+Tidemark is measured in its second shard group, whose width follows the load of the first.
 Prints one line per case in the format of bench/measure.
 """
 
@@ -20,6 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from harness import GROUP_SECONDS
 
 SERIES = (1, 200)
 INTERVALS_S = (1, 10, 20, 300)
@@ -73,8 +76,8 @@ class Server:
 
 @contextmanager
 def running(binary: str, directory: Path, port: int, cores: int) -> Iterator[Server]:
-    """Starts a server with an empty database in a new directory, and stops it afterwards."""
-    directory.mkdir(parents=True)
+    """Starts a server in `directory`, creates the database, and stops the server afterwards."""
+    directory.mkdir(parents=True, exist_ok=True)
     config = directory / "config"
     config.write_text(CONFIG.format(directory=directory, port=port, rpc_port=port + 1))
     # A log file would count as disk writes.
@@ -99,6 +102,14 @@ def running(binary: str, directory: Path, port: int, cores: int) -> Iterator[Ser
     finally:
         process.terminate()
         process.wait()
+
+
+def write_first_group(binary: str, directory: Path, port: int, cores: int, series: int) -> None:
+    """Writes the preceding shard group. The shutdown saves it to files, so that this is not counted later."""
+    with running(binary, directory, port, cores) as server:
+        seconds = int(time.time()) - GROUP_SECONDS
+        lines = (f"earlier,sensor=s{number} temperature=20 {seconds}\n" for number in range(series))
+        server.post("/write?db=wear&precision=s", "".join(lines))
 
 
 def bytes_per_day(server: Server, series: int, interval_s: int, duration_s: int) -> float:
@@ -141,6 +152,8 @@ def main() -> None:
     # The servers stop first, so that after an error the senders end too.
     with ThreadPoolExecutor(len(runs)) as senders, ExitStack() as stack:
         ports = range(options.port, options.port + 2 * len(runs), 2)
+        for (series, _), port in zip(cases, ports[::2], strict=True):
+            write_first_group(options.tidemarkd, options.directory.resolve() / str(port), port, options.cores, series)
         servers = [
             stack.enter_context(running(binary, options.directory.resolve() / str(port), port, options.cores))
             for (binary, _, _), port in zip(runs, ports, strict=True)
