@@ -35,6 +35,7 @@ mod replica_safety;
 mod restart_order;
 mod restores;
 mod rollbacks;
+mod rolling_restarts;
 mod salvage;
 mod schema_repair;
 mod stale_metadata;

@@ -25,8 +25,13 @@ pub struct ClusterProgress {
     pub health: BTreeMap<NodeId, ReplicaHealth>,
     /// The responding nodes that have reported anything but [`Availability::Normal`].
     pub availability: BTreeMap<NodeId, Availability>,
-    /// This node, and those that have been responding to it for a few seconds.
+    /// This node, and those that have been responding to it for a few seconds. It omits a node that is absent
+    /// for another one, but has found that the other owners have its writes.
     pub steady: Vec<NodeId>,
+    /// The nodes that this node has just seen restart.
+    pub returning: Vec<NodeId>,
+    /// The other owners contain all that this node had stored by this local time.
+    pub shared_ns: Option<u64>,
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,
     /// The metadata index that all nodes, reachable or not, are known to have applied.
@@ -180,7 +185,7 @@ impl ClusterProgress {
     /// this works right after this node has started.
     pub(crate) fn are_owners_cut_off(&self, shard: &ShardInfo) -> bool {
         let misses = |node: NodeId, peer: NodeId| {
-            let health = self.health.get(&node);
+            let health = self.health.get(&node).filter(|_| !self.returning.contains(&node));
             health.is_some_and(|health| health.absent.contains(&peer) || health.awaited.contains(&peer))
         };
         let mut owners = shard.complete_replicas();

@@ -76,7 +76,8 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
         }
         awaited.retain(|_, seen_ns| now_ns < *seen_ns + OUTAGE_MIN_NS);
         // Without the lease, catching up may depend on the absent peers.
-        let is_catching_up = is_behind(&cores) && !reports.is_empty() && (absent == 0 || cores.has_lease());
+        let is_catching_up =
+            is_behind(&cores, &reports) && !reports.is_empty() && (absent == 0 || cores.has_lease());
         let readiness = match awaited.keys().next() {
             Some(peer) => Readiness::AwaitingPeer(*peer),
             None if may_be_at_fault => Readiness::ContactingPeers,
@@ -122,8 +123,12 @@ async fn is_rejected(cores: &Cores) -> bool {
     broken_links.iter().any(|(_, error)| links::is_about_credentials(error))
 }
 
-fn is_behind(cores: &Cores) -> bool {
-    let local = NodeId(cores.node());
-    cores.cluster_progress().behind.contains(&local)
+/// Returns whether a query through this node could warn. That includes the time until the peers that reach it
+/// have compared their replicas with its own.
+fn is_behind(cores: &Cores, reports: &BTreeMap<NodeId, NodeReport>) -> bool {
+    let (local, progress) = (NodeId(cores.node()), cores.cluster_progress());
+    let mut connected = reports.iter().filter(|(_, report)| report.link_error(local).is_none());
+    connected.any(|(peer, _)| progress.health.get(peer).is_some_and(|health| health.absent.contains(&local)))
+        || progress.behind.contains(&local)
         || missed_deletes(&cores.view().current()).contains(&local)
 }

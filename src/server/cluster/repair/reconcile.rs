@@ -101,9 +101,6 @@ impl Reconciler {
     /// Returns whether the next step is urgent.
     async fn step(&mut self, meta: &ClusterMeta) -> bool {
         self.poll_peers(meta).await;
-        if let Some(delay_ns) = self.tracker.comparison_delay_ns() {
-            self.cores.runtime().sleep(Duration::from_nanos(delay_ns)).await;
-        }
         for (shard, has_succeeded) in self.inbox.repairs.take().into_iter().chain(self.joins.take_results()) {
             self.tracker.finish_repair(shard, has_succeeded, self.now_ns());
         }

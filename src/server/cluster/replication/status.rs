@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode};
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
@@ -72,6 +72,22 @@ pub(crate) struct ReplicationStatus {
     pub recovered_until: u64,
     pub time_of_day: ClockReading,
     pub availability: Availability,
+    /// The other owners contain all that the node had stored this long ago.
+    pub shared_age_ns: Trailing<Option<u64>>,
+}
+
+/// A field that release b23b4cde omits.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Trailing<T>(pub T);
+
+impl<T: BinaryCodec + Default> BinaryCodec for Trailing<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        if bytes.is_empty() { Ok(Self::default()) } else { T::take(bytes).map(Self) }
+    }
 }
 
 binary_struct!(StatusRequest { fence, promise_wanted, cursor });
@@ -93,7 +109,8 @@ binary_struct!(ReplicationStatus {
     newest,
     recovered_until,
     time_of_day,
-    availability
+    availability,
+    shared_age_ns
 });
 
 impl ReplicationStatus {
@@ -162,6 +179,9 @@ pub(crate) async fn local_status(
         health: progress.health.get(&NodeId(cores.node())).cloned().unwrap_or_default(),
         complete_until: progress.complete_until,
         availability: cores.availability(),
+        shared_age_ns: Trailing(
+            progress.shared_ns.map(|ns| cores.runtime().monotonic_ns().saturating_sub(ns)),
+        ),
         ..ReplicationStatus::default()
     };
     let mut pending = BTreeMap::new();
@@ -195,13 +215,13 @@ mod tests {
 
     #[test]
     fn status_of_the_last_release_has_normal_availability() {
-        // The last release sends neither of the two last fields.
+        // The last release sends none of the three last fields.
         let time_of_day = decode_prefix(&[0; 64]).expect("failed to decode a clock reading");
         let status =
             ReplicationStatus { time_of_day, availability: Availability::Stopping, ..Default::default() };
         let bytes = encode(&status);
         assert_eq!(decode_prefix(&bytes), Ok(status));
-        let released_len = bytes.len() - encode(&(time_of_day, Availability::Stopping)).len();
+        let released_len = bytes.len() - encode(&(time_of_day, Availability::Stopping, None::<u64>)).len();
         assert_eq!(decode_prefix(&bytes[..released_len]), Ok(ReplicationStatus::default()));
     }
 }

@@ -20,16 +20,15 @@ const FAILURE_DELAY_MAX_NS: u64 = STATUS_TIMEOUT.as_nanos() as u64 + 1_000_000_0
 const STEADY_AFTER_NS: u64 = 3_000_000_000;
 const STEADY_AGE_MAX_NS: u64 = 1_500_000_000;
 
-/// How much later than one owner another may store a write. It leaves a slow reconnection within
-/// `STEADY_AFTER_NS`.
-const IN_FLIGHT_MAX_NS: u64 = 500_000_000;
+/// For this long after the first status of a restarted node, this node may go on treating it as absent.
+const RETURN_MAX_NS: u64 = 2_500_000_000;
 
 /// Whether a node's replicas can be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Contact {
     /// The mirror is recent.
     Fresh,
-    /// The node recently failed to respond.
+    /// The node recently failed to respond, or has restarted and not reported all its replicas yet.
     Absent,
     /// Nothing recent is known, as after this node has started or was paused.
     #[default]
@@ -63,6 +62,8 @@ pub(super) struct Member {
     pub failed_ns: Option<u64>,
     /// A shard of which the node had a write or delete that it lacked after a restart.
     pub lost_in_restart: Option<ShardId>,
+    /// When the node was seen to restart, or sent the last part of its first status after that.
+    returned_ns: Option<u64>,
     /// Since when the current incarnation has responded to every request.
     responsive_since_ns: u64,
     /// As of the tracker's current step.
@@ -88,10 +89,15 @@ impl Member {
         now_ns: u64,
     ) -> Vec<ShardId> {
         if self.status.as_ref().is_none_or(|last| last.cursor.incarnation != status.cursor.incarnation) {
+            let last_ns = self.failed_ns.max(self.snapshot.map(|snapshot| snapshot.requested_ns));
+            let was_watched = self.status.is_some() && last_ns.is_some_and(|ns| now_ns < ns + STATUS_TTL_NS);
+            self.returned_ns = was_watched.then_some(now_ns);
             (self.snapshot, self.previous, self.incarnation_ns) = (None, None, now_ns);
             let newest = self.status.as_ref().and_then(|last| last.newest);
             let lost = newest.filter(|(end, _)| *end > status.recovered_until).map(|(_, shard)| shard);
             self.lost_in_restart = lost.or(self.lost_in_restart);
+        } else if self.snapshot.is_none() && self.is_returning(now_ns) {
+            self.returned_ns = Some(now_ns);
         }
         if self.snapshot.is_none() || self.failed_ns.is_some() || self.contact != Contact::Fresh {
             self.responsive_since_ns = now_ns;
@@ -136,19 +142,21 @@ impl Member {
         let is_recent = |time_ns: u64| now_ns < time_ns + STATUS_TTL_NS;
         self.contact = if self.snapshot.is_some_and(|snapshot| is_recent(snapshot.requested_ns)) {
             Contact::Fresh
-        } else if self.failed_ns.is_some_and(is_recent) {
+        } else if self.failed_ns.is_some_and(is_recent) || self.is_returning(now_ns) {
             Contact::Absent
         } else {
             Contact::Awaited
         };
     }
 
-    /// If the node has just returned, returns how long its newest write may still be in flight to others.
-    pub(super) fn in_flight_on_return_ns(&self) -> Option<u64> {
-        let has_returned =
-            self.previous.is_none() && self.failed_ns.is_none() && self.contact != Contact::Awaited;
-        let status = self.status.as_ref().filter(|status| has_returned && status.is_complete)?;
-        IN_FLIGHT_MAX_NS.checked_sub(status.clock.saturating_sub(status.newest?.0))
+    pub(super) fn is_returning(&self, now_ns: u64) -> bool {
+        self.returned_ns.is_some_and(|ns| now_ns < ns + RETURN_MAX_NS)
+    }
+
+    /// Returns a recent time such that the other owners contain all that the node had stored by then.
+    pub(super) fn shared_ns(&self, now_ns: u64) -> Option<u64> {
+        let shared_ns = self.snapshot?.requested_ns.checked_sub(self.status.as_ref()?.shared_age_ns.0?)?;
+        (now_ns < shared_ns + STATUS_TTL_NS).then_some(shared_ns)
     }
 
     pub(super) fn is_steady(&self, now_ns: u64) -> bool {

@@ -17,6 +17,7 @@ mod metadata;
 mod owners;
 mod replica;
 mod round;
+mod unshared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -105,6 +106,10 @@ pub(crate) struct Evaluation {
     complete_until: u64,
     /// The time of the oldest peer state that a current replica relies on.
     verified_ns: u64,
+    /// See [`Verdict::uncompared`].
+    uncompared: BTreeSet<NodeId>,
+    /// See [`ClusterProgress::shared_ns`].
+    shared_ns: Option<u64>,
 }
 
 impl Tracker {
@@ -150,12 +155,6 @@ impl Tracker {
             }
             None => member.record_failure(requested_ns, received_ns),
         }
-    }
-
-    /// Returns how long to wait between the peers' statuses and the local one. A peer that has just returned
-    /// has no earlier state to compare with, so a write in flight would make the only current replica stale.
-    pub(crate) fn comparison_delay_ns(&self) -> Option<u64> {
-        self.members.values().filter_map(Member::in_flight_on_return_ns).max()
     }
 
     /// Records that this node holds the metadata lease. Later steps must use metadata from after this call.
@@ -233,6 +232,8 @@ impl Tracker {
             promise_wanted: 0,
             complete_until: snapshots().map(|at| at.map_or(0, |at| at.fenced_until)).min().unwrap_or(0),
             verified_ns: snapshots().flatten().map(|snapshot| snapshot.requested_ns).fold(now_ns, u64::min),
+            uncompared: BTreeSet::new(),
+            shared_ns: snapshots().map(|at| Some(at?.requested_ns)).min().flatten(),
         }
     }
 
@@ -257,6 +258,8 @@ impl Tracker {
             promise_wanted,
             complete_until,
             verified_ns,
+            uncompared,
+            shared_ns,
             ..
         } = evaluation;
         self.promise_wanted = promise_wanted;
@@ -264,26 +267,44 @@ impl Tracker {
         let with_contact = |contact| {
             self.members
                 .iter()
-                .filter(|(_, member)| member.contact == contact)
+                .filter(|(node, member)| {
+                    contact == if uncompared.contains(node) { Contact::Absent } else { member.contact }
+                })
                 .map(|(node, _)| *node)
                 .collect()
         };
         let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
         plan.progress =
             self.progress(ReplicaHealth { staleness: 0, stale_shards, corrupt_shards, absent, awaited });
-        // Even right after a start, this node's replicas may hold writes that its queries must return.
-        let steady = self
-            .members
-            .iter()
-            .filter(|(node, member)| **node == self.local_node || member.is_steady(step.now_ns));
-        plan.progress.steady = steady.map(|(node, _)| *node).collect();
+        plan.progress.shared_ns = shared_ns;
         plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
+        self.list_reachable(&mut plan.progress, step.now_ns);
         let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
         plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);
         // A node that is about to flush its cache needs a recent watermark, to write few row versions.
         plan.is_urgent |= self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
         self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());
         plan
+    }
+
+    /// Lists the nodes whose writes a query must return, and those that have just restarted.
+    fn list_reachable(&self, progress: &mut ClusterProgress, now_ns: u64) {
+        for (node, member) in &self.members {
+            let is_missed = || progress.health.values().any(|health| health.absent.contains(node));
+            if *node == self.local_node {
+                // Even right after a start, this node's replicas may hold writes that its queries must return.
+                progress.steady.push(*node);
+            } else if member.is_steady(now_ns) {
+                match member.shared_ns(now_ns).filter(|_| is_missed()) {
+                    Some(ns) => {
+                        progress.valid_until_ns = progress.valid_until_ns.min(Some(ns + VISIBLE_AFTER_NS))
+                    }
+                    None => progress.steady.push(*node),
+                }
+            } else if member.is_returning(now_ns) {
+                progress.returning.push(*node);
+            }
+        }
     }
 
     /// Updates each member's contact, and activates the replicas that can be compared with it again.
@@ -378,8 +399,12 @@ impl Tracker {
         if verdict.staleness > 0 {
             evaluation.stale_shards.push((shard, verdict.staleness));
         }
-        if verdict.staleness == ClusterProgress::MAX_STALENESS {
+        if verdict.staleness == ClusterProgress::MAX_STALENESS || !verdict.uncompared.is_empty() {
             evaluation.complete_until = 0;
+        }
+        evaluation.uncompared.extend(verdict.uncompared);
+        if let Some(unshared) = &replica.unshared {
+            evaluation.shared_ns = evaluation.shared_ns.min(unshared.shared_ns);
         }
         for snapshot in verdict.caught_up_with.into_iter().flatten() {
             evaluation.complete_until = evaluation.complete_until.min(snapshot.fenced_until);

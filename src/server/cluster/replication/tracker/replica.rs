@@ -15,6 +15,7 @@ use super::deletes::{ExpectedDeletes, Peers};
 use super::member::{Contact, Snapshot};
 use super::owners::Owner;
 use super::round::{self, Round};
+use super::unshared::Unshared;
 use crate::cores::{ClusterProgress, RepairRequest};
 
 /// A replica is not current unless it has everything that its peers had this long ago. It allows two polls.
@@ -84,6 +85,8 @@ pub(super) struct Verdict {
     pub promise_wanted: u64,
     /// The last states of peers that the replica has caught up with, if it lacks part of their latest ones.
     pub caught_up_with: Vec<Option<Snapshot>>,
+    /// The restarted peers that still count as absent, because their newest writes have yet to arrive here.
+    pub uncompared: Vec<NodeId>,
     /// Whether the replica is behind and expected to catch up soon.
     pub is_catching_up: bool,
     /// Whether the replica must be evaluated again even if nothing changes.
@@ -108,6 +111,7 @@ pub(super) struct TrackedReplica {
     pub requested: Option<RepairRequest>,
     /// Set while the replica is corrupt.
     pub corruption: Option<Corruption>,
+    pub unshared: Option<Unshared>,
     backlogs: BTreeMap<NodeId, Backlog>,
     round: Option<Round>,
     failures: u32,
@@ -127,6 +131,7 @@ impl TrackedReplica {
             is_repair_running: false,
             requested: None,
             corruption: None,
+            unshared: None,
             backlogs: BTreeMap::new(),
             round: None,
             failures: 0,
@@ -183,6 +188,7 @@ impl TrackedReplica {
             // Thousands of copies may be queued. The end of each activates its replica again.
             return Verdict::default();
         }
+        self.unshared = Unshared::update(self.unshared.take(), local, owners);
         let known = self.corruption.take();
         self.corruption = local.state.is_corrupt.then(|| known.unwrap_or_else(|| Corruption::new(local)));
         self.requested.take_if(|request| {
@@ -195,13 +201,16 @@ impl TrackedReplica {
         let is_damaged = misses_delete && !local.is_joining
             || peers().any(|peer| local.was_rolled_back(peer) || local.must_yield_to(peer))
             || local.state.is_corrupt && peers().any(Owner::is_sound_source);
-        let lag = |backlog: &Backlog| match backlog.caught_up_with {
+        let uncompared = peers().filter(|peer| self.awaits_first_writes(local, peer, step));
+        let uncompared = Vec::from_iter(uncompared.map(|peer| peer.node));
+        let lag = |(node, backlog): (&NodeId, &Backlog)| match backlog.caught_up_with {
             Some(snapshot) => u64::from(step.now_ns > snapshot.requested_ns + LAG_MAX_NS),
+            None if uncompared.contains(node) => 0,
             None => ClusterProgress::MAX_STALENESS,
         };
         let staleness = match is_damaged {
             true => ClusterProgress::MAX_STALENESS,
-            false => self.backlogs.values().map(lag).max().unwrap_or(0),
+            false => self.backlogs.iter().map(lag).max().unwrap_or(0),
         };
 
         let is_due = !self.is_repair_running && step.now_ns >= self.retry_at_ns;
@@ -229,14 +238,16 @@ impl TrackedReplica {
             is_catching_up: self.failures == 0
                 && match local.is_joining {
                     true => self.joined_ns.is_some(),
-                    false => staleness > 0 && !self.backlogs.is_empty(),
+                    false => staleness > 0 && !self.backlogs.is_empty() || !uncompared.is_empty(),
                 },
+            uncompared,
             is_active: is_damaged
                 || lacked_delete.is_some()
                 || self.requested.is_some()
                 || self.corruption.as_ref().is_some_and(|found| !found.is_loss_reported || owners.len() > 1)
                 || local.is_joining
                 || !self.backlogs.is_empty()
+                || self.unshared.is_some()
                 || is_unsettled && all_are_fresh,
         }
     }
@@ -257,6 +268,20 @@ impl TrackedReplica {
             Some(backlog) => backlog,
         };
         self.backlogs.insert(peer.node, backlog);
+    }
+
+    /// Returns whether `peer` has just restarted, and what the replica lacks of its first state may be in
+    /// flight. There is no earlier state to compare with, and this may be the only current replica.
+    fn awaits_first_writes(&self, local: &Owner<'_>, peer: &Owner<'_>, step: &Step) -> bool {
+        let (Some(backlog), Some(status)) = (self.backlogs.get(&peer.node), &peer.member.status) else {
+            return false;
+        };
+        backlog.caught_up_with.is_none()
+            && peer.member.is_returning(step.now_ns)
+            && local.state.imports.contains_all(&backlog.state.imports)
+            && !local
+                .state
+                .lacks_batch_below(status.clock.saturating_sub(LAG_MAX_NS), &backlog.state.coverage)
     }
 
     fn serving_peers(&self, local: &Owner<'_>, owners: &[Owner<'_>]) -> Peers {

@@ -180,25 +180,29 @@ fn missing_batch_is_fetched_and_makes_the_replica_stale_within_five_seconds() {
 }
 
 #[test]
-fn first_comparison_with_a_returning_peer_waits_for_its_writes_in_flight() {
-    let delay_ms = |seconds_down: usize, incarnation: u64, age_ms: u64| {
-        let mut cluster = Cluster::new(2);
-        cluster.nodes[1].incarnation = None;
-        cluster.steps(seconds_down);
-        let status = ReplicationStatus {
-            clock: SECOND + age_ms * 1_000_000,
-            newest: Some((SECOND, cluster.shard().id)),
-            cursor: Cursor { incarnation, by_core: vec![1] },
-            is_complete: true,
-            ..ReplicationStatus::default()
-        };
-        cluster.tracker.record(NodeId(2), Some(status), cluster.now_ns, cluster.now_ns);
-        cluster.tracker.comparison_delay_ns().map(|ns| ns / 1_000_000)
-    };
-    assert_eq!(delay_ms(5, 1, 100), Some(400), "after a partition");
-    assert_eq!(delay_ms(0, 2, 100), Some(400), "after a quick restart");
-    assert_eq!(delay_ms(5, 2, 1_000), None, "without a recent write");
-    assert_eq!(delay_ms(0, 1, 100), None, "in steady operation");
+fn restarted_peer_stays_absent_only_briefly_while_its_writes_arrive() {
+    let mut cluster = Cluster::new(2);
+    (cluster.nodes[1].incarnation, cluster.nodes[1].state) = (Some(2), up_to(20));
+    let progress = cluster.step().progress;
+    assert_eq!(progress.replica_staleness(LOCAL, cluster.shard()), 0);
+    assert_eq!(progress.staleness_for_reader(LOCAL, cluster.shard(), &[NodeId(2)]), 1);
+    assert_eq!(cluster.steps(3).0, ClusterProgress::MAX_STALENESS);
+}
+
+#[test]
+fn local_writes_count_as_shared_only_once_every_owner_has_them() {
+    let mut cluster = Cluster::new(2);
+    let before_ns = cluster.now_ns;
+    cluster.nodes[0].state = up_to(20);
+    cluster.steps(3);
+    assert_eq!(cluster.step().progress.shared_ns, Some(before_ns));
+    cluster.nodes[1].state = up_to(20);
+    assert_eq!(cluster.step().progress.shared_ns, Some(cluster.now_ns));
+    (cluster.nodes[1].incarnation, cluster.nodes[1].state) = (Some(2), up_to(10));
+    assert_eq!(cluster.step().progress.shared_ns, None);
+    cluster.nodes[1].incarnation = None;
+    cluster.steps(3);
+    assert_eq!(cluster.step().progress.shared_ns, None);
 }
 
 #[test]
