@@ -31,6 +31,31 @@ pub struct ShardStats {
     pub series_now: u64,
 }
 
+/// An estimate of what one or more shards hold.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShardLoad {
+    pub points: u64,
+    /// The size on disk once the cache is flushed.
+    pub bytes: u64,
+    pub series: u64,
+    /// The time from the first point to the last.
+    pub span_ns: u64,
+}
+
+crate::binary_struct!(ShardLoad { points, bytes, series, span_ns });
+
+impl ShardLoad {
+    /// Adds another shard of the same group.
+    pub fn plus(&self, other: &Self) -> Self {
+        Self {
+            points: self.points.saturating_add(other.points),
+            bytes: self.bytes.saturating_add(other.bytes),
+            series: self.series.saturating_add(other.series),
+            span_ns: self.span_ns.max(other.span_ns),
+        }
+    }
+}
+
 /// Statistics of several shards, returned by [`Store::shard_stats`](crate::store::Store::shard_stats).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardsStats {

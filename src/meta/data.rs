@@ -529,8 +529,8 @@ impl ClusterMeta {
         (1..=self.last_id).contains(&id.0) && self.node(id).is_none()
     }
 
-    /// Returns the highest core count of any data node, which is the default number of shards per node.
-    pub(crate) fn cores_max(&self) -> u32 {
+    /// Returns the highest core count of any data node, which is the most shards per node that a load gets.
+    pub fn cores_max(&self) -> u32 {
         self.nodes.iter().filter(|node| node.is_data).map(|node| node.cores).max().unwrap_or(1).max(1)
     }
 }

@@ -36,6 +36,7 @@ mod shards;
 pub mod store;
 mod topology;
 mod view;
+pub mod width;
 mod write_limits;
 
 pub use self::raft::{

@@ -50,9 +50,15 @@ pub(crate) fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_
     if reachable.len() >= replicas { reachable } else { nodes.to_vec() }
 }
 
-/// Returns the owners of each shard of a new group. The shard count is `shards_per_node` times the smallest
-/// count that gives every data node the same number of replicas. For example, 4 nodes with a replication
-/// factor of 2 need a multiple of 2 shards.
+/// Returns the fewest shards that give every node the same number of replicas. For example, 4 nodes with a
+/// replication factor of 2 need 2 shards.
+pub(crate) fn balanced_shard_count(nodes: usize, replica_n: u32) -> usize {
+    let replicas = (replica_n.max(1) as usize).min(nodes);
+    (1..=nodes).find(|shards| (shards * replicas).is_multiple_of(nodes)).unwrap_or(1)
+}
+
+/// Returns the owners of each shard of a new group, which has `shards_per_node` times
+/// [`balanced_shard_count`] shards.
 ///
 /// Every group starts with the same node, so that a series stays on the same nodes.
 pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
@@ -60,10 +66,7 @@ pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u3
         return Vec::new();
     }
     let replicas = (replica_n.max(1) as usize).min(nodes.len());
-    let balanced_shard_count = (1..=nodes.len())
-        .find(|n| (n * replicas).is_multiple_of(nodes.len()))
-        .expect("the node count itself always divides evenly");
-    (0..balanced_shard_count * shards_per_node.max(1) as usize)
+    (0..balanced_shard_count(nodes.len(), replica_n) * shards_per_node.max(1) as usize)
         .map(|shard| {
             let mut owners: Vec<NodeId> =
                 (0..replicas).map(|replica| nodes[(shard * replicas + replica) % nodes.len()]).collect();
@@ -108,16 +111,17 @@ pub(crate) fn place_in_zones(
 /// Assigns a slot to each replica of a new group. A slot is the replica's placement index on its node: modulo
 /// the node's core count, it selects the core.
 ///
-/// A node's slots continue from group to group, as if all its shards were assigned to its cores round-robin.
-/// If a group's shards divide evenly among the cores, a series stays on the same core in every group.
-/// Otherwise successive groups rotate through the cores.
-pub(crate) fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> Vec<Vec<ShardOwner>> {
+/// A node's slots are consecutive. `first_slot` gets their number.
+pub(crate) fn assign_slots(
+    placement: Vec<Vec<NodeId>>,
+    first_slot: impl Fn(u64) -> u64,
+) -> Vec<Vec<ShardOwner>> {
     let mut shard_counts: HashMap<NodeId, u64> = HashMap::new();
     for node in placement.iter().flatten() {
         *shard_counts.entry(*node).or_default() += 1;
     }
     let mut next: HashMap<NodeId, u64> =
-        shard_counts.into_iter().map(|(node, count)| (node, group.0.wrapping_mul(count))).collect();
+        shard_counts.into_iter().map(|(node, count)| (node, first_slot(count))).collect();
     let mut owner = |node| {
         let next = next.entry(node).or_default();
         let slot = *next;
@@ -128,7 +132,7 @@ pub(crate) fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> 
 }
 
 /// Returns the nodes that own any of `shards`, sorted by id.
-pub(crate) fn owner_nodes<'a>(shards: impl Iterator<Item = &'a ShardInfo>) -> Vec<NodeId> {
+pub fn owner_nodes<'a>(shards: impl Iterator<Item = &'a ShardInfo>) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     nodes.sort_unstable();
     nodes.dedup();
@@ -201,8 +205,8 @@ mod tests {
             let nodes = nodes(count);
             let placement = place_shards(&nodes, replicas, cores);
             let per_core = placement.len() * placement[0].len() / (count as usize * cores as usize);
-            for group in 1..4 {
-                let owners = assign_slots(ShardGroupId(group), placement.clone());
+            for first in 1..4 {
+                let owners = assign_slots(placement.clone(), |_| first);
                 for node in &nodes {
                     let shard_counts = shards_per_core(&owners, *node, cores as usize);
                     assert_eq!(
@@ -213,41 +217,6 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn series_stays_on_its_core_across_groups() {
-        for (count, cores, replicas) in [(1, 4, 1), (2, 2, 1), (3, 2, 2), (4, 8, 3)] {
-            let placement = place_shards(&nodes(count), replicas, cores);
-            let cores_in_group = |group| {
-                let owners = assign_slots(ShardGroupId(group), placement.clone()).into_iter().flatten();
-                owners.map(|owner| (owner.node, owner.slot % u64::from(cores))).collect::<Vec<_>>()
-            };
-            assert!(
-                (2..9).all(|group| cores_in_group(group) == cores_in_group(1)),
-                "{count} nodes of {cores} cores"
-            );
-        }
-    }
-
-    #[test]
-    fn groups_rotate_when_shards_do_not_divide_among_cores() {
-        let shard_counts = |shards_per_node, cores: usize| {
-            let mut shard_counts = vec![0; cores];
-            for group in 1..=cores as u64 {
-                let owners = assign_slots(ShardGroupId(group), place_shards(&nodes(1), 1, shards_per_node));
-                shards_per_core(&owners, NodeId(1), cores)
-                    .iter()
-                    .zip(&mut shard_counts)
-                    .for_each(|(count, shard_counts)| *shard_counts += count);
-            }
-            shard_counts
-        };
-        // Groups with one shard, groups with three, and groups created before the node gained cores.
-        assert_eq!(
-            (shard_counts(1, 3), shard_counts(3, 2), shard_counts(2, 4)),
-            (vec![1; 3], vec![3; 2], vec![2; 4])
-        );
     }
 
     #[test]

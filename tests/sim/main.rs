@@ -41,6 +41,7 @@ mod schema_repair;
 mod stale_metadata;
 mod stale_reads;
 mod unavailable_replicas;
+mod widths;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -100,6 +100,7 @@ pub struct MemberConfig {
     /// Maximum age of hints, or `None` for the default.
     pub hint_max_age: Option<Duration>,
     pub zone: String,
+    pub shards_per_node: u32,
     /// The host from which the node opens connections.
     pub source: IpAddr,
     pub is_meta: bool,
@@ -117,6 +118,7 @@ impl MemberConfig {
             join,
             hint_max_age: None,
             zone: String::new(),
+            shards_per_node: 0,
             source: address.ip(),
             is_meta: true,
             is_data: true,
@@ -321,7 +323,8 @@ impl Node {
             let (core_index, result, services, peers, dispatcher) =
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
             let StartedCore { core, meta } = result?;
-            let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
+            let width = member.map_or(0, |member| member.shards_per_node);
+            let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), width)));
             let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer));
             let _ = services.writer.set(Rc::clone(&writer));
             let _ = services.executor.set(executor.clone());

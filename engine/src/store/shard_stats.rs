@@ -7,7 +7,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::{ShardId, ShardRef, series_key};
 use crate::shard::MeasurementTally;
-use crate::stats::{ShardStats, ShardsStats};
+use crate::stats::{ShardLoad, ShardStats, ShardsStats};
 use crate::task::YieldBudget;
 
 /// Approximate cost of hashing and recording one measurement name.
@@ -33,6 +33,36 @@ impl<D: Disk> Store<D> {
             yield_budget.consume(SIZE_COST_NS).await;
         }
         sizes
+    }
+
+    /// Estimates what a shard holds. Counts series in the cache, the largest file and the newest file.
+    pub async fn shard_load(&self, shard: ShardRef) -> Result<ShardLoad> {
+        self.wait_for_wal_replay().await?;
+        if self.0.dropped_shards.borrow().contains(&shard.shard) {
+            return Ok(ShardLoad::default());
+        }
+        let shard = self.shard(shard);
+        let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
+        let (files, cached) = (&file_set.files, shard.cache_size());
+        let ranges = files.iter().map(|file| file.time_range()).chain([shard.cache().time_range()]);
+        let bounds = ranges.filter(|range| !range.is_empty()).map(|range| (range.start, range.end));
+        let bounds = bounds.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        let mut series = shard.cache().index().borrow().len() as u64;
+        for file in files.iter().max_by_key(|file| file.entry.rows).into_iter().chain(files.last()) {
+            series = series.max(match file.series_count() {
+                Some(count) => count,
+                None => file.temporary_reader().await?.meta().series.into(),
+            });
+        }
+        let entries = || files.iter().map(|file| &file.entry);
+        Ok(ShardLoad {
+            points: entries().map(|entry| entry.rows).fold(cached.rows, u64::saturating_add),
+            bytes: entries()
+                .map(|entry| entry.bytes)
+                .fold(cached.row_bytes / COMPRESSION_RATIO, u64::saturating_add),
+            series,
+            span_ns: bounds.map_or(0, |(start, end)| end.abs_diff(start)),
+        })
     }
 
     /// Returns statistics for `shards`, which should be those of one database, skipping dropped ones.

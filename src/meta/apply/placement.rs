@@ -19,8 +19,20 @@ use crate::shard_group;
 const NEW_OWNERS_MAX: usize = 4_096;
 
 /// Returns the command to log in place of `request`, or `None` if `request` places nothing. `groups_ahead` is
-/// the number of groups that will probably be created first. It only affects the balance between cores.
+/// the number of groups that will probably be created first. It only affects the field type authority.
 pub(crate) fn plan(meta: &ClusterMeta, request: &Command, groups_ahead: u64) -> Option<Command> {
+    // Shards that cover all cores start on core 0, as in earlier releases. See decision 008.
+    let covers_all = |count: u64| count.is_multiple_of(meta.cores_max().into());
+    plan_with(meta, request, groups_ahead, |policy, count| if covers_all(count) { 0 } else { policy.id.0 })
+}
+
+/// `first_slot` gets the number of shards on a node.
+fn plan_with(
+    meta: &ClusterMeta,
+    request: &Command,
+    groups_ahead: u64,
+    first_slot: impl Fn(&RetentionPolicyInfo, u64) -> u64,
+) -> Option<Command> {
     let (database, retention_policy, timestamp, time, shards_per_node, unreachable) = match request {
         Command::CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable } => {
             (database, retention_policy, *timestamp, None, *shards_per_node, &unreachable[..])
@@ -46,7 +58,8 @@ pub(crate) fn plan(meta: &ClusterMeta, request: &Command, groups_ahead: u64) -> 
         if !meta.topology.zones.is_empty() {
             placement = shard_group::place_in_zones(&placement, &nodes, &meta.topology);
         }
-        let shards = number_shards(shard_group::assign_slots(id, placement), 0, 0);
+        let shards =
+            number_shards(shard_group::assign_slots(placement, |count| first_slot(policy, count)), 0, 0);
         Some(GroupPlan {
             basis: (meta.placement_nodes(), policy.replica_n, policy.shard_group_duration),
             time: TimeRange { start, end },
@@ -65,7 +78,7 @@ pub(super) fn plan_and_apply(meta: &mut ClusterMeta, request: &Command) -> Resul
         owners::place_owners(meta, &planned);
         return Ok(Outcome::default());
     }
-    match plan(meta, request, 0) {
+    match plan_with(meta, request, 0, |_, count| (meta.last_shard_group_id + 1).wrapping_mul(count)) {
         Some(Command::PlaceShardGroup { database, retention_policy, timestamp, plan }) => {
             place_shard_group(meta, &database, &retention_policy, timestamp, plan.as_ref())
         }

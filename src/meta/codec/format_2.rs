@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::binary::{BinaryCodec, Malformed};
-use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
 use super::super::data::*;
 use super::super::shard_group::assign_slots;
@@ -70,12 +70,12 @@ fn take_policy(bytes: &mut &[u8]) -> Result<Arc<RetentionPolicyInfo>, Malformed>
 }
 
 fn take_group(bytes: &mut &[u8]) -> Result<Arc<ShardGroupInfo>, Malformed> {
-    let (id, start, end) = BinaryCodec::take(bytes)?;
+    let (id, start, end): (ShardGroupId, _, _) = BinaryCodec::take(bytes)?;
     let deleted_at = BinaryCodec::take(bytes)?;
     let shards: Vec<(ShardId, Vec<NodeId>)> = BinaryCodec::take(bytes)?;
     let (ids, placement): (Vec<_>, Vec<_>) = shards.into_iter().unzip();
     let type_authority = placement.iter().flatten().next().copied().unwrap_or_default();
-    let owners = assign_slots(id, placement);
+    let owners = assign_slots(placement, |count| id.0.wrapping_mul(count));
     let shards = ids.into_iter().zip(owners).map(|(id, owners)| ShardInfo { id, epoch: 0, owners }).collect();
     Ok(Arc::new(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards, last_delete: (0, 0) }))
 }

@@ -52,7 +52,12 @@ impl ShardGroups {
 
     /// Returns the last live group that starts at or before `timestamp`.
     pub(crate) fn last_live_until(&self, timestamp: i64) -> Option<&Arc<ShardGroupInfo>> {
-        self.by_time.descending_from((timestamp, i64::MAX, u64::MAX)).find(|group| group.is_live())
+        self.live_until(timestamp).next()
+    }
+
+    /// Returns the live groups that start at or before `timestamp`, the last one first.
+    pub fn live_until(&self, timestamp: i64) -> impl Iterator<Item = &Arc<ShardGroupInfo>> {
+        self.by_time.descending_from((timestamp, i64::MAX, u64::MAX)).filter(|group| group.is_live())
     }
 
     /// Returns the live groups that start after `timestamp`.

@@ -10,7 +10,7 @@ use tidemark_engine::model::{
     FieldSet, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef, TimeRange, Version,
 };
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
-use tidemark_engine::stats::ShardsStats;
+use tidemark_engine::stats::{ShardLoad, ShardsStats};
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
 use tidemark_meta::{ClusterMeta, Command, ContainerId, MetaError, Outcome, RaftStatus};
 use tidemark_query::Reject;
@@ -142,6 +142,7 @@ pub enum CoreRequest {
     ShardStats(Vec<ShardRef>),
     /// Returns the estimated bytes of each shard of the core.
     ShardSizes,
+    ShardLoad(ShardRef),
     /// Imports or exports shard files.
     File(FileRequest),
 }
@@ -305,6 +306,7 @@ pub enum CoreReply {
     Shards(Result<ShardsStats, Error>),
     UnremovedShards(Vec<ShardId>),
     ShardSizes(Vec<(ShardId, u64)>),
+    ShardLoad(Result<ShardLoad, Error>),
     File(Result<Vec<u8>, Error>),
 }
 
@@ -329,6 +331,7 @@ impl CoreRequest {
             | Self::Propose(_)
             | Self::Leader
             | Self::ClusterActivity
+            | Self::ShardLoad(_)
             | Self::CatchUp
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)

@@ -120,6 +120,20 @@ impl Http {
     async fn apply_meta_command(&self, body: &[u8]) -> Result<Vec<u8>> {
         let mut command = decode_command(body).map_err(malformed)?;
         match &mut command {
+            // The tools send the number of shards that the whole group needs, or 0 if that is unknown.
+            Command::CreateShardGroupWithRange {
+                database,
+                retention_policy,
+                time,
+                shards_per_node: shards,
+            } if *shards > 0
+                && self.config.engine.shards_per_node == 0
+                && time.end <= self.cores.likely_time() =>
+            {
+                let meta = self.cores.view().current();
+                let policy = meta.retention_policy(database, retention_policy);
+                *shards = policy.map_or(0, |policy| meta.width_for(policy, *shards));
+            }
             Command::CreateShardGroup { shards_per_node, .. }
             | Command::CreateShardGroupWithRange { shards_per_node, .. } => {
                 *shards_per_node = self.config.engine.shards_per_node;

@@ -14,7 +14,7 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::meta::{apply_barrier, clock_sync, membership};
-use crate::cluster::placement::usage;
+use crate::cluster::placement::{usage, width};
 use crate::cluster::repair::{anti_entropy, backup_source, confirmation, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
@@ -138,6 +138,7 @@ impl RpcDispatcher {
             RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,
             RpcMethod::DrainReport => Some(admin::decommission::drain::serve(&data()?.cores).await),
             RpcMethod::NodeReport => admin::report::serve(&data()?.cores).await,
+            RpcMethod::GroupLoad => width::serve(&data()?.cores, &body).await,
             RpcMethod::DiskUsage => usage::serve(&data()?.cores).await,
             RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,
             RpcMethod::CheckReplica => anti_entropy::replicas::serve(&data()?.cores, &body).await,

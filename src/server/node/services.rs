@@ -196,10 +196,7 @@ impl Services {
             let precreation = &config.shard_precreation;
             let (interval, advance) = (precreation.check_interval.std(), precreation.advance_period.std());
             let backend = self.writer.backend().clone();
-            runtime.spawn(
-                Priority::Control,
-                precreate::run(cores.clone(), backend, interval, advance, config.engine.shards_per_node),
-            );
+            runtime.spawn(Priority::Control, precreate::run(cores.clone(), backend, interval, advance));
         }
         if config.monitor.store_enabled {
             let monitor_task = monitor::run(cores.clone(), Rc::clone(&self.writer), Rc::clone(config));

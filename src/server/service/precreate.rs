@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use tidemark_engine::model::NodeId;
-use tidemark_meta::{ClusterMeta, Command};
+use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
-use crate::write::WriteBackend;
+use crate::write::{Backend, NewGroup, WriteBackend};
 
 /// Precreates shard groups periodically until the core shuts down.
 pub(crate) async fn run(
@@ -15,77 +14,58 @@ pub(crate) async fn run(
     backend: WriteBackend,
     check_interval: Duration,
     advance_period: Duration,
-    shards_per_node: u32,
 ) {
     loop {
         cores.runtime().sleep(check_interval).await;
         if !cores.is_leader().await {
             continue;
         }
-        let now = cores.runtime().wall_ns();
-        for command in due_commands(
-            &cores.view().current(),
-            now,
-            advance_period.as_nanos() as i64,
-            shards_per_node,
-            &backend.unreachable_nodes(),
-        ) {
-            let Command::CreateShardGroup { database, retention_policy, timestamp, .. } = command.clone()
-            else {
-                continue;
-            };
-            if let Err(error) = cores.propose(command).await {
-                tracing::warn!(
-                    %error,
-                    database,
-                    retention_policy,
-                    timestamp,
-                    "failed to precreate a shard group"
-                );
+        let (meta, now) = (cores.view().current(), cores.runtime().wall_ns());
+        for group in due_groups(&meta, now, advance_period.as_nanos() as i64) {
+            if let Err(error) = backend.create_shard_group(group).await {
+                let NewGroup { database, policy: retention_policy, timestamp, .. } = group;
+                tracing::warn!(%error, database, retention_policy, timestamp, "failed to precreate a shard group");
             }
         }
     }
 }
 
-/// Returns a create command for each retention policy whose last shard group ends within `advance` of `now`.
-fn due_commands(
-    meta: &ClusterMeta,
-    now: i64,
-    advance: i64,
-    shards_per_node: u32,
-    unreachable: &[NodeId],
-) -> Vec<Command> {
-    let mut commands = Vec::new();
+/// Returns the next group of each retention policy whose last shard group ends within `advance` of `now`.
+fn due_groups(meta: &ClusterMeta, now: i64, advance: i64) -> Vec<NewGroup<'_>> {
+    let mut groups = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
-            let Some(last_group) = policy.live_groups().last() else { continue };
-            if now < last_group.end
-                && last_group.end < now.saturating_add(advance)
-                && policy.group_at(last_group.end).is_none()
-            {
-                commands.push(Command::CreateShardGroup {
-                    database: database.name.clone(),
-                    retention_policy: policy.name.clone(),
-                    timestamp: last_group.end,
-                    shards_per_node,
-                    unreachable: unreachable.to_vec(),
-                });
+            let Some(last) = policy.shard_groups.live_until(i64::MAX).next() else { continue };
+            if now < last.end && last.end < now.saturating_add(advance) {
+                let (database, policy) = (&database.name, &policy.name);
+                groups.push(NewGroup { database, policy, timestamp: last.end, is_bulk_load: false });
             }
         }
     }
-    commands
+    groups
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use std::sync::Arc;
 
+    use tidemark_engine::model::NodeId;
     use tidemark_meta::apply::apply;
-    use tidemark_meta::{RetentionPolicySpec, ShardGroupInfo};
+    use tidemark_meta::{Command, RetentionPolicySpec, ShardGroupInfo};
 
     use super::*;
 
     pub(crate) const HOUR: i64 = 3_600 * 1_000_000_000;
+
+    fn create_group(timestamp: i64) -> Command {
+        Command::CreateShardGroup {
+            database: "db".to_owned(),
+            retention_policy: String::new(),
+            timestamp,
+            shards_per_node: 1,
+            unreachable: Vec::new(),
+        }
+    }
 
     /// Returns metadata with one database, one retention policy and one shard group.
     pub(crate) fn meta_with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
@@ -101,13 +81,7 @@ pub(crate) mod tests {
                 cores: 1,
             },
             Command::CreateDatabase { name: "db".to_owned(), spec: Some(spec), autocreate: true },
-            Command::CreateShardGroup {
-                database: "db".to_owned(),
-                retention_policy: String::new(),
-                timestamp,
-                shards_per_node: 1,
-                unreachable: Vec::new(),
-            },
+            create_group(timestamp),
         ];
         for command in commands {
             apply(&mut meta, &command).expect("failed to apply the command");
@@ -125,13 +99,12 @@ pub(crate) mod tests {
     #[test]
     fn next_group_is_due_shortly_before_the_last_ends() {
         let (mut meta, group) = meta_with_group(48 * HOUR, 10 * 24 * HOUR);
-        let half_an_hour = HOUR / 2;
-        assert_eq!(due_commands(&meta, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
-        let commands = due_commands(&meta, group.end - 1_000, half_an_hour, 0, &[]);
-        assert_eq!(commands.len(), 1);
-        apply(&mut meta, &commands[0]).expect("failed to create the shard group");
-        assert_eq!(due_commands(&meta, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
-        let policy = meta.retention_policy("db", "").expect("retention policy not found");
-        assert_eq!(policy.live_groups().nth(1).expect("no second shard group").start, group.end);
+        let due = |meta: &ClusterMeta, now| {
+            Vec::from_iter(due_groups(meta, now, HOUR / 2).iter().map(|it| it.timestamp))
+        };
+        assert!(due(&meta, group.end - HOUR).is_empty());
+        assert_eq!(due(&meta, group.end - 1_000), [group.end]);
+        apply(&mut meta, &create_group(group.end)).expect("failed to create the shard group");
+        assert!(due(&meta, group.end - 1_000).is_empty());
     }
 }

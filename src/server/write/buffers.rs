@@ -121,6 +121,13 @@ impl Input<'_> {
         }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Lines(body, _) => body.len(),
+            Self::Points(points, ..) => points.bytes(),
+        }
+    }
+
     /// Returns the memory that reading has allocated.
     pub(super) fn allocated_bytes(&self) -> usize {
         match self {

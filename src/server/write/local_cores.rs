@@ -11,8 +11,9 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};
 
 use super::replicas::LocalReplica;
-use super::{Backend, Consistency, RoutedBatch, WriteError, WriteRequest};
+use super::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest};
 use crate::cluster::Nodes;
+use crate::cluster::placement::width;
 use crate::cluster::replication::field_types;
 use crate::cores::destination::Destination;
 use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writes};
@@ -20,7 +21,7 @@ use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writ
 #[derive(Clone)]
 pub struct LocalCores {
     cores: Cores,
-    /// Shards per node in a new shard group. If 0, the number is derived from the node with the most cores.
+    /// Shards per node in a new shard group. If 0, the number follows the load.
     shards_per_node: u32,
     /// The highest index for which [`wait_until_known`](LocalReplica::wait_until_known) has waited.
     known_index: Rc<Cell<u64>>,
@@ -47,16 +48,19 @@ impl LocalReplica for LocalCores {
 
     async fn create_group(
         &self,
-        database: &str,
-        policy: &str,
-        timestamp: i64,
+        group: NewGroup<'_>,
+        nodes: Option<&dyn Nodes>,
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError> {
+        let shards_per_node = match self.shards_per_node {
+            0 => Box::pin(width::choose(&self.cores, nodes, &group)).await,
+            configured => configured,
+        };
         let command = Command::CreateShardGroup {
-            database: database.to_owned(),
-            retention_policy: policy.to_owned(),
-            timestamp,
-            shards_per_node: self.shards_per_node,
+            database: group.database.to_owned(),
+            retention_policy: group.policy.to_owned(),
+            timestamp: group.timestamp,
+            shards_per_node,
             unreachable,
         };
         self.cores.propose(command).await.map(|_| ())
@@ -139,13 +143,8 @@ impl Backend for LocalCores {
         unconfirmed_writes::record(&self.cores, destinations).await.ok_or(WriteError::Timeout)
     }
 
-    async fn create_shard_group(
-        &self,
-        database: &str,
-        policy: &str,
-        timestamp: i64,
-    ) -> Result<(), MetaError> {
-        self.create_group(database, policy, timestamp, Vec::new()).await
+    async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {
+        self.create_group(group, None, Vec::new()).await
     }
 
     fn next_write_version(&self) -> Version {

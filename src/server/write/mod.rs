@@ -68,6 +68,22 @@ pub use subscription_tap::SubscriberQueues;
 /// The server's write backend.
 pub type WriteBackend = WriteCoordinator<LocalCores>;
 
+/// A body of at least this size may be part of a bulk load, like any that is [streamed](streaming).
+const LARGE_BODY_BYTES: usize = 64 << 10;
+
+/// A point that is further from the present is not from a live source.
+const LIVE_WITHIN_NS: u64 = 3_600_000_000_000;
+
+/// A request for the shard group that contains `timestamp`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewGroup<'a> {
+    pub database: &'a str,
+    pub policy: &'a str,
+    pub timestamp: i64,
+    /// Whether its points arrive as fast as they can be stored, whatever the load of earlier groups.
+    pub is_bulk_load: bool,
+}
+
 /// The node services that the write path depends on.
 pub trait Backend {
     /// Returns this core's view of the cluster metadata.
@@ -93,10 +109,8 @@ pub trait Backend {
         Ok(())
     }
 
-    /// Creates the shard group that contains `timestamp`. On success, [`metadata`](Self::metadata) includes
-    /// it.
-    async fn create_shard_group(&self, database: &str, policy: &str, timestamp: i64)
-    -> Result<(), MetaError>;
+    /// Creates a shard group. On success, [`metadata`](Self::metadata) includes it.
+    async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError>;
 
     /// Advances this core's clock and returns the version for a new write.
     fn next_write_version(&self) -> Version;
@@ -250,6 +264,7 @@ impl<B: Backend> Writer<B> {
         mut input: Input<'_>,
     ) -> Result<(), WriteError> {
         let (mut result, mut consistency) = (Ok(()), request.consistency);
+        router.has_large_input |= input.bytes() >= LARGE_BODY_BYTES;
         loop {
             let step = input.step(router);
             let fits = self.buffers.charge(memory, input.allocated_bytes() + router.allocated_bytes());
@@ -385,7 +400,9 @@ impl<B: Backend> Writer<B> {
                 return Err(WriteError::TooLarge(text + "; check their timestamps or send smaller batches"));
             }
             router.groups_created += 1;
-            let created = self.backend.create_shard_group(&database.name, &policy.name, timestamp).await;
+            let is_bulk_load = router.has_large_input && timestamp.abs_diff(request.now) > LIVE_WITHIN_NS;
+            let group = NewGroup { database: &database.name, policy: &policy.name, timestamp, is_bulk_load };
+            let created = self.backend.create_shard_group(group).await;
             // The command has names instead of ids, so it must be repeated if a rename was committed first.
             let current = self.backend.metadata();
             if current.retention_policy(&database.name, &policy.name).is_some_and(|it| it.id == policy.id) {

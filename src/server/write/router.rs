@@ -66,6 +66,7 @@ pub struct Router {
     pub may_be_stored: bool,
     /// The number of shard groups that this request has created.
     pub groups_created: u64,
+    pub has_large_input: bool,
 }
 
 /// One shard group and the batches of its shards.
@@ -173,6 +174,7 @@ impl Router {
         self.drops = DroppedPoints::default();
         self.may_be_stored = false;
         self.groups_created = 0;
+        self.has_large_input = false;
     }
 
     /// Takes the timestamp that needs a new shard group before parsing can resume.

@@ -47,6 +47,7 @@ impl<B: Backend> Writer<B> {
         let ticket = self.streams.enter()?;
         let WriteBuffers { scratch, mut router, memory } = self.buffers.take();
         router.begin(policy, self.backend.now_at(request.now));
+        router.has_large_input = true;
         let parser = Parser::new(request.options(), scratch);
         let (unparsed, is_stopped) = (Vec::new(), false);
         Some(StreamingWrite {

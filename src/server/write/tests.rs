@@ -76,9 +76,7 @@ impl Backend for FakeBackend {
 
     async fn create_shard_group(
         &self,
-        database: &str,
-        policy: &str,
-        timestamp: i64,
+        NewGroup { database, policy, timestamp, .. }: NewGroup<'_>,
     ) -> Result<(), MetaError> {
         if self.renames_before_next_group.take() {
             self.rename_and_reuse_name();

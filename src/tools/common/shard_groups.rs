@@ -13,11 +13,13 @@ pub(crate) struct RequiredRange {
     pub database: String,
     pub policy: String,
     pub time: TimeRange,
+    /// How many shards its data needs. The target adapts this to its nodes and cores.
+    pub shards: u32,
 }
 
 impl RequiredRange {
     pub(crate) fn new(database: &str, policy: &str, time: TimeRange) -> Self {
-        Self { database: database.to_owned(), policy: policy.to_owned(), time }
+        Self { database: database.to_owned(), policy: policy.to_owned(), time, shards: 1 }
     }
 
     /// Returns the names of its database and retention policy.
@@ -42,7 +44,7 @@ pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]
     loop {
         let meta = target.metadata()?;
         let mut is_covered = true;
-        for RequiredRange { database, policy, time } in ranges {
+        for RequiredRange { database, policy, time, shards } in ranges {
             let policy_info = meta.retention_policy(database, policy);
             let policy_info = policy_info
                 .ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
@@ -53,7 +55,7 @@ pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]
                     database,
                     retention_policy,
                     time,
-                    shards_per_node: 0,
+                    shards_per_node: *shards,
                 })?;
             }
         }

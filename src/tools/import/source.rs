@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidemark_engine::model::{TimeRange, series_key};
+use tidemark_engine::stats::ShardLoad;
+use tidemark_meta::width;
 
 use crate::common::metadata::Schema;
 use crate::common::shard_groups::RequiredRange;
@@ -81,7 +83,10 @@ impl SourceGroup {
     }
 
     pub(crate) fn required_range(&self) -> RequiredRange {
-        RequiredRange::new(&self.database, &self.policy, self.time_range())
+        let load =
+            ShardLoad { bytes: self.bytes(), span_ns: self.end.abs_diff(self.start), ..Default::default() };
+        let shards = width::shards_for(&load).max(1);
+        RequiredRange { shards, ..RequiredRange::new(&self.database, &self.policy, self.time_range()) }
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {

@@ -181,7 +181,7 @@ impl<'a> Restore<'a> {
         let (mut written, mut missing, mut values) = (Vec::new(), Vec::new(), 0);
         for (at, task) in tasks.iter().enumerate() {
             pinned.check(&meta)?;
-            let RequiredRange { database, policy, time } = &task.target;
+            let RequiredRange { database, policy, time, .. } = &task.target;
             let groups =
                 meta.retention_policy(database, policy).into_iter().flat_map(|it| it.groups_in(*time));
             let (groups, values_before): (Vec<_>, _) = (groups.cloned().collect(), values);

@@ -52,7 +52,8 @@ pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &Cluste
         ranges.sort_by_key(|time| time.start);
         ranges.dedup();
         for time in ranges.into_iter().filter(|time| time.overlaps(&part.time)) {
-            let target = RequiredRange::new(database, policy, time);
+            let shards = part.group.info.shards.len() as u32;
+            let target = RequiredRange { shards, ..RequiredRange::new(database, policy, time) };
             let task =
                 tasks.entry(time.start).or_insert(Task { target, parts: Vec::new(), excluded: Vec::new() });
             task.parts.push(Part { time: part.time.intersect(&time), ..*part });

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use tidemark::write::{Backend, Consistency, RoutedBatch, WriteError, WriteRequest, Writer};
+use tidemark::write::{Backend, Consistency, NewGroup, RoutedBatch, WriteError, WriteRequest, Writer};
 use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_engine::store::WriteOutcome;
 use tidemark_line_protocol::Precision;
@@ -24,7 +24,7 @@ impl Backend for CheckingBackend {
         Arc::clone(&self.meta)
     }
 
-    async fn create_shard_group(&self, _: &str, _: &str, _: i64) -> Result<(), MetaError> {
+    async fn create_shard_group(&self, _: NewGroup<'_>) -> Result<(), MetaError> {
         Ok(())
     }
 

@@ -42,7 +42,7 @@ const DEFAULT_SEEDS: u64 = 150;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Events that a long run must have seen, besides those of its test. Otherwise it passes vacuously.
-const EXPECTED_EVENTS: [&str; 10] = [
+const EXPECTED_EVENTS: [&str; 11] = [
     "acknowledged",
     "failed",
     "deletes",
@@ -53,6 +53,7 @@ const EXPECTED_EVENTS: [&str; 10] = [
     "warnings",
     "required points",
     "destroyed points",
+    "mixed widths",
 ];
 
 #[test]

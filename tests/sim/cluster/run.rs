@@ -70,6 +70,8 @@ impl Run {
         scenario.faults = options.faults.clone().unwrap_or(scenario.faults);
         let (world, nodes) = (World::with_shape(seed, scenario.shape), scenario.shape.nodes);
         (0..nodes).for_each(|node| world.set_zone(node, node.checked_rem(scenario.zones)));
+        // A group's width then depends on the node that creates it.
+        (0..nodes).for_each(|node| world.set_shards_per_node(node, [0, 1, 0, 3][(seed as usize + node) % 4]));
         Rc::new(Self {
             seed,
             world,
@@ -97,6 +99,9 @@ impl Run {
         self.trace(|| format!("{:?} with {} replicas", self.world.shape, self.scenario.replicas));
         let result = self.run_phases(&mut random).await;
         self.check("G5", result);
+        let widths =
+            BTreeSet::from_iter(self.audit.borrow().meta.live_shards().map(|(it, _)| it.shards.len()));
+        self.count("mixed widths", u64::from(widths.len() > 1));
         self.count("simulated seconds", self.now_ns() / 1_000_000_000);
         self.nodes().for_each(|node| self.world.kill(node, false));
     }
@@ -108,7 +113,9 @@ impl Run {
             self.form_cluster(random).await?;
         } else {
             for node in self.nodes() {
-                self.world.start(node, 1 + random.below(2) as usize).await?;
+                // The load decides a width only if some node has more than two cores.
+                let extra = usize::from(self.seed % 5 == node as u64);
+                self.world.start(node, 1 + extra + random.below(2) as usize).await?;
             }
         }
         self.restore_database(random).await;

@@ -42,6 +42,7 @@ struct NodeSlot {
     /// The index of the node whose roles this one has. It differs from its own only for a clone.
     roles_of: usize,
     zone: Option<usize>,
+    shards_per_node: u32,
     has_started: bool,
     power_losses: u64,
     clock_ahead_ns: i64,
@@ -109,6 +110,7 @@ impl World {
             disk: SimDisk::new(seed * 10 + node_index as u64),
             roles_of: node_index,
             zone: None,
+            shards_per_node: 0,
             has_started: false,
             power_losses: 0,
             clock_ahead_ns: 0,
@@ -141,6 +143,7 @@ impl World {
             MemberConfig {
                 hint_max_age: self.shape.hint_max_age,
                 zone: slot.zone.map(|zone| zone.to_string()).unwrap_or_default(),
+                shards_per_node: slot.shards_per_node,
                 source: host(slot.source_subnet, node_index),
                 is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
                 is_data: slot.roles_of >= self.shape.meta_nodes,
@@ -179,6 +182,10 @@ impl World {
     /// Sets the zone of a node from its next start on.
     pub(super) fn set_zone(&self, node_index: usize, zone: Option<usize>) {
         self.slots.borrow_mut()[node_index].zone = zone;
+    }
+
+    pub(super) fn set_shards_per_node(&self, node_index: usize, count: u32) {
+        self.slots.borrow_mut()[node_index].shards_per_node = count;
     }
 
     pub(super) fn zone(&self, node_index: usize) -> Option<usize> {

@@ -10,6 +10,7 @@ mod rules;
 mod schedule;
 mod surplus;
 pub(crate) mod usage;
+pub(crate) mod width;
 
 #[cfg(test)]
 mod tests;

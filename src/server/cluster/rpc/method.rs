@@ -88,6 +88,8 @@ rpc_methods! {
     SchemaLease = 0x208, Control;
     /// Ends the schema leases that the caller has granted to the node.
     RevokeSchemaLease = 0x209, Control;
+    /// Returns the load of the node's replicas in a shard group.
+    GroupLoad = 0x20a, Control;
 }
 
 impl RpcMethod {
@@ -118,6 +120,7 @@ impl RpcMethod {
                 | Self::DrainReport
                 | Self::NodeReport
                 | Self::DiskUsage
+                | Self::GroupLoad
         )
     }
 }

@@ -51,7 +51,7 @@ use tidemark_engine::store::WriteOutcome;
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::Runtime;
 
-use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, WriteRequest, field_types};
+use super::{Backend, Consistency, LocalCores, NewGroup, RoutedBatch, WriteError, WriteRequest, field_types};
 use crate::cluster::Nodes;
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cores::destination::Destination;
@@ -79,9 +79,8 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// Creates a shard group. It avoids the `unreachable` nodes if enough others are available.
     async fn create_group(
         &self,
-        database: &str,
-        policy: &str,
-        timestamp: i64,
+        group: NewGroup<'_>,
+        nodes: Option<&dyn Nodes>,
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError>;
 
@@ -323,13 +322,8 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         self.local.record_unconfirmed(destinations).await
     }
 
-    async fn create_shard_group(
-        &self,
-        database: &str,
-        policy: &str,
-        timestamp: i64,
-    ) -> Result<(), MetaError> {
-        self.local.create_group(database, policy, timestamp, self.unreachable_nodes()).await
+    async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {
+        self.local.create_group(group, self.nodes(), self.unreachable_nodes()).await
     }
 
     fn next_write_version(&self) -> Version {

@@ -218,7 +218,7 @@ impl Backend for Node {
         self.0.meta.borrow().clone()
     }
 
-    async fn create_shard_group(&self, _: &str, _: &str, _: i64) -> Result<(), MetaError> {
+    async fn create_shard_group(&self, _: NewGroup<'_>) -> Result<(), MetaError> {
         Err(MetaError::NodeNotFound)
     }
 
@@ -257,7 +257,12 @@ impl LocalReplica for Node {
         Some(Rc::clone(&self.1))
     }
 
-    async fn create_group(&self, _: &str, _: &str, _: i64, _: Vec<NodeId>) -> Result<(), MetaError> {
+    async fn create_group(
+        &self,
+        _: NewGroup<'_>,
+        _: Option<&dyn Nodes>,
+        _: Vec<NodeId>,
+    ) -> Result<(), MetaError> {
         Err(MetaError::NodeNotFound)
     }
 

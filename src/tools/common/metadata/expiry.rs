@@ -33,7 +33,7 @@ impl<'a> Expiry<'a> {
     }
 
     /// Returns whether retention would delete points of a shard group at its next check.
-    pub(crate) fn is_expired(&self, RequiredRange { database, policy, time }: &RequiredRange) -> bool {
+    pub(crate) fn is_expired(&self, RequiredRange { database, policy, time, .. }: &RequiredRange) -> bool {
         let existing = self.target.retention_policy(database, policy);
         let own = || self.schema.policies().find(|it| it.0 == database && it.1.name == *policy);
         let duration = existing.map(|it| it.duration).or_else(|| Some(own()?.1.duration));

@@ -1,0 +1,77 @@
+//! The number of shards in a new shard group follows the load.
+
+use std::collections::BTreeSet;
+
+use tidemark::write::Consistency::All;
+use tidemark_engine::model::NodeId;
+
+use crate::anti_entropy::sleep;
+use crate::cluster::{NODES, World};
+use crate::field_types::cells;
+use crate::outages::node;
+use crate::repair::simulate_cluster;
+
+const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
+
+/// Writes one point per series, `week` weeks from now. Returns the slots of the group's shards on node 1.
+async fn write(world: &World, week: i64, series: usize) -> Vec<u64> {
+    let node = node(world, 0);
+    let time = node.cores().runtime().wall_ns() + week * WEEK;
+    let lines = Vec::from_iter((0..series).map(|series| format!("m,s=s{series} v=1i {time}\n")));
+    for lines in lines.chunks(2_000) {
+        node.write_with_consistency(All, 0, &lines.concat()).await.expect("write failed");
+    }
+    let meta = node.cores().view().current();
+    let group = meta.retention_policy("db", "").and_then(|it| it.group_at(time)).expect("no shard group");
+    group.shards.iter().filter_map(|shard| Some(shard.owner(NodeId(1))?.slot)).collect()
+}
+
+async fn start(world: &World, nodes: usize, cores: usize, replicas: usize) {
+    for index in 0..nodes {
+        world.start(index, cores).await.expect("failed to start the node");
+    }
+    cells(&node(world, 0), &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await;
+    sleep(world, 5).await;
+}
+
+#[test]
+fn width_follows_the_load_of_the_preceding_groups() {
+    simulate_cluster(async |world| {
+        start(&world, 1, 6, 1).await;
+        assert_eq!(write(&world, -3, 10).await.len(), 6, "without history");
+        let quiet = write(&world, -2, 10).await;
+        assert_eq!(quiet.len(), 2);
+        assert_eq!(write(&world, -1, 2_000).await.len(), 6, "a bulk load");
+        assert_eq!(write(&world, 0, 9_000).await, quiet, "a surge stays on the same cores");
+        for week in 1..=3 {
+            assert_eq!(write(&world, week, 1).await.len(), 4, "stray points say nothing about the load");
+        }
+        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "11023i");
+    });
+}
+
+#[test]
+fn quiet_policies_get_different_cores() {
+    simulate_cluster(async |world| {
+        start(&world, 1, 6, 1).await;
+        let mut cores = BTreeSet::new();
+        for old in ["a", "b", "c"] {
+            write(&world, -1, 10).await;
+            cores.extend(write(&world, 0, 10).await.iter().map(|slot| slot % 6));
+            cells(&node(&world, 0), &format!("ALTER DATABASE db RENAME TO {old}")).await;
+            cells(&node(&world, 0), "CREATE DATABASE db").await;
+        }
+        assert_eq!(cores.len(), 6);
+    });
+}
+
+#[test]
+fn narrow_group_spreads_over_the_nodes() {
+    simulate_cluster(async |world| {
+        start(&world, NODES, 3, 1).await;
+        assert_eq!(write(&world, -1, 30).await.len(), 3);
+        assert_eq!(write(&world, 0, 30).await.len(), 2);
+        let meta = node(&world, 0).cores().view().current();
+        assert!(meta.nodes.iter().all(|node| meta.shards_on(node.id).count() == 5));
+    });
+}
