@@ -79,20 +79,21 @@ fn plain_bucket_name_means_the_default_policy() {
     // The second round finds a database without policies.
     for _ in 0..2 {
         let created = send(&client, "POST /api/v2/buckets", &garden, 201);
-        assert_eq!([&created["id"], &created["name"]], ["garden"; 2]);
+        assert_eq!([&created["id"], &created["name"]], ["garden/_bucket", "garden"]);
         assert_eq!(send(&client, "POST /api/v2/buckets", &garden, 201), created);
         assert_eq!(send(&client, "GET /api/v2/buckets?offset=2", "", 200)["buckets"], json!([created]));
         send(&client, "POST /api/v2/write?bucket=garden", "m v=7u 1", 204);
         assert_eq!(rows(&client, "SELECT v FROM garden..m"), json!([[1, 7]]));
         let shorter = json!({"name": "garden", "retentionRules": [{"everySeconds": 7200}]});
         assert_eq!(send(&client, "POST /api/v2/buckets", &shorter, 422)["code"], "conflict");
-        assert_eq!(send(&client, "PATCH /api/v2/buckets/garden", &shorter, 200)["name"], "garden");
-        send(&client, "DELETE /api/v2/buckets/garden", "", 204);
+        assert_eq!(send(&client, "PATCH /api/v2/buckets/garden/_bucket", &shorter, 200)["name"], "garden");
+        send(&client, "DELETE /api/v2/buckets/garden", "", 400);
+        send(&client, "DELETE /api/v2/buckets/garden/_bucket", "", 204);
         for request in ["GET /api/v2/buckets/garden", "POST /api/v2/write?bucket=garden"] {
             assert_eq!(send(&client, request, "", 404)["message"], "bucket not found: \"garden\"");
         }
     }
-    assert_eq!(send(&client, "POST /api/v2/buckets", json!({"name": "db"}), 201)["id"], "db/autogen");
+    send(&client, "POST /api/v2/buckets", json!({"name": "db"}), 422);
     send(&client, "PATCH /api/v2/buckets/db/long", json!({"name": "db"}), 400);
 }
 

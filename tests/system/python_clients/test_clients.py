@@ -80,6 +80,7 @@ class Version2(DatabaseTest):
         bucket = buckets.create_bucket(bucket_name="garden")
         self.assertEqual(buckets.find_bucket_by_name("garden").name, "garden")
         mappings.post_dbrp(v2.DBRPCreate(bucket_id=bucket.id, database="garden", retention_policy="autogen"))
+        bucket = buckets.find_bucket_by_name("garden")
         self.assertEqual([it.database for it in mappings.get_dbr_ps(bucket_id=bucket.id).content], ["garden"])
         with self.client.write_api() as writer:
             writer.write("garden", record="m v=7u")

@@ -65,6 +65,10 @@ impl Http {
             });
         };
         let bucket = BucketName::parse(&id)?;
+        if bucket.policy.is_empty() && head.parts.method != Method::GET {
+            let text = format!("illegal bucket ID {id:?}: use the form \"database/retention-policy\"");
+            return Err(ApiError::bad_request(text));
+        }
         if bucket.policy.contains('/') {
             return Err(ApiError::not_found("bucket labels, members and owners are not supported"));
         }
@@ -72,8 +76,7 @@ impl Http {
             Method::PATCH => Ok(reply::json(200, &update(&request, bucket, body).await?)),
             Method::DELETE => {
                 request.require(Privilege::Write, bucket.database)?;
-                let policy = request.find(bucket).await?;
-                let bucket = BucketName { policy: &policy.name, ..bucket };
+                request.find(bucket).await?;
                 request.execute(bucket.database, &format!("DROP {}", bucket.clause())).await?;
                 Ok(reply::no_content())
             }
@@ -95,8 +98,11 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     let meta = request.http.cores.view().current();
     let is_plain = bucket.policy.is_empty();
     if is_plain {
-        let existing = meta.retention_policy(bucket.database, "").map(|policy| policy.name.as_str());
-        bucket.policy = existing.or(rp).unwrap_or(UNNAMED_POLICY);
+        let policy = rp.unwrap_or(UNNAMED_POLICY);
+        if meta.retention_policy(bucket.database, "").is_some_and(|default| default.name != policy) {
+            return Err(ApiError::new(422, format!("bucket with name {bucket} already exists")));
+        }
+        bucket.policy = policy;
     }
     if let Some(other) = rp.filter(|name| *name != bucket.policy) {
         return Err(ApiError::bad_request(format!(
@@ -132,7 +138,6 @@ async fn update(request: &Request<'_>, bucket: BucketName<'_>, body: RequestBody
     request.require_admin()?;
     let settings: Settings = request.read_json(body).await?;
     let policy = request.find(bucket).await?;
-    let bucket = BucketName { policy: &policy.name, ..bucket };
     let meta = request.http.cores.view().current();
     let renamed = match settings.name.as_deref() {
         None | Some("") => bucket,
@@ -227,10 +232,10 @@ async fn describe(request: &Request<'_>, bucket: BucketName<'_>) -> Result<Value
 }
 
 fn to_json(meta: &ClusterMeta, database: &str, policy: &RetentionPolicyInfo) -> Value {
-    let name = BucketName { database, policy: &policy.name }.listed_name(meta);
+    let bucket = BucketName { database, policy: &policy.name };
     json!({
-        "id": name,
-        "name": name,
+        "id": bucket.to_string(),
+        "name": bucket.listed_name(meta),
         "orgID": ORGANIZATION_ID,
         "type": "user",
         "rp": policy.name,

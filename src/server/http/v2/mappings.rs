@@ -95,7 +95,7 @@ async fn describe(request: &Request<'_>, bucket: BucketName<'_>) -> Result<Value
 }
 
 fn to_json(meta: &ClusterMeta, bucket: BucketName<'_>) -> Value {
-    let id = bucket.listed_name(meta);
+    let id = bucket.to_string();
     json!({
         "id": id,
         "bucketID": id,

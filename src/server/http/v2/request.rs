@@ -62,7 +62,7 @@ impl<'a> BucketName<'a> {
         meta.retention_policy(self.database, "").is_some_and(|default| default.name == self.policy)
     }
 
-    /// Returns the name and ID that responses show.
+    /// Returns the name that responses show. The ID always has both parts, because the default can change.
     pub(super) fn listed_name(self, meta: &ClusterMeta) -> String {
         let is_plain = self.policy == UNNAMED_POLICY && self.is_default(meta);
         if is_plain { self.database.to_owned() } else { self.to_string() }
