@@ -156,6 +156,8 @@ impl Parser {
                     Ok(SinkAction::Pause) => return Step::Paused,
                     Err(reason) => self.record_error(text, &reason),
                 }
+            } else if has_bare_carriage_return(text) {
+                self.record_error(text, "a comment would hide the lines after it");
             }
             self.at = end + 1;
             self.line += 1;
@@ -225,7 +227,7 @@ impl Parser {
         self.errors.push_str(&quoted(text));
         self.errors.push_str("': ");
         self.errors.push_str(reason);
-        if memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n')) {
+        if has_bare_carriage_return(text) {
             self.errors.push_str(" (a carriage return does not end a line; use LF or CRLF line endings)");
         }
     }
@@ -334,6 +336,10 @@ fn text_start(line: &[u8], at: usize) -> usize {
         start = line::skip_blanks(line, start + BYTE_ORDER_MARK.len());
     }
     start
+}
+
+fn has_bare_carriage_return(text: &[u8]) -> bool {
+    memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n'))
 }
 
 /// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.

@@ -24,8 +24,9 @@ const STREAMING_BYTES_MIN: u64 = 64 << 10;
 /// The parser stores offsets in 32 bits, which limits bodies regardless of `max-body-size`.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
-/// The accepted values of `Content-Encoding`. All but `gzip` are ways in which clients say "not compressed".
-const ENCODINGS: [&str; 6] = ["gzip", "identity", "", "none", "utf-8", "utf8"];
+/// How a `Content-Encoding` begins that means "not compressed". Some clients send a charset or a media type.
+const PLAIN_ENCODINGS: [&str; 8] =
+    ["identity", "none", "plain", "text", "utf", "ascii", "us-ascii", "iso-8859"];
 
 /// The destination and precision of a write.
 pub(crate) struct WriteTarget<'a> {
@@ -329,8 +330,12 @@ impl Http {
 
 /// Refuses line protocol in an unknown encoding, because parts of a compressed body can parse as points.
 pub(super) fn check_encoding(head: &Head) -> Result<(), ApiError> {
-    for value in head.parts.headers.get_all(CONTENT_ENCODING) {
-        if !ENCODINGS.iter().any(|known| value.as_bytes().eq_ignore_ascii_case(known.as_bytes())) {
+    let headers = &head.parts.headers;
+    let decoded = usize::from(Encoding::from_headers(headers) != Encoding::Identity);
+    let values = headers.get_all(CONTENT_ENCODING).iter().skip(decoded);
+    for name in values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')) {
+        let name = name.trim_ascii().to_ascii_lowercase();
+        if !name.is_empty() && !PLAIN_ENCODINGS.iter().any(|plain| name.starts_with(plain.as_bytes())) {
             return Err(ApiError::new(415, "unsupported Content-Encoding (use gzip or identity)"));
         }
     }
