@@ -129,8 +129,11 @@ impl EffectiveConfig {
     /// Returns a warning for each unknown `TIDEMARK_` variable of this process. They are not errors, because
     /// the environment also belongs to other programs.
     pub fn variable_warnings(&self) -> Vec<String> {
-        let names = std::env::vars_os().map(|(name, _)| name);
-        names.filter_map(|name| environment::check_name(name.to_str()?, &self.variables)).collect()
+        std::env::vars_os()
+            .filter_map(|(name, value)| {
+                environment::check_name(name.to_str()?, &value.to_string_lossy(), &self.variables)
+            })
+            .collect()
     }
 
     /// Deserializes and validates the configuration.

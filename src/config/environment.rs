@@ -20,10 +20,12 @@ const OTHER_VARIABLES: [&str; 8] =
 const TYPO_DISTANCE_MAX: usize = 3;
 
 /// Returns a warning if `name` looks like one of Tidemark's variables, but has no effect.
-pub(crate) fn check_name(name: &str, known: &BTreeSet<String>) -> Option<String> {
+pub(crate) fn check_name(name: &str, value: &str, known: &BTreeSet<String>) -> Option<String> {
     let rest = name.strip_prefix("TIDEMARK_")?;
     // Kubernetes sets these for each service whose name starts with `tidemark`.
-    let is_service_link = rest.split('_').any(|word| matches!(word, "SERVICE" | "PORT"));
+    let is_service_link = name.contains("_SERVICE_")
+        || name.contains("_PORT_")
+        || name.ends_with("_PORT") && value.contains("://");
     if known.contains(name) || is_service_link || OTHER_VARIABLES.iter().any(|other| rest.starts_with(other))
     {
         return None;

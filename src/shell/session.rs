@@ -216,7 +216,8 @@ fn connect_error_message(connection: &Connection, failure: &RequestError) -> Str
         if !target.address.ssl && can_connect(true, true) {
             hint = "Please use the -ssl flag to connect using SSL.";
         } else if target.address.ssl && !target.unsafe_ssl && can_connect(true, true) {
-            hint = "You may use -unsafeSsl to connect anyway, but the SSL connection will not be secure.";
+            hint = "Set SSL_CERT_FILE to the server's certificate or to that of its issuer.\n\
+                    You may use -unsafeSsl to connect anyway, but the SSL connection will not be secure.";
         }
     }
     format!("Failed to connect to {endpoint}: {failure}\n{hint}")
