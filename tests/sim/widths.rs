@@ -43,6 +43,8 @@ fn width_follows_the_load_of_the_preceding_groups() {
         assert_eq!(quiet.len(), 2);
         assert_eq!(write(&world, -1, 2_000).await.len(), 6, "a bulk load");
         assert_eq!(write(&world, 0, 9_000).await, quiet, "a surge stays on the same cores");
+        // The simulation's tiny snapshots each hold few of the series until they are compacted.
+        sleep(&world, 5).await;
         for week in 1..=3 {
             assert_eq!(write(&world, week, 1).await.len(), 4, "stray points say nothing about the load");
         }
