@@ -185,8 +185,11 @@ impl ClusterProgress {
     /// this works right after this node has started.
     pub(crate) fn are_owners_cut_off(&self, shard: &ShardInfo) -> bool {
         let misses = |node: NodeId, peer: NodeId| {
-            let health = self.health.get(&node).filter(|_| !self.returning.contains(&node));
-            health.is_some_and(|health| health.absent.contains(&peer) || health.awaited.contains(&peer))
+            // A node that has just restarted may have yet to get its first response.
+            self.health.get(&node).is_some_and(|health| {
+                health.absent.contains(&peer)
+                    || health.awaited.contains(&peer) && !self.returning.contains(&node)
+            })
         };
         let mut owners = shard.complete_replicas();
         match (owners.next(), owners.next(), owners.next()) {

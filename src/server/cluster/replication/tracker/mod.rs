@@ -283,6 +283,8 @@ impl Tracker {
         plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);
         // A node that is about to flush its cache needs a recent watermark, to write few row versions.
         plan.is_urgent |= self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
+        plan.is_urgent |=
+            self.members.values().any(|it| it.snapshot.is_none() && it.is_returning(step.now_ns));
         self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());
         plan
     }

@@ -190,6 +190,22 @@ fn restarted_peer_stays_absent_only_briefly_while_its_writes_arrive() {
 }
 
 #[test]
+fn restarted_owner_is_cut_off_once_its_first_poll_has_failed() {
+    let cluster = Cluster::new(2);
+    let are_cut_off = |absent, awaited| {
+        let health = [
+            (NodeId(1), ReplicaHealth { absent: vec![NodeId(2)], ..Default::default() }),
+            (NodeId(2), ReplicaHealth { absent, awaited, ..Default::default() }),
+        ];
+        let progress =
+            ClusterProgress { health: health.into(), returning: vec![NodeId(2)], ..Default::default() };
+        progress.are_owners_cut_off(cluster.shard())
+    };
+    assert!(!are_cut_off(vec![], vec![NodeId(1)]));
+    assert!(are_cut_off(vec![NodeId(1)], vec![]));
+}
+
+#[test]
 fn local_writes_count_as_shared_only_once_every_owner_has_them() {
     let mut cluster = Cluster::new(2);
     let before_ns = cluster.now_ns;
