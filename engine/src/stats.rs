@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use crate::model::ShardId;
+use crate::model::{ShardId, TimeRange};
 
 /// Write counters of a shard since the store was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,27 +31,42 @@ pub struct ShardStats {
     pub series_now: u64,
 }
 
-/// An estimate of what one or more shards hold.
+/// An estimate of the writes to one or more shards. Rates follow from the timestamps of the points.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardLoad {
-    pub points: u64,
-    /// The size on disk once the cache is flushed.
-    pub bytes: u64,
+    pub points_per_second: u64,
+    /// The growth on disk.
+    pub bytes_per_second: u64,
     pub series: u64,
-    /// The time from the first point to the last.
-    pub span_ns: u64,
 }
 
-crate::binary_struct!(ShardLoad { points, bytes, series, span_ns });
+crate::binary_struct!(ShardLoad { points_per_second, bytes_per_second, series });
 
 impl ShardLoad {
+    /// Points that span less time than this say little about a rate.
+    const SECONDS_MIN: u64 = 600;
+
+    /// Takes the points, bytes and time range of each part of a shard, newest first. Returns the highest
+    /// rates since the start of any part, so that a late surge is not averaged away.
+    pub fn of_parts(parts: impl IntoIterator<Item = (u64, u64, TimeRange)>) -> Self {
+        let (mut load, mut points, mut bytes) = (Self::default(), 0u64, 0u64);
+        let (mut start, mut end) = (i64::MAX, i64::MIN);
+        for (more_points, more_bytes, time) in parts.into_iter().filter(|(.., time)| !time.is_empty()) {
+            (points, bytes) = (points.saturating_add(more_points), bytes.saturating_add(more_bytes));
+            (start, end) = (start.min(time.start), end.max(time.end));
+            let seconds = (end.abs_diff(start) / 1_000_000_000).max(Self::SECONDS_MIN);
+            load.points_per_second = load.points_per_second.max(points.div_ceil(seconds));
+            load.bytes_per_second = load.bytes_per_second.max(bytes.div_ceil(seconds));
+        }
+        load
+    }
+
     /// Adds another shard of the same group.
     pub fn plus(&self, other: &Self) -> Self {
         Self {
-            points: self.points.saturating_add(other.points),
-            bytes: self.bytes.saturating_add(other.bytes),
+            points_per_second: self.points_per_second.saturating_add(other.points_per_second),
+            bytes_per_second: self.bytes_per_second.saturating_add(other.bytes_per_second),
             series: self.series.saturating_add(other.series),
-            span_ns: self.span_ns.max(other.span_ns),
         }
     }
 }

@@ -14,19 +14,15 @@ const POINTS_PER_SECOND: u64 = 500;
 const BYTES_PER_SECOND: u64 = 8 << 10;
 const SERIES: u64 = 4_000;
 
-/// Points that span less time than this say little about a rate.
-const SECONDS_MIN: u64 = 600;
-
 /// Returns the number of shards for a group that continues `load`.
 pub fn shards_for(load: &ShardLoad) -> u32 {
-    let seconds = (load.span_ns / 1_000_000_000).max(SECONDS_MIN);
-    let by_points = load.points.div_ceil(seconds * POINTS_PER_SECOND);
-    let by_bytes = load.bytes.div_ceil(seconds * BYTES_PER_SECOND);
+    let by_points = load.points_per_second.div_ceil(POINTS_PER_SECOND);
+    let by_bytes = load.bytes_per_second.div_ceil(BYTES_PER_SECOND);
     by_points.max(by_bytes).max(load.series.div_ceil(SERIES)).try_into().unwrap_or(u32::MAX)
 }
 
 impl ClusterMeta {
-    /// Returns the `shards_per_node` that gives a group of `policy` this many shards, as far as there are cores.
+    /// Returns the `shards_per_node` that gives a group of `policy` this many shards, up to one per core.
     pub fn width_for(&self, policy: &RetentionPolicyInfo, shards: u32) -> u32 {
         let unit = balanced_shard_count(self.placement_nodes().len(), policy.replica_n);
         shards.div_ceil(unit as u32).max(WIDTH_MIN).min(self.cores_max())
@@ -35,18 +31,25 @@ impl ClusterMeta {
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::model::TimeRange;
+
     use super::*;
 
     #[test]
     fn shard_count_follows_the_highest_of_points_bytes_and_series() {
-        let shards = |points, bytes, series, seconds: u64| {
-            shards_for(&ShardLoad { points, bytes, series, span_ns: seconds * 1_000_000_000 })
+        // Each part has its points, its MiB and its age in seconds.
+        let shards = |series, parts: &[(u64, u64, i64)]| {
+            let part = |(points, mib, age): &(u64, u64, i64)| {
+                (*points, mib << 20, TimeRange::new(-age * 1_000_000_000, 1))
+            };
+            shards_for(&ShardLoad { series, ..ShardLoad::of_parts(parts.iter().map(part)) })
         };
-        assert_eq!(shards(0, 0, 0, 0), 0);
-        assert_eq!(shards(12_000_000, 100 << 20, 200, 604_800), 1, "a week of one small server");
-        assert_eq!(shards(12_000_000, 100 << 20, 200, 3_000), 8, "the same points within an hour");
-        assert_eq!(shards(1_000, 800 << 20, 1, 10_240), 10, "long strings");
-        assert_eq!(shards(100_000, 1 << 20, 100_000, 0), 25, "one point in each of many series");
-        assert_eq!(shards(u64::MAX, u64::MAX, u64::MAX, 18_000_000_000), u32::MAX);
+        let (week, surge) = ((12_000_000, 100, 604_800), (12_000_000, 100, 3_000));
+        assert_eq!(shards(0, &[]), 0);
+        assert_eq!(shards(200, &[week]), 1);
+        assert_eq!(shards(200, &[surge, week]), 8);
+        assert_eq!(shards(1, &[(1_000, 800, 10_240)]), 10, "long strings");
+        assert_eq!(shards(100_000, &[(100_000, 1, 0)]), 25, "one point in each of many series");
+        assert_eq!(shards(u64::MAX, &[(u64::MAX, 1, 1); 2]), u32::MAX);
     }
 }

@@ -38,7 +38,8 @@ async fn start(world: &World, nodes: usize, cores: usize, replicas: usize) {
 fn width_follows_the_load_of_the_preceding_groups() {
     simulate_cluster(async |world| {
         start(&world, 1, 6, 1).await;
-        assert_eq!(write(&world, -3, 10).await.len(), 6, "without history");
+        assert_eq!(write(&world, -2_000, 1).await.len(), 6, "without history");
+        assert_eq!(write(&world, -3, 10).await.len(), 6, "without recent history");
         let quiet = write(&world, -2, 10).await;
         assert_eq!(quiet.len(), 2);
         assert_eq!(write(&world, -1, 2_000).await.len(), 6, "a bulk load");
@@ -48,7 +49,7 @@ fn width_follows_the_load_of_the_preceding_groups() {
         for week in 1..=3 {
             assert_eq!(write(&world, week, 1).await.len(), 4, "stray points say nothing about the load");
         }
-        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "11023i");
+        assert_eq!(cells(&node(&world, 0), "SELECT count(v) FROM m").await, "11024i");
     });
 }
 

@@ -35,7 +35,7 @@ impl<D: Disk> Store<D> {
         sizes
     }
 
-    /// Estimates what a shard holds. Counts series in the cache, the largest file and the newest file.
+    /// Estimates a shard's load. Counts series in the cache, the largest file and the newest file.
     pub async fn shard_load(&self, shard: ShardRef) -> Result<ShardLoad> {
         self.wait_for_wal_replay().await?;
         if self.0.dropped_shards.borrow().contains(&shard.shard) {
@@ -44,9 +44,8 @@ impl<D: Disk> Store<D> {
         let shard = self.shard(shard);
         let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let (files, cached) = (&file_set.files, shard.cache_size());
-        let ranges = files.iter().map(|file| file.time_range()).chain([shard.cache().time_range()]);
-        let bounds = ranges.filter(|range| !range.is_empty()).map(|range| (range.start, range.end));
-        let bounds = bounds.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        let cached = (cached.rows, cached.row_bytes / COMPRESSION_RATIO, shard.cache().time_range());
+        let stored = files.iter().rev().map(|file| (file.entry.rows, file.entry.bytes, file.time_range()));
         let mut series = shard.cache().index().borrow().len() as u64;
         for file in files.iter().max_by_key(|file| file.entry.rows).into_iter().chain(files.last()) {
             series = series.max(match file.series_count() {
@@ -54,15 +53,7 @@ impl<D: Disk> Store<D> {
                 None => file.temporary_reader().await?.meta().series.into(),
             });
         }
-        let entries = || files.iter().map(|file| &file.entry);
-        Ok(ShardLoad {
-            points: entries().map(|entry| entry.rows).fold(cached.rows, u64::saturating_add),
-            bytes: entries()
-                .map(|entry| entry.bytes)
-                .fold(cached.row_bytes / COMPRESSION_RATIO, u64::saturating_add),
-            series,
-            span_ns: bounds.map_or(0, |(start, end)| end.abs_diff(start)),
-        })
+        Ok(ShardLoad { series, ..ShardLoad::of_parts([cached].into_iter().chain(stored)) })
     }
 
     /// Returns statistics for `shards`, which should be those of one database, skipping dropped ones.

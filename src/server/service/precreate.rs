@@ -24,7 +24,10 @@ pub(crate) async fn run(
         for group in due_groups(&meta, now, advance_period.as_nanos() as i64) {
             if let Err(error) = backend.create_shard_group(group).await {
                 let NewGroup { database, policy: retention_policy, timestamp, .. } = group;
-                tracing::warn!(%error, database, retention_policy, timestamp, "failed to precreate a shard group");
+                tracing::warn!(
+                    %error, database, retention_policy, timestamp,
+                    "failed to precreate a shard group"
+                );
             }
         }
     }

@@ -45,6 +45,7 @@ use tidemark_line_protocol::{Parser, Points, Scratch, Sink, Step};
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::{Pool, Reservation};
 
+pub use crate::cluster::placement::width::NewGroup;
 use crate::cores::Now;
 use crate::cores::destination::Destination;
 use buffers::{BufferPool, Input, WriteBuffers};
@@ -73,16 +74,6 @@ const LARGE_BODY_BYTES: usize = 64 << 10;
 
 /// A point that is further from the present is not from a live source.
 const LIVE_WITHIN_NS: u64 = 3_600_000_000_000;
-
-/// A request for the shard group that contains `timestamp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NewGroup<'a> {
-    pub database: &'a str,
-    pub policy: &'a str,
-    pub timestamp: i64,
-    /// Whether its points arrive as fast as they can be stored, whatever the load of earlier groups.
-    pub is_bulk_load: bool,
-}
 
 /// The node services that the write path depends on.
 pub trait Backend {

@@ -83,8 +83,7 @@ impl SourceGroup {
     }
 
     pub(crate) fn required_range(&self) -> RequiredRange {
-        let load =
-            ShardLoad { bytes: self.bytes(), span_ns: self.end.abs_diff(self.start), ..Default::default() };
+        let load = ShardLoad::of_parts([(0, self.bytes(), self.time_range())]);
         let shards = width::shards_for(&load).max(1);
         RequiredRange { shards, ..RequiredRange::new(&self.database, &self.policy, self.time_range()) }
     }

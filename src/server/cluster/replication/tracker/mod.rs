@@ -294,7 +294,7 @@ impl Tracker {
         for (node, member) in &self.members {
             let is_missed = || progress.health.values().any(|health| health.absent.contains(node));
             if *node == self.local_node {
-                // Even right after a start, this node's replicas may hold writes that its queries must return.
+                // Even right after a start, local replicas may hold writes that queries must return.
                 progress.steady.push(*node);
             } else if member.is_steady(now_ns) {
                 match member.shared_ns(now_ns).filter(|_| is_missed()) {

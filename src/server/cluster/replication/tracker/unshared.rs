@@ -1,7 +1,7 @@
 //! Tracks how recent a state of a local replica all other owners contain.
 //!
-//! An owner that cannot reach this node cannot tell whether it lacks any of its writes. This node can, as long
-//! as it reaches that owner.
+//! An owner that cannot reach this node cannot tell whether it lacks any of its writes. This node can, as
+//! long as it reaches that owner.
 
 use std::rc::Rc;
 
