@@ -78,3 +78,14 @@ fn narrow_group_spreads_over_the_nodes() {
         assert!(meta.nodes.iter().all(|node| meta.shards_on(node.id).count() == 5));
     });
 }
+
+#[test]
+fn group_avoids_a_dead_node_whichever_core_creates_it() {
+    simulate_cluster(async |world| {
+        start(&world, NODES, 2, 1).await;
+        world.kill(2, false);
+        sleep(&world, 35).await;
+        node(&world, 0).write(1, "m v=1i 0").await.expect("write failed");
+        assert_eq!(node(&world, 0).cores().view().current().shards_on(NodeId(3)).count(), 0);
+    });
+}

@@ -18,6 +18,10 @@ use crate::cluster::replication::field_types;
 use crate::cores::destination::Destination;
 use crate::cores::{Cores, InFlightWrites, LaggingReplicas, Now, unconfirmed_writes};
 
+/// A node that is unreachable for this long gets no shards in new shard groups. The delay is longer than a
+/// typical restart, so that restarts do not affect placement.
+const PLACEMENT_DOWNTIME_MAX_NS: u64 = 30_000_000_000;
+
 #[derive(Clone)]
 pub struct LocalCores {
     cores: Cores,
@@ -46,16 +50,15 @@ impl LocalReplica for LocalCores {
         self.cores.field_types()
     }
 
-    async fn create_group(
-        &self,
-        group: NewGroup<'_>,
-        nodes: Option<&dyn Nodes>,
-        unreachable: Vec<NodeId>,
-    ) -> Result<(), MetaError> {
+    async fn create_group(&self, group: NewGroup<'_>, nodes: Option<&dyn Nodes>) -> Result<(), MetaError> {
         let shards_per_node = match self.shards_per_node {
             0 => Box::pin(width::choose(&self.cores, nodes, &group)).await,
             configured => configured,
         };
+        // Only core 0 watches every peer. This core may never have called the one that is down.
+        let (progress, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
+        let down = progress.unreachable.iter().filter(|(_, ns)| now_ns >= ns + PLACEMENT_DOWNTIME_MAX_NS);
+        let unreachable = down.map(|(node, _)| *node).collect();
         let command = Command::CreateShardGroup {
             database: group.database.to_owned(),
             retention_policy: group.policy.to_owned(),
@@ -144,7 +147,7 @@ impl Backend for LocalCores {
     }
 
     async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {
-        self.create_group(group, None, Vec::new()).await
+        self.create_group(group, None).await
     }
 
     fn next_write_version(&self) -> Version {

@@ -61,10 +61,6 @@ pub(crate) use retry_filter::RetryFilter;
 pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
 
-/// A node that is unreachable for this long gets no shards in new shard groups. The delay is longer than a
-/// typical restart, so that restarts do not affect placement.
-const PLACEMENT_DOWNTIME_MAX: Duration = Duration::from_secs(30);
-
 /// The services of the local node that a replicated write depends on.
 pub trait LocalReplica: Backend + Clone + 'static {
     /// Returns the tracker of writes that are being replicated.
@@ -76,13 +72,8 @@ pub trait LocalReplica: Backend + Clone + 'static {
     /// Returns this core's field type cache, or `None` during startup and shutdown.
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>>;
 
-    /// Creates a shard group. It avoids the `unreachable` nodes if enough others are available.
-    async fn create_group(
-        &self,
-        group: NewGroup<'_>,
-        nodes: Option<&dyn Nodes>,
-        unreachable: Vec<NodeId>,
-    ) -> Result<(), MetaError>;
+    /// Creates a shard group. It avoids unreachable nodes if enough others are available.
+    async fn create_group(&self, group: NewGroup<'_>, nodes: Option<&dyn Nodes>) -> Result<(), MetaError>;
 
     /// Waits until every node has applied the metadata at `index`, or has lost its lease. This node must have
     /// applied it.
@@ -165,12 +156,6 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     /// Enables replication to other nodes. Panics if called twice.
     pub(crate) fn join(&self, peers: PeerContext) {
         assert!(self.peers.set(peers).is_ok(), "BUG: the node joined the cluster twice");
-    }
-
-    /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
-    pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
-        let Some(peers) = self.peers.get() else { return Vec::new() };
-        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= PLACEMENT_DOWNTIME_MAX)
     }
 
     fn peers_matching(&self, peers: &PeerContext, predicate: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
@@ -323,7 +308,7 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
     }
 
     async fn create_shard_group(&self, group: NewGroup<'_>) -> Result<(), MetaError> {
-        self.local.create_group(group, self.nodes(), self.unreachable_nodes()).await
+        self.local.create_group(group, self.nodes()).await
     }
 
     fn next_write_version(&self) -> Version {

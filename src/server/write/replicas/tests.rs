@@ -257,12 +257,7 @@ impl LocalReplica for Node {
         Some(Rc::clone(&self.1))
     }
 
-    async fn create_group(
-        &self,
-        _: NewGroup<'_>,
-        _: Option<&dyn Nodes>,
-        _: Vec<NodeId>,
-    ) -> Result<(), MetaError> {
+    async fn create_group(&self, _: NewGroup<'_>, _: Option<&dyn Nodes>) -> Result<(), MetaError> {
         Err(MetaError::NodeNotFound)
     }
 
