@@ -104,8 +104,8 @@ fn each_bucket_has_one_mapping() {
     for (bucket, database, policy, status) in [
         ("garden", "other", "autogen", 400),
         ("garden", "garden", "", 400),
-        ("garden", "garden", "autogen", 201),
-        ("garden", "garden", "autogen", 201),
+        ("garden/_bucket", "garden", "autogen", 201),
+        ("garden/_bucket", "garden", "autogen", 201),
         ("garden", "garden", "second", 400),
         ("nope", "nope", "autogen", 404),
         ("db/long", "db", "long", 201),

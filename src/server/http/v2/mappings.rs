@@ -52,9 +52,13 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     request.require_admin()?;
     let mapping: NewMapping = request.read_json(body).await?;
     let bucket = BucketName::parse(&mapping.bucket_id)?;
-    let policy = request.find(bucket).await?;
-    let current = BucketName { policy: &policy.name, ..bucket };
     let wanted = BucketName { database: &mapping.database, policy: &mapping.retention_policy };
+    let policy = match request.find(bucket).await {
+        // A repeated request finds the policy renamed.
+        Err(_) if bucket == (BucketName { policy: UNNAMED_POLICY, ..wanted }) => request.find(wanted).await?,
+        found => found?,
+    };
+    let current = BucketName { policy: &policy.name, ..bucket };
     if wanted != current {
         if wanted.database != current.database || current.policy != UNNAMED_POLICY {
             return Err(ApiError::bad_request(format!(
