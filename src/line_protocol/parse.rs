@@ -156,7 +156,7 @@ impl Parser {
                     Ok(SinkAction::Pause) => return Step::Paused,
                     Err(reason) => self.record_error(text, &reason),
                 }
-            } else if has_bare_carriage_return(text) {
+            } else if hides_a_line(text) {
                 self.record_error(text, "a comment would hide the lines after it");
             }
             self.at = end + 1;
@@ -227,7 +227,7 @@ impl Parser {
         self.errors.push_str(&quoted(text));
         self.errors.push_str("': ");
         self.errors.push_str(reason);
-        if has_bare_carriage_return(text) {
+        if memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n')) {
             self.errors.push_str(" (a carriage return does not end a line; use LF or CRLF line endings)");
         }
     }
@@ -338,8 +338,10 @@ fn text_start(line: &[u8], at: usize) -> usize {
     start
 }
 
-fn has_bare_carriage_return(text: &[u8]) -> bool {
-    memchr::memchr_iter(b'\r', text).any(|at| text.get(at + 1) != Some(&b'\n'))
+/// Returns whether a comment would be followed by a point if a carriage return ended a line.
+fn hides_a_line(comment: &[u8]) -> bool {
+    let mut lines = comment.split(|byte| *byte == b'\r').skip(1);
+    lines.any(|line| !line.starts_with(b"\n") && !matches!(line.trim_ascii().first(), None | Some(b'#')))
 }
 
 /// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.

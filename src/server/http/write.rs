@@ -24,9 +24,10 @@ const STREAMING_BYTES_MIN: u64 = 64 << 10;
 /// The parser stores offsets in 32 bits, which limits bodies regardless of `max-body-size`.
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
-/// How a `Content-Encoding` begins that means "not compressed". Some clients send a charset or a media type.
-const PLAIN_ENCODINGS: [&str; 8] =
-    ["identity", "none", "plain", "text", "utf", "ascii", "us-ascii", "iso-8859"];
+/// Parts of the names of compression formats. Other values of `Content-Encoding` are ignored, as in InfluxDB,
+/// because some clients send a charset or a media type.
+const COMPRESSIONS: [&str; 10] =
+    ["zip", "gz", "flate", "zlib", "compress", "br", "zst", "snappy", "lz", "xz"];
 
 /// The destination and precision of a write.
 pub(crate) struct WriteTarget<'a> {
@@ -328,14 +329,13 @@ impl Http {
     }
 }
 
-/// Refuses line protocol in an unknown encoding, because parts of a compressed body can parse as points.
+/// Refuses line protocol with an unsupported compression, because parts of the body can parse as points.
 pub(super) fn check_encoding(head: &Head) -> Result<(), ApiError> {
     let headers = &head.parts.headers;
     let decoded = usize::from(Encoding::from_headers(headers) != Encoding::Identity);
-    let values = headers.get_all(CONTENT_ENCODING).iter().skip(decoded);
-    for name in values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')) {
-        let name = name.trim_ascii().to_ascii_lowercase();
-        if !name.is_empty() && !PLAIN_ENCODINGS.iter().any(|plain| name.starts_with(plain.as_bytes())) {
+    for value in headers.get_all(CONTENT_ENCODING).iter().skip(decoded) {
+        let name = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
+        if COMPRESSIONS.iter().any(|compression| name.contains(compression)) {
             return Err(ApiError::new(415, "unsupported Content-Encoding (use gzip or identity)"));
         }
     }

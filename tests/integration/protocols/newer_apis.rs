@@ -133,7 +133,7 @@ fn every_write_route_explains_an_unreadable_body() {
             ("identity", "m v=1 1\rm v=2 2\r", 400, "carriage return"),
             ("identity", "# export\rm v=1 1\r", 400, "carriage return"),
             ("identity, gzip", "m v=1", 415, "Content-Encoding"),
-            ("text/plain", "other v=1", 204, ""),
+            ("windows-1252", "# a\r# b\nother v=1", 204, ""),
             ("UTF-8", "other v=1", 204, ""),
         ] {
             let reply = client.request("POST", path, &[("Content-Encoding", encoding)], body.as_bytes());
