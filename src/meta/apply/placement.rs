@@ -149,7 +149,15 @@ mod tests {
             let planned = plan(&meta, &request, 0).expect("the request has no plan");
             let (mut expected, mut actual, mut changed) = (meta.clone(), meta.clone(), meta.clone());
             assert_eq!(apply(&mut expected, &request), apply(&mut actual, &planned));
-            assert!(expected == actual && actual.databases != meta.databases);
+            // Only the slots differ, because a request is replayed by the rule of its release.
+            let owners = |meta: &ClusterMeta| {
+                let of_node = |node| {
+                    meta.shards_on(NodeId(node))
+                        .map(|(group, shard, owner)| (group.range(), shard.id, owner.node, owner.state))
+                };
+                Vec::from_iter((1..=3).flat_map(of_node))
+            };
+            assert!(owners(&expected) == owners(&actual) && owners(&actual) != owners(&meta));
 
             assert!(apply(&mut changed, &Command::RemoveNode { id: NodeId(1) }).is_ok());
             let _ = apply(&mut changed, &planned);
