@@ -108,8 +108,8 @@ fn incomplete_export_fails_and_keeps_the_previous_one() {
     for (keyword, extra, expected) in [
         ("SELECT", WARNING, "MISSING: rows may be missing"),
         ("MEASUREMENTS", WARNING, "MISSING: rows may be missing"),
-        ("SELECT", r#""partial":true,"#, "only part of the result"),
-        ("MEASUREMENTS", r#""partial":true,"#, "only part of the result"),
+        ("SELECT", r#""partial":true,"#, "ended before its last chunk"),
+        ("MEASUREMENTS", r#""partial":true,"#, "ended before its last chunk"),
         ("KEYS", r#""error":"timeout","#, "timeout"),
     ] {
         let (code, text) = export(mock_server(keyword, extra), &path);
