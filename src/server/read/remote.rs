@@ -274,14 +274,6 @@ impl Peers {
                 }
                 shards.extend(node_shards.into_iter().map(|assigned| assigned.remote));
             }
-            // The caller routes the read again, and waits for those writes instead of warning.
-            let awaits_writes = |remote: &RemoteShard| {
-                let owners = remote.owners.iter().copied().filter(|(node, _)| self.is_reachable(*node));
-                selector.should_wait(remote.shard.shard, owners)
-            };
-            if shards.iter().any(awaits_writes) {
-                return Err(unavailable_error(covering_time_range(&shards), "writes are in flight"));
-            }
         }
         Ok(responses)
     }

@@ -55,6 +55,8 @@ pub(crate) struct ReplicaSelector {
     /// Whether a node has failed only because it was overloaded.
     pub has_met_overload: Cell<bool>,
     has_changed: Cell<bool>,
+    /// The replicas that may be better than a stale response, once the writes in flight to them are stored.
+    alternatives: RefCell<Vec<Replica>>,
     /// The time range that covers the shards that stale remote replicas have served.
     stale_range: Cell<Option<TimeRange>>,
 }
@@ -134,8 +136,25 @@ impl ReplicaSelector {
     pub(crate) fn record_response(&self, node: NodeId, shards: &[AssignedShard], stale: &ShardStaleness) {
         let is_stale = |shard| stale.of(shard) > 0 || self.lag_of(shard, node).is_some();
         let shards = shards.iter().map(|assigned| &assigned.remote);
-        let ranges = shards.filter(|remote| is_stale(remote.shard.shard)).map(|remote| remote.time);
+        let shards = shards.filter(|remote| is_stale(remote.shard.shard));
+        for remote in shards.clone() {
+            let shard = remote.shard.shard;
+            let owners = remote.owners.iter().filter(|(owner, _)| *owner != node || stale.of(shard) == 0);
+            self.alternatives.borrow_mut().extend(owners.map(|(owner, _)| (shard, *owner)));
+        }
+        let ranges = shards.map(|remote| remote.time);
         self.stale_range.set(covering_range(ranges.chain(self.stale_range.get())));
+    }
+
+    /// Returns whether a stale response could be avoided by waiting for writes in flight. Unlike
+    /// [`should_wait`](Self::should_wait), it does not rely on what this node expected of the replicas.
+    pub(crate) fn has_alternative_in_flight(&self, is_reachable: impl Fn(NodeId) -> bool) -> bool {
+        self.alternatives.borrow().iter().any(|&(shard, node)| {
+            self.lag_of(shard, node) == Some(Lag::InFlight)
+                && self.reported(shard, node).is_none()
+                && !self.has_failed(node)
+                && is_reachable(node)
+        })
     }
 
     /// Returns the time range that covers the shards that stale replicas have served since the last call.
@@ -300,6 +319,19 @@ mod tests {
         let selector = ReplicaSelector::default();
         selector.record_refusal(NodeId(1), &[assigned(2)], &stale(3, 1));
         assert_eq!(selector.choose(&assigned(2).remote, |_| UP), Some((NodeId(2), 2)));
+    }
+
+    #[test]
+    fn stale_response_is_not_final_while_a_write_is_in_flight_to_another_replica() {
+        let selector = ReplicaSelector::default();
+        selector.set_lags(Rc::new([((ShardId(2), NodeId(2)), Lag::InFlight)].into()));
+        assert!(!selector.should_wait(ShardId(2), assigned(2).remote.owners.into_iter()));
+        assert_eq!(selector.choose(&assigned(2).remote, |_| UP), Some((NodeId(1), 1)));
+        selector.record_response(NodeId(1), &[assigned(2)], &stale(2, 1));
+        assert!(selector.has_alternative_in_flight(|_| true));
+        assert!(!selector.has_alternative_in_flight(|_| false));
+        selector.set_lags(Rc::default());
+        assert!(!selector.has_alternative_in_flight(|_| true));
     }
 
     #[test]

@@ -60,6 +60,7 @@ impl FanOut {
         // A statement does not wait once it is certain to carry a warning.
         let may_wait = self.stale_range().is_none();
         let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
+        let has_alternative = || selector.has_alternative_in_flight(|node| self.peers.is_reachable(node));
         let mut delete_wait = DeleteWait::default();
         loop {
             let shards = self.route_shards(
@@ -76,7 +77,7 @@ impl FanOut {
                 runtime.sleep(DELETE_POLL_INTERVAL).await;
                 continue;
             }
-            if shards.awaits_writes && may_wait {
+            if (shards.awaits_writes || has_alternative()) && may_wait {
                 let now_ns = runtime.monotonic_ns();
                 if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
                     runtime.sleep(OWN_WRITE_POLL_INTERVAL).await;
@@ -96,6 +97,11 @@ impl FanOut {
             let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
             let is_overloaded = selector.has_met_overload.get();
             match result {
+                // A replica that was expected to be current was not, and another is about to be.
+                Ok(_)
+                    if may_wait
+                        && has_alternative()
+                        && deadline_ns.is_none_or(|ns| runtime.monotonic_ns() < ns) => {}
                 // A busy replica is no reason to settle for a stale one.
                 Ok(_) if is_overloaded && stale_ranges[1..].iter().any(Option::is_some) => {
                     return Err(Error::QUERY_POOL_FULL);
