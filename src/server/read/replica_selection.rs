@@ -47,7 +47,7 @@ pub(crate) struct ReplicaSelector {
     pub avoided: FailedNodes,
     /// The nodes that are about to shut down. They count as slow.
     stopping: Vec<NodeId>,
-    /// The staleness that replicas reported when they refused a request.
+    /// The staleness that replicas reported when they refused a request, or served it although stale.
     reported: RefCell<BTreeMap<Replica, u64>>,
     lags: RefCell<Lags>,
     /// The nodes that failed to respond, with the reason.
@@ -55,8 +55,6 @@ pub(crate) struct ReplicaSelector {
     /// Whether a node has failed only because it was overloaded.
     pub has_met_overload: Cell<bool>,
     has_changed: Cell<bool>,
-    /// The replicas that may be better than a stale response, once the writes in flight to them are stored.
-    alternatives: RefCell<Vec<Replica>>,
     /// The time range that covers the shards that stale remote replicas have served.
     stale_range: Cell<Option<TimeRange>>,
 }
@@ -92,13 +90,18 @@ impl ReplicaSelector {
         self.reported(shard, node).unwrap_or(0).max(u64::from(self.lag_of(shard, node).is_some()))
     }
 
-    /// Returns whether none of the reachable `owners` is current, but one will be once it has stored the
-    /// writes that are in flight to it. Each owner comes with its expected staleness.
+    /// Returns whether the one of the reachable `owners` that is most likely to be current has yet to store
+    /// the writes that are in flight to it. Each owner comes with its expected staleness.
     pub(crate) fn should_wait(&self, shard: ShardId, owners: impl Iterator<Item = (NodeId, u64)>) -> bool {
-        let usable = owners.filter(|(node, expected)| {
-            !self.has_failed(*node) && self.reported(shard, *node).unwrap_or(*expected) == 0
+        let usable = owners.filter(|&(node, expected)| {
+            expected < NOT_SERVING
+                && !self.has_failed(node)
+                && !self.avoided.contains(node)
+                && self.reported(shard, node).is_none()
+                && self.lag_of(shard, node).is_none_or(|lag| lag == Lag::InFlight)
         });
-        usable.map(|(node, _)| self.lag_of(shard, node)).min() == Some(Some(Lag::InFlight))
+        let best = usable.map(|(node, expected)| (expected > 0, self.lag_of(shard, node))).min();
+        best.is_some_and(|(_, lag)| lag.is_some())
     }
 
     /// Records that a node refused a request for `shards` because some of them are too stale.
@@ -136,25 +139,10 @@ impl ReplicaSelector {
     pub(crate) fn record_response(&self, node: NodeId, shards: &[AssignedShard], stale: &ShardStaleness) {
         let is_stale = |shard| stale.of(shard) > 0 || self.lag_of(shard, node).is_some();
         let shards = shards.iter().map(|assigned| &assigned.remote);
-        let shards = shards.filter(|remote| is_stale(remote.shard.shard));
-        for remote in shards.clone() {
-            let shard = remote.shard.shard;
-            let owners = remote.owners.iter().filter(|(owner, _)| *owner != node || stale.of(shard) == 0);
-            self.alternatives.borrow_mut().extend(owners.map(|(owner, _)| (shard, *owner)));
-        }
-        let ranges = shards.map(|remote| remote.time);
+        let reports = shards.clone().map(|remote| ((remote.shard.shard, node), stale.of(remote.shard.shard)));
+        self.reported.borrow_mut().extend(reports.filter(|(_, staleness)| *staleness > 0));
+        let ranges = shards.filter(|remote| is_stale(remote.shard.shard)).map(|remote| remote.time);
         self.stale_range.set(covering_range(ranges.chain(self.stale_range.get())));
-    }
-
-    /// Returns whether a stale response could be avoided by waiting for writes in flight. Unlike
-    /// [`should_wait`](Self::should_wait), it does not rely on what this node expected of the replicas.
-    pub(crate) fn has_alternative_in_flight(&self, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-        self.alternatives.borrow().iter().any(|&(shard, node)| {
-            self.lag_of(shard, node) == Some(Lag::InFlight)
-                && self.reported(shard, node).is_none()
-                && !self.has_failed(node)
-                && is_reachable(node)
-        })
     }
 
     /// Returns the time range that covers the shards that stale replicas have served since the last call.
@@ -328,10 +316,15 @@ mod tests {
         assert!(!selector.should_wait(ShardId(2), assigned(2).remote.owners.into_iter()));
         assert_eq!(selector.choose(&assigned(2).remote, |_| UP), Some((NodeId(1), 1)));
         selector.record_response(NodeId(1), &[assigned(2)], &stale(2, 1));
-        assert!(selector.has_alternative_in_flight(|_| true));
-        assert!(!selector.has_alternative_in_flight(|_| false));
+        let should_wait = |owners: &[(u64, u64)]| {
+            selector.should_wait(ShardId(2), owners.iter().map(|(node, expected)| (NodeId(*node), *expected)))
+        };
+        assert!(should_wait(&[(1, 0), (2, 1)]));
+        assert!(should_wait(&[(2, 1)]), "the expectation may be outdated");
+        assert!(!should_wait(&[(1, 0), (2, 1), (3, 1)]), "another replica can be asked at once");
+        assert!(!should_wait(&[(1, 0), (2, NOT_SERVING)]));
         selector.set_lags(Rc::default());
-        assert!(!selector.has_alternative_in_flight(|_| true));
+        assert!(!should_wait(&[(1, 0), (2, 1)]));
     }
 
     #[test]

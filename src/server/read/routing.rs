@@ -60,15 +60,13 @@ impl FanOut {
         // A statement does not wait once it is certain to carry a warning.
         let may_wait = self.stale_range().is_none();
         let (mut deadline_ns, mut may_wait_for_comparison, mut reroutes) = (None, may_wait, 0);
-        let has_alternative = || selector.has_alternative_in_flight(|node| self.peers.is_reachable(node));
+        let route = |may_wait_for_comparison| -> Result<ShardRouting> {
+            let policy = self.bound_policy(policy)?;
+            Ok(self.route_shards(policy.as_deref(), time, &selector, may_wait_for_comparison))
+        };
         let mut delete_wait = DeleteWait::default();
         loop {
-            let shards = self.route_shards(
-                self.bound_policy(policy)?.as_deref(),
-                time,
-                &selector,
-                may_wait_for_comparison,
-            );
+            let shards = route(may_wait_for_comparison)?;
             if let Some(blocked_range) = shards.blocked_range {
                 if delete_wait.has_timed_out(shards.awaited_deletes, runtime.monotonic_ns()) {
                     let reason = "every reachable replica has yet to apply a delete; retry later";
@@ -77,7 +75,7 @@ impl FanOut {
                 runtime.sleep(DELETE_POLL_INTERVAL).await;
                 continue;
             }
-            if (shards.awaits_writes || has_alternative()) && may_wait {
+            if shards.awaits_writes && may_wait {
                 let now_ns = runtime.monotonic_ns();
                 if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
                     runtime.sleep(OWN_WRITE_POLL_INTERVAL).await;
@@ -95,17 +93,17 @@ impl FanOut {
             let (local_stale_range, meta_index) = (shards.stale_range, shards.remote.meta_index);
             let result = read(shards, &selector).await;
             let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
+            let is_stale = stale_ranges[1..].iter().any(Option::is_some);
             let is_overloaded = selector.has_met_overload.get();
             match result {
                 // A replica that was expected to be current was not, and another is about to be.
                 Ok(_)
                     if may_wait
-                        && has_alternative()
-                        && deadline_ns.is_none_or(|ns| runtime.monotonic_ns() < ns) => {}
+                        && is_stale
+                        && deadline_ns.is_none_or(|ns| runtime.monotonic_ns() < ns)
+                        && route(false)?.awaits_writes => {}
                 // A busy replica is no reason to settle for a stale one.
-                Ok(_) if is_overloaded && stale_ranges[1..].iter().any(Option::is_some) => {
-                    return Err(Error::QUERY_POOL_FULL);
-                }
+                Ok(_) if is_overloaded && is_stale => return Err(Error::QUERY_POOL_FULL),
                 Ok(_) if self.needs_current_replicas && stale_ranges.iter().any(Option::is_some) => {
                     return Err(Error::Invalid(STALE_REPLICA_ERROR.to_owned()));
                 }
@@ -178,8 +176,11 @@ impl Router<'_> {
         if let Some((core, 0)) = local {
             return shards.local.entry(core).or_default().push(shard);
         }
-        let reachable = self.owners(group, info).filter(|(node, _)| self.is_reachable(*node));
-        shards.awaits_writes |= self.selector.should_wait(info.id, reachable);
+        // Only the local replica's expected staleness is certain.
+        let hopeful = self.owners(group, info).filter(|&(node, expected)| {
+            if node == self.local_node { expected == 0 } else { self.is_reachable(node) }
+        });
+        shards.awaits_writes |= self.selector.should_wait(info.id, hopeful);
         let is_uncompared = self.may_wait && local.is_some() && self.fan_out.expects_comparison();
         let local = local.filter(|(_, staleness)| *staleness < NOT_SERVING);
         let local_staleness = if is_uncompared { Some(1) } else { local.map(|(_, staleness)| staleness) };
