@@ -54,9 +54,8 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     let bucket = BucketName::parse(&mapping.bucket_id)?;
     let wanted = BucketName { database: &mapping.database, policy: &mapping.retention_policy };
     let policy = match request.find(bucket).await {
-        // A repeated request finds the policy renamed.
-        Err(_) if bucket == (BucketName { policy: UNNAMED_POLICY, ..wanted }) => request.find(wanted).await?,
-        found => found?,
+        Err(error) => return confirm_repeated(request, bucket, wanted).await.ok_or(error),
+        Ok(policy) => policy,
     };
     let current = BucketName { policy: &policy.name, ..bucket };
     if wanted != current {
@@ -67,12 +66,28 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
             )));
         }
         let statement = format!("ALTER {} RENAME TO {}", current.clause(), quote_ident(wanted.policy));
-        request.execute(wanted.database, &statement).await?;
+        if let Err(error) = request.execute(wanted.database, &statement).await {
+            return confirm_repeated(request, current, wanted).await.ok_or(error);
+        }
     }
     if mapping.default == Some(true) {
         request.execute(wanted.database, &format!("ALTER {} DEFAULT", wanted.clause())).await?;
     }
     describe(request, wanted).await
+}
+
+/// Returns the mapping if an identical request has already renamed the bucket's policy. Changes nothing.
+async fn confirm_repeated(
+    request: &Request<'_>,
+    bucket: BucketName<'_>,
+    wanted: BucketName<'_>,
+) -> Option<Value> {
+    let is_unnamed = bucket == (BucketName { policy: UNNAMED_POLICY, ..wanted });
+    if is_unnamed && request.find(bucket).await.is_err() {
+        describe(request, wanted).await.ok()
+    } else {
+        None
+    }
 }
 
 /// Returns the mappings that the user may read and that match all filters.
