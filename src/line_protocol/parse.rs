@@ -341,7 +341,7 @@ fn text_start(line: &[u8], at: usize) -> usize {
 /// Returns whether a comment would be followed by a point if a carriage return ended a line.
 fn hides_a_line(comment: &[u8]) -> bool {
     let mut lines = comment.split(|byte| *byte == b'\r').skip(1);
-    lines.any(|line| !line.starts_with(b"\n") && !matches!(line.trim_ascii().first(), None | Some(b'#')))
+    lines.any(|line| !line.starts_with(b"\n") && !line.trim_ascii().starts_with(b"#") && line.contains(&b'='))
 }
 
 /// Strips the line terminator. A quoted carriage return is unaffected because the closing quote follows it.

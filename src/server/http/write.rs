@@ -29,6 +29,9 @@ const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 const COMPRESSIONS: [&str; 10] =
     ["zip", "gz", "flate", "zlib", "compress", "br", "zst", "snappy", "lz", "xz"];
 
+/// Enough of a body to tell compressed data from text.
+const SAMPLE_BYTES: usize = 4 << 10;
+
 /// The destination and precision of a write.
 pub(crate) struct WriteTarget<'a> {
     pub database: &'a str,
@@ -110,7 +113,6 @@ impl Http {
 
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, user).await?;
-        check_encoding(head)?;
         let path = match head.parts.headers.get(FORWARDED_BY) {
             Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
             None => ForwardPath::default(),
@@ -121,6 +123,7 @@ impl Http {
         let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= STREAMING_BYTES_MIN);
         if is_long
             && Encoding::from_headers(&head.parts.headers) == Encoding::Identity
+            && !may_be_compressed(head)
             && !self.config.http.write_tracing
             && !self.should_buffer_bodies(target.database)
             && let Some(streaming) =
@@ -149,6 +152,10 @@ impl Http {
         body: RequestBody,
     ) -> Result<Body, ApiError> {
         let body = self.read_body(head, body).await?;
+        // Parts of a compressed body can parse as points.
+        if may_be_compressed(head) && !starts_as_text(&body) {
+            return Err(ApiError::new(415, "unsupported Content-Encoding (use gzip or identity)"));
+        }
         if self.config.http.write_tracing {
             let text = String::from_utf8_lossy(&body[..body.len().min(TRACED_BYTES_MAX)]);
             tracing::info!(database, bytes = body.len(), body = %text, "write body received");
@@ -329,17 +336,24 @@ impl Http {
     }
 }
 
-/// Refuses line protocol with an unsupported compression, because parts of the body can parse as points.
-pub(super) fn check_encoding(head: &Head) -> Result<(), ApiError> {
+/// Returns whether `Content-Encoding` suggests an unsupported compression. The body may be plain anyway.
+fn may_be_compressed(head: &Head) -> bool {
     let headers = &head.parts.headers;
     let decoded = usize::from(Encoding::from_headers(headers) != Encoding::Identity);
-    for value in headers.get_all(CONTENT_ENCODING).iter().skip(decoded) {
+    headers.get_all(CONTENT_ENCODING).iter().skip(decoded).any(|value| {
         let name = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
-        if COMPRESSIONS.iter().any(|compression| name.contains(compression)) {
-            return Err(ApiError::new(415, "unsupported Content-Encoding (use gzip or identity)"));
-        }
-    }
-    Ok(())
+        COMPRESSIONS.iter().any(|compression| name.contains(compression))
+    })
+}
+
+fn starts_as_text(body: &[u8]) -> bool {
+    let sample = &body[..body.len().min(SAMPLE_BYTES)];
+    // A short Snappy block is its length, a tag and the text, and the first two can be printable.
+    let is_snappy = matches!(body, [length, tag, text @ ..]
+        if usize::from(*length) == text.len() && usize::from(*tag) + 4 == 4 * text.len());
+    !is_snappy
+        && str::from_utf8(sample).err().is_none_or(|error| error.error_len().is_none())
+        && sample.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
 }
 
 impl From<WriteError> for ApiError {

@@ -109,6 +109,7 @@ fn each_bucket_has_one_mapping() {
         ("garden", "garden", "second", 400),
         ("nope", "nope", "autogen", 404),
         ("db/long", "db", "long", 201),
+        ("db/_bucket", "db", "autogen", 201),
     ] {
         let body =
             json!({"bucketID": bucket, "database": database, "retention_policy": policy, "default": true});
@@ -128,12 +129,14 @@ fn every_write_route_explains_an_unreadable_body() {
     let (_node, client) = node_with_two_policies();
     for path in ["/write?db=db", "/api/v2/write?bucket=db", "/api/v3/write_lp?db=db"] {
         for (encoding, body, status, message) in [
-            ("zstd", "m v=1", 415, "Content-Encoding"),
-            ("snappy", "m v=1", 415, "Content-Encoding"),
+            ("zstd", "(\0\nm v=1", 415, "Content-Encoding"),
+            ("snappy", "\t m v=1 123", 415, "Content-Encoding"),
             ("identity", "m v=1 1\rm v=2 2\r", 400, "carriage return"),
             ("identity", "# export\rm v=1 1\r", 400, "carriage return"),
-            ("identity, gzip", "m v=1", 415, "Content-Encoding"),
+            ("identity, gzip", "\x1f\nm v=1", 415, "Content-Encoding"),
             ("windows-1252", "# a\r# b\nother v=1", 204, ""),
+            ("deflate", "other v=1", 204, ""),
+            ("uncompressed", "# a\rprose\nother v=1", 204, ""),
             ("UTF-8", "other v=1", 204, ""),
         ] {
             let reply = client.request("POST", path, &[("Content-Encoding", encoding)], body.as_bytes());

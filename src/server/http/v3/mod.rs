@@ -12,7 +12,7 @@ use tidemark_net::pool::Reservation;
 
 use super::rejects::senders;
 use super::reply::HttpResult;
-use super::write::{WriteTarget, check_encoding};
+use super::write::WriteTarget;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
@@ -45,7 +45,6 @@ impl Http {
         let started_ns = runtime.monotonic_ns();
         self.authorize_console_change(head)?;
         let authorized = self.authorize_target(head, &target, user).await?;
-        check_encoding(head)?;
         let length = content_length(&head.parts.headers).unwrap_or(u64::MAX);
         let body = body.with_headroom(if accepts_partial { 0 } else { check_bytes(length) });
         let (body, mut memory) = self.read_lines(head, database, body).await?.into_parts();
