@@ -96,12 +96,11 @@ impl ReplicaSelector {
         let usable = owners.filter(|&(node, expected)| {
             expected < NOT_SERVING
                 && !self.has_failed(node)
-                && !self.avoided.contains(node)
                 && self.reported(shard, node).is_none()
                 && self.lag_of(shard, node).is_none_or(|lag| lag == Lag::InFlight)
         });
-        let best = usable.map(|(node, expected)| (expected > 0, self.lag_of(shard, node))).min();
-        best.is_some_and(|(_, lag)| lag.is_some())
+        let rank = |(node, expected)| (self.avoided.contains(node), expected > 0, self.lag_of(shard, node));
+        usable.map(rank).min().is_some_and(|(.., lag)| lag.is_some())
     }
 
     /// Records that a node refused a request for `shards` because some of them are too stale.
