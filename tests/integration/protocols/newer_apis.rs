@@ -109,7 +109,7 @@ fn each_bucket_has_one_mapping() {
         ("garden", "garden", "second", 400),
         ("nope", "nope", "autogen", 404),
         ("db/long", "db", "long", 201),
-        ("db/_bucket", "db", "autogen", 201),
+        ("db/_bucket", "db", "autogen", 404),
     ] {
         let body =
             json!({"bucketID": bucket, "database": database, "retention_policy": policy, "default": true});

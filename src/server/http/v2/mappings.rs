@@ -54,7 +54,10 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
     let bucket = BucketName::parse(&mapping.bucket_id)?;
     let wanted = BucketName { database: &mapping.database, policy: &mapping.retention_policy };
     let policy = match request.find(bucket).await {
-        Err(error) => return confirm_repeated(request, bucket, wanted).await.ok_or(error),
+        Err(error) => {
+            let is_wanted = |found: &Value| mapping.default != Some(true) || found["default"] == true;
+            return confirm_repeated(request, bucket, wanted).await.filter(is_wanted).ok_or(error);
+        }
         Ok(policy) => policy,
     };
     let current = BucketName { policy: &policy.name, ..bucket };
@@ -67,7 +70,7 @@ async fn create(request: &Request<'_>, body: RequestBody) -> Result<Value, ApiEr
         }
         let statement = format!("ALTER {} RENAME TO {}", current.clause(), quote_ident(wanted.policy));
         if let Err(error) = request.execute(wanted.database, &statement).await {
-            return confirm_repeated(request, current, wanted).await.ok_or(error);
+            confirm_repeated(request, current, wanted).await.ok_or(error)?;
         }
     }
     if mapping.default == Some(true) {
