@@ -348,9 +348,8 @@ fn may_be_compressed(head: &Head) -> bool {
 
 fn starts_as_text(body: &[u8]) -> bool {
     let sample = &body[..body.len().min(SAMPLE_BYTES)];
-    // A short Snappy block is its length, a tag and the text, and the first two can be printable.
-    let is_snappy = matches!(body, [length, tag, text @ ..]
-        if usize::from(*length) == text.len() && usize::from(*tag) + 4 == 4 * text.len());
+    // Snappy has no magic number, and a length below 128 is one byte, which can be printable.
+    let is_snappy = snap::raw::Decoder::new().decompress(body, &mut [0; 128]).is_ok();
     !is_snappy
         && str::from_utf8(sample).err().is_none_or(|error| error.error_len().is_none())
         && sample.iter().all(|byte| !byte.is_ascii_control() || byte.is_ascii_whitespace())
