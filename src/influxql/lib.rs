@@ -14,6 +14,7 @@ mod error;
 mod literals;
 mod parameter;
 mod parser;
+mod points;
 mod redact;
 pub mod regex;
 mod resolve;
@@ -31,6 +32,7 @@ pub use error::{ParseError, truncate_for_error};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{check_size, parse_expr, parse_query, parse_query_within, parse_statement};
+pub use points::PointQuery;
 pub use redact::{
     REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_query, redact_url,
 };

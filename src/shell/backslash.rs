@@ -9,7 +9,7 @@ use super::format::Format;
 use super::query::{self, View};
 use super::response::{QueryResponse, value_to_string};
 use super::session::{Result, Session};
-use super::{commands, script, text, watch, words};
+use super::{commands, delete, script, text, watch, words};
 
 /// Maximum nesting depth of `\i`, which stops scripts that include themselves.
 const SCRIPT_DEPTH_MAX: usize = 16;
@@ -72,6 +72,7 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
             session.last_query = line.to_owned();
             query::run(session, argument, View::Chart)
         }
+        "\\delete" => delete::run(session, argument),
         "\\watch" => watch::run(session, argument),
         "\\refresh" => {
             session.catalog.invalidate();

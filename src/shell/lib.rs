@@ -16,6 +16,7 @@ mod chart;
 mod commands;
 mod completion;
 pub mod connection;
+mod delete;
 mod editor;
 pub mod export;
 pub mod export_file;

@@ -62,7 +62,7 @@ pub(crate) struct Session {
     pub catalog: Catalog,
     /// True if the input comes from the prompt.
     pub is_interactive: bool,
-    /// The query that `\watch` repeats.
+    /// The query that `\watch` and `\delete` default to.
     pub last_query: String,
     /// The entries that `history` prints.
     pub history: Vec<String>,

@@ -38,7 +38,7 @@ pub(crate) const COMMANDS: [CommandHelp; 17] = [
 ];
 
 /// The `psql`-style commands.
-pub(crate) const BACKSLASH_COMMANDS: [CommandHelp; 20] = [
+pub(crate) const BACKSLASH_COMMANDS: [CommandHelp; 21] = [
     command("\\l", "", "list databases"),
     command("\\c", "<db>[.<rp>]", "use a database"),
     command("\\d", "[measurement]", "list measurements, or a measurement's tags and fields"),
@@ -50,6 +50,7 @@ pub(crate) const BACKSLASH_COMMANDS: [CommandHelp; 20] = [
     command("\\x", "", "toggle vertical output"),
     command("\\chart", "[query]", "chart a query, or toggle charts for all queries"),
     command("\\watch", "[seconds] [query]", "repeat a query (default: the last one) until Ctrl-C"),
+    command("\\delete", "[[count] query]", "delete the rows of a query (default: the last one) after review"),
     command("\\timing", "", "toggle display of query execution time"),
     command("\\pager", "", "toggle the pager"),
     command("\\i", "<file>", "run a script"),

@@ -6,5 +6,6 @@ pub mod foreign_files;
 mod inspect;
 pub mod reruns;
 pub mod shell;
+mod shell_delete;
 mod tool_clock;
 mod tool_connections;
