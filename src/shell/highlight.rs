@@ -6,6 +6,9 @@ use tidemark_influxql::spans::{SpanKind, spans};
 
 use super::words;
 
+/// Keywords that the scanner reports as names, because they are not reserved.
+const UNRESERVED: [&str; 9] = ["CASE", "WHEN", "THEN", "ELSE", "HAVING", "SORDER", "IS", "NOT", "NULL"];
+
 pub(crate) struct SyntaxHighlighter;
 
 impl Highlighter for SyntaxHighlighter {
@@ -19,7 +22,9 @@ impl Highlighter for SyntaxHighlighter {
         for span in spans(&line[end..]) {
             let token = &line[end..][span.range.clone()];
             let is_call = span.kind == SpanKind::Name && line[end + span.range.end..].starts_with('(');
-            text.push((style(span.kind, is_call), token.to_owned()));
+            let is_keyword = UNRESERVED.iter().any(|word| token.eq_ignore_ascii_case(word));
+            let kind = if is_keyword { SpanKind::Keyword } else { span.kind };
+            text.push((style(kind, is_call), token.to_owned()));
         }
         text
     }
@@ -54,6 +59,13 @@ fn style(kind: SpanKind, is_call: bool) -> Style {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreserved_keywords_are_highlighted() {
+        let tokens = SyntaxHighlighter.highlight("\"is\" is not null SORDER BY total(v)", 0).buffer;
+        let keywords = tokens.iter().filter(|(it, _)| *it == style(SpanKind::Keyword, false));
+        assert_eq!(Vec::from_iter(keywords.map(|(_, word)| word)), ["is", "not", "null", "SORDER", "BY"]);
+    }
 
     #[test]
     fn highlighting_preserves_the_text() {

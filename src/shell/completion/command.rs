@@ -48,8 +48,8 @@ pub(super) fn complete_command(before: &str, catalog: &Catalog) -> Completion {
         Some("chunk") => fixed_candidates(&["size"], ""),
         Some("\\d" | "\\dt") => measurements(),
         Some("\\drp") => name_candidates(catalog, NameList::Databases, "database"),
-        Some("\\chart" | "\\watch") => {
-            // Skip the command and the optional interval, then complete the rest as a query.
+        Some("\\chart" | "\\watch" | "\\delete") => {
+            // Skip the command and the optional number, then complete the rest as a query.
             let rest =
                 before.trim_start().trim_start_matches(|char: char| !char.is_whitespace()).trim_start();
             let skip = before.len() - rest.len();

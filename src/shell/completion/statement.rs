@@ -10,7 +10,9 @@ use super::candidates::{
     Candidate, Completion, candidate, function_candidates, keyword_candidates, matching, name_candidates,
 };
 use super::token::{Token, is_unfinished, statement_start, tokenize};
-use super::vocabulary::{AFTER_CREATE, AFTER_DROP, AFTER_SHOW, AFTER_SOURCE, STATEMENTS};
+use super::vocabulary::{
+    AFTER_CREATE, AFTER_DROP, AFTER_SHOW, AFTER_SOURCE, CAST_TYPES, DATE_UNITS, SCALARS, STATEMENTS,
+};
 use crate::catalog::{Catalog, NameList};
 use crate::words::COMMANDS;
 
@@ -30,6 +32,12 @@ pub(super) fn complete_statement(line: &str, cursor: usize, catalog: &Catalog) -
     let context = CursorContext { preceding: &preceding, tokens: &tokens, catalog };
     let prefix = &line[range.clone()];
     Completion { candidates: matching(prefix, context.candidates()), range }
+}
+
+/// Returns whether an operand must follow `token`.
+fn expects_operand(token: &Token) -> bool {
+    ["SELECT", "WHERE", "BY", "AND", "OR"].iter().any(|word| token.is(word))
+        || token.kind == SpanKind::Operator && !token.is(")")
 }
 
 /// The statement that contains the cursor.
@@ -86,9 +94,14 @@ impl CursorContext<'_> {
         if let Some(values) = self.tag_values(last) {
             return values;
         }
+        if let Some(candidates) = self.fixed_operands() {
+            return candidates;
+        }
         match self.clause().as_str() {
-            "SELECT" | "HAVING" => self.columns(true),
-            "BY" if self.is_in_order_by() => self.order_by(last),
+            "SELECT" => self.columns(&["FROM", "AS", "INTO", "DISTINCT"]),
+            "HAVING" => self.columns(&["AND", "OR", "ORDER BY", "SORDER BY", "LIMIT", "SLIMIT"]),
+            "BY" if self.is_in_by("ORDER") => self.order_by(last),
+            "BY" if self.is_in_by("SORDER") => self.series_order(last),
             "WHERE" => self.condition(last),
             "BY" => self.group_by(last),
             "KEY" => self.tags(),
@@ -113,6 +126,34 @@ impl CursorContext<'_> {
             _ => return None,
         };
         Some(keyword_candidates(&words))
+    }
+
+    /// Completes the places in an expression where only a few words can follow.
+    fn fixed_operands(&self) -> Option<Vec<Candidate>> {
+        let [.., previous, last] = self.preceding else { return None };
+        let is_in = |function| self.enclosing_call().is_some_and(|name| name.is(function));
+        Some(match last.text.to_ascii_uppercase().as_str() {
+            "IS" if !expects_operand(previous) => keyword_candidates(&["NULL", "NOT NULL"]),
+            "NOT" if previous.is("IS") => keyword_candidates(&["NULL"]),
+            "SORDER" if !expects_operand(previous) || previous.is("*") => keyword_candidates(&["BY"]),
+            "AS" if is_in("cast") => CAST_TYPES.map(|name| candidate(name, "type")).into(),
+            "AS" if self.clause() == "SELECT" && previous.is(")") => {
+                [candidate("*", "keep field names")].into_iter().chain(self.fields()).collect()
+            }
+            "AS" if self.clause() == "BY" => self.tags(),
+            "(" if is_in("date_trunc") => DATE_UNITS.map(|unit| candidate(quote_string(unit), "unit")).into(),
+            _ => return None,
+        })
+    }
+
+    /// Returns the token before the innermost open parenthesis.
+    fn enclosing_call(&self) -> Option<&Token> {
+        let mut depth = 0;
+        let open = self.preceding.windows(2).rfind(|pair| {
+            depth += i32::from(pair[1].is(")")) - i32::from(pair[1].is("("));
+            depth < 0
+        });
+        open.map(|pair| &pair[0])
     }
 
     /// Returns the keyword of the clause that contains the cursor.
@@ -233,35 +274,32 @@ impl CursorContext<'_> {
             .collect()
     }
 
-    fn columns(&self, with_functions: bool) -> Vec<Candidate> {
+    fn columns(&self, clause_keywords: &[&str]) -> Vec<Candidate> {
         let mut candidates = self.fields();
         candidates.extend(self.tags());
-        if with_functions {
-            candidates
-                .extend(function_candidates(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
-        }
+        candidates
+            .extend(function_candidates(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
+        candidates.extend([candidate("time", "timestamp"), candidate("now()", "time")]);
+        candidates.extend(keyword_candidates(clause_keywords));
         candidates.extend(keyword_candidates(&[
-            "FROM",
-            "AS",
-            "INTO",
-            "DISTINCT",
             "CASE WHEN",
             "WHEN",
             "THEN",
             "ELSE",
             "END",
+            "IS NULL",
+            "IS NOT NULL",
         ]));
         candidates
     }
 
     fn condition(&self, last: &Token) -> Vec<Candidate> {
-        let starts_operand = ["WHERE", "AND", "OR", "("].iter().any(|word| last.is(word));
-        let is_comparison = last.kind == SpanKind::Operator && !last.is(")");
-        if starts_operand || is_comparison {
+        if expects_operand(last) {
             let mut candidates = vec![candidate("time", "timestamp")];
             candidates.extend(self.tags());
             candidates.extend(self.fields());
-            candidates.extend([candidate("now()", "time"), candidate("date_part(", "calendar")]);
+            candidates.push(candidate("now()", "time"));
+            candidates.extend(SCALARS.map(|call| candidate(call, "transformation")));
             return candidates;
         }
         keyword_candidates(&[
@@ -269,6 +307,8 @@ impl CursorContext<'_> {
             "OR",
             "IN (",
             "NOT IN (",
+            "IS NULL",
+            "IS NOT NULL",
             "GROUP BY",
             "ORDER BY time DESC",
             "LIMIT",
@@ -277,29 +317,50 @@ impl CursorContext<'_> {
         ])
     }
 
-    fn is_in_order_by(&self) -> bool {
-        self.preceding.windows(2).rfind(|pair| pair[1].is("BY")).is_some_and(|pair| pair[0].is("ORDER"))
+    /// Returns whether the last `BY` follows `keyword`.
+    fn is_in_by(&self, keyword: &str) -> bool {
+        self.preceding.windows(2).rfind(|pair| pair[1].is("BY")).is_some_and(|pair| pair[0].is(keyword))
     }
 
     fn order_by(&self, last: &Token) -> Vec<Candidate> {
         if !last.is("BY") && !last.is(",") {
-            return keyword_candidates(&["DESC", "ASC", "LIMIT", "SLIMIT", "OFFSET"]);
+            return keyword_candidates(&["DESC", "ASC", "LIMIT", "SLIMIT", "OFFSET", "SORDER BY"]);
         }
         let aliases = self.preceding.windows(2).filter(|pair| pair[0].is("AS"));
         let aliases = aliases.map(|pair| candidate(quote_ident(&pair[1].name()), "column"));
         [candidate("time", "timestamp")].into_iter().chain(aliases).chain(self.tags()).collect()
     }
 
+    fn series_order(&self, last: &Token) -> Vec<Candidate> {
+        match expects_operand(last) {
+            true => self.columns(&[]),
+            false => keyword_candidates(&["DESC", "ASC", "SLIMIT", "SOFFSET", "LIMIT"]),
+        }
+    }
+
     fn group_by(&self, last: &Token) -> Vec<Candidate> {
+        let call = self.enclosing_call().filter(|name| name.is_name());
+        if call.is_some_and(|name| !["time", "fill", "tz"].iter().any(|clause| name.is(clause))) {
+            return self.columns(&["AS"]);
+        }
         if last.is("BY") || last.is(",") {
             let mut candidates = vec![candidate("time(", "windows"), candidate("*", "all tags")];
             candidates.extend(self.tags());
-            candidates.push(candidate("date_part(", "calendar"));
+            candidates.extend(SCALARS.map(|call| candidate(call, "transformation")));
+            candidates.extend(self.fields());
             return candidates;
         }
         let mut candidates =
             function_candidates(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
-        candidates.extend(keyword_candidates(&["HAVING", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
+        candidates.extend(keyword_candidates(&[
+            "AS",
+            "HAVING",
+            "ORDER BY time DESC",
+            "SORDER BY",
+            "LIMIT",
+            "SLIMIT",
+            "OFFSET",
+        ]));
         candidates
     }
 

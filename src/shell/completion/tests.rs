@@ -56,6 +56,25 @@ fn schema_names_complete_by_context() {
 }
 
 #[test]
+fn select_extensions_complete() {
+    check("SELECT shi|", &["shift("]);
+    check("SELECT sum(x) / tot|", &["total("]);
+    check("SELECT now() - time_o|", &["time_of("]);
+    check("SELECT CAST(coalesce(x, 1) AS |", &["float", "integer"]);
+    check("SELECT mean(*) AS |", &["*"]);
+    check("SELECT x FROM cpu WHERE coa|", &["coalesce("]);
+    check("SELECT x FROM cpu WHERE host IS|", &["IS NULL", "IS NOT NULL"]);
+    check("SELECT x FROM cpu WHERE host IS NOT |", &["NULL"]);
+    check("SELECT x FROM cpu WHERE time > date_trunc('mo|", &["'month'"]);
+    check("SELECT x FROM cpu GROUP BY floor(|", &["usage"]);
+    check("SELECT x FROM cpu GROUP BY floor(usage) A|", &["AS"]);
+    check("SELECT x FROM cpu GROUP BY host SO|", &["SORDER BY"]);
+    check("SELECT x FROM cpu GROUP BY * SORDER |", &["BY"]);
+    check("SELECT x FROM cpu GROUP BY host SORDER BY ma|", &["max("]);
+    check("SELECT x FROM cpu GROUP BY host SORDER BY max(usage) |", &["DESC", "ASC", "SLIMIT"]);
+}
+
+#[test]
 fn keywords_match_the_typed_case() {
     check("sel|", &["select"]);
     check("SH|", &["SHOW"]);
@@ -73,6 +92,7 @@ fn shell_commands_and_arguments_complete() {
     check("insert c|", &["cpu"]);
     check("insert cpu,|", &["host", "region"]);
     check("\\watch 2 SELECT * FROM c|", &["cpu"]);
+    check("\\delete 2 SELECT * FROM c|", &["cpu"]);
     check("prec|", &["precision"]);
 }
 

@@ -30,10 +30,13 @@ pub(super) const FUNCTIONS: &[(&str, &str)] = &[
     ("asin", "transformation"),
     ("atan", "transformation"),
     ("atan2", "transformation"),
+    ("cast", "transformation"),
     ("ceil", "transformation"),
+    ("coalesce", "transformation"),
     ("cos", "transformation"),
     ("cumulative_sum", "transformation"),
     ("date_part", "transformation"),
+    ("date_trunc", "transformation"),
     ("derivative", "transformation"),
     ("difference", "transformation"),
     ("elapsed", "transformation"),
@@ -49,9 +52,12 @@ pub(super) const FUNCTIONS: &[(&str, &str)] = &[
     ("non_negative_difference", "transformation"),
     ("pow", "transformation"),
     ("round", "transformation"),
+    ("shift", "transformation"),
     ("sin", "transformation"),
     ("sqrt", "transformation"),
     ("tan", "transformation"),
+    ("time_of", "transformation"),
+    ("total", "transformation"),
     ("holt_winters", "predictor"),
     ("holt_winters_with_fit", "predictor"),
     ("chande_momentum_oscillator", "technical"),
@@ -70,6 +76,14 @@ pub(super) const FUNCTIONS: &[(&str, &str)] = &[
     ("linear", "fill"),
     ("carry", "fill"),
 ];
+
+/// The functions of one point that are offered in `WHERE` and `GROUP BY`.
+pub(super) const SCALARS: [&str; 7] =
+    ["date_part(", "date_trunc(", "cast(", "coalesce(", "floor(", "ceil(", "round("];
+pub(super) const CAST_TYPES: [&str; 5] = ["float", "integer", "unsigned", "string", "boolean"];
+/// The units of `date_trunc`.
+pub(super) const DATE_UNITS: [&str; 8] =
+    ["year", "quarter", "month", "week", "day", "hour", "minute", "second"];
 
 /// Keywords that start a statement.
 pub(super) const STATEMENTS: [&str; 13] = [
