@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 use tidemark_calendar::time_zone::Zone;
-use tidemark_influxql::{SelectStatement, Source, Statement};
+use tidemark_influxql::{Expr, PointQuery, SelectStatement, Source, Statement};
 use tidemark_net::http1::RequestBody;
 use tidemark_query::compile::condition::{self, Bounds, TimeContext};
 
@@ -39,6 +39,28 @@ pub(super) struct StatementInfo {
     /// determine it.
     from: Option<i64>,
     to: Option<i64>,
+    /// The zone in `tz()`, if all SELECTs agree.
+    time_zone: Option<String>,
+    /// The windows that the rows stand for, if all SELECTs agree.
+    windows: Option<Windows>,
+    /// The columns that `GROUP BY date_part()` adds. They label a row rather than measure something.
+    date_parts: Vec<String>,
+    deletion: Deletion,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Windows {
+    Fixed,
+    Calendar,
+}
+
+/// The [`PointQuery`] with which the console can delete the rows, or the reason why there is none.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Deletion {
+    Possible { db: Option<String>, rp: Option<String>, measurement: String, text: String },
+    Refused { refusal: &'static str },
 }
 
 impl Http {
@@ -79,7 +101,47 @@ fn describe(statements: &[Statement], now: i64) -> StatementInfo {
         source: selects().find_map(first_source),
         from: range.min.map(to_ms),
         to: range.max.map(to_ms),
+        time_zone: unanimous(selects().map(|select| select.time_zone.clone())),
+        windows: unanimous(selects().map(windows)),
+        date_parts: selects().flat_map(date_parts).collect(),
+        deletion: match PointQuery::new(statements) {
+            Ok(PointQuery { database: db, retention_policy: rp, measurement, text }) => {
+                Deletion::Possible { db, rp, measurement, text }
+            }
+            Err(refusal) => Deletion::Refused { refusal },
+        },
     }
+}
+
+fn unanimous<T: PartialEq>(mut values: impl Iterator<Item = Option<T>>) -> Option<T> {
+    let first = values.next()?;
+    if values.all(|value| value == first) { first } else { None }
+}
+
+/// Returns the windows of a SELECT or, if it calls no function, those of its subqueries.
+fn windows(select: &SelectStatement) -> Option<Windows> {
+    if let Some(arguments) = select.dimensions.iter().find_map(|it| it.expr.arguments_of("time")) {
+        return Some(if matches!(arguments, [Expr::Months(_), ..]) {
+            Windows::Calendar
+        } else {
+            Windows::Fixed
+        });
+    }
+    let mut has_call = false;
+    for field in &select.fields {
+        field.expr.walk(&mut |expr| has_call |= matches!(expr, Expr::Call(_)));
+    }
+    unanimous(select.sources.iter().map(|source| match source {
+        Source::Subquery(inner) if !has_call => windows(inner),
+        _ => None,
+    }))
+}
+
+fn date_parts(select: &SelectStatement) -> impl Iterator<Item = String> {
+    select.dimensions.iter().filter_map(|dimension| match dimension.expr.arguments_of("date_part")? {
+        [Expr::String(part), ..] => Some(part.to_lowercase()),
+        _ => None,
+    })
 }
 
 /// Classifies a statement. Changes are destructive by default, so that the console asks for confirmation for

@@ -12,7 +12,7 @@ export type Route = {
   to: string
   /** The auto-refresh interval, such as `5s`, or empty for none. */
   refresh: string
-  /** How a result is shown: `chart`, `table` or `json`. */
+  /** How a result is shown: `chart`, `table` or `json`, or empty for the view that suits it. */
   view: string
   /** The ID of the node that is selected on the Health page. */
   node: string
@@ -27,7 +27,7 @@ const DEFAULTS: Route = {
   from: 'now-1h',
   to: 'now',
   refresh: '',
-  view: 'chart',
+  view: '',
   node: '',
   find: '',
 }

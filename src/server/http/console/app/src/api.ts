@@ -125,8 +125,8 @@ export type QueryOptions = {
   signal?: AbortSignal
   /** Makes the server reject statements that modify anything. */
   isReadOnly?: boolean
-  /** Returns times as RFC 3339 strings with full precision instead of epoch milliseconds. */
-  hasExactTimes?: boolean
+  /** The format of times. The default, epoch milliseconds, is the only one that loses precision. */
+  times?: 'ms' | 'ns' | 'rfc3339'
   /** Asks for hints about likely mistakes in the query. */
   wantsAdvice?: boolean
   /** Bypasses the `QUERIES_MAX` limit. */
@@ -152,7 +152,7 @@ export async function query(q: string, options: QueryOptions = {}): Promise<Quer
     const body = queryBody(q, options)
     body.set('chunked', 'true')
     if (options.wantsAdvice) body.set('advice', 'true')
-    if (!options.hasExactTimes) body.set('epoch', 'ms')
+    if (options.times !== 'rfc3339') body.set('epoch', options.times ?? 'ms')
     const startTime = performance.now()
     const controller = new AbortController()
     options.signal?.addEventListener('abort', () => controller.abort())
@@ -229,6 +229,8 @@ export function parseExact(json: string) {
   return JSON.parse(marked, (_, value) => (value?.[''] ? BigInt(value['']) : value))
 }
 
+export type PointQuery = { db: string | null; rp: string | null; measurement: string; text: string }
+
 /** The server's analysis of a query. The fields are documented in `src/server/http/console/parse.rs`. */
 export type Parsed = {
   effect: 'read' | 'change' | 'destructive'
@@ -236,11 +238,18 @@ export type Parsed = {
   source: string | null
   from: number | null
   to: number | null
+  timeZone: string | null
+  windows: 'fixed' | 'calendar' | null
+  dateParts: string[]
+  deletion: PointQuery | { refusal: string }
 }
 
 /** Parses a query on the server without executing it. Throws the parse error if the query is invalid. */
-export const parseQuery = (q: string, params: object, signal: AbortSignal) =>
-  fetchJson<Parsed>('parse', { method: 'POST', body: queryBody(q, { params }), signal })
+export async function parseQuery(q: string, params: object, signal: AbortSignal): Promise<Parsed> {
+  const parsed = await fetchJson<Parsed>('parse', { method: 'POST', body: queryBody(q, { params }), signal })
+  // During an upgrade, a load balancer may send the request to an older node.
+  return parsed.deletion ? parsed : { ...parsed, dateParts: [], deletion: { refusal: 'upgrade all nodes' } }
+}
 
 /** Runs a query and returns one column as strings. */
 export async function queryColumn(q: string, db?: string, columnIndex = 0): Promise<string[]> {

@@ -18,6 +18,8 @@ type ChartProps = {
    */
   isLastWindowPartial: boolean
   height: number
+  /** The time zone of the labels, if it is not the selected one. */
+  zone?: string
   /** The index of the line to highlight. */
   focus: number | null
   /** Called with the range that the user dragged over, in Unix milliseconds. */
@@ -52,6 +54,7 @@ const axisNumber = (value: number | null) =>
 
 export function Chart(props: ChartProps) {
   const { x, lines, hidden, range, height, focus } = props
+  const zone = props.zone ?? (isUtc.value ? 'Etc/UTC' : undefined)
   const host = useRef<HTMLDivElement>(null)
   const tooltip = useRef<HTMLDivElement>(null)
   const plot = useRef<uPlot | undefined>(undefined)
@@ -77,7 +80,8 @@ export function Chart(props: ChartProps) {
       const [name, value] = element.children as unknown as HTMLElement[]
       name.textContent = line!.label
       name.style.color = line!.color
-      value.textContent = `${formatNumber(line!.values[idx!])}  ·  ${formatTimestamp(x[idx!] * 1000).slice(5)}`
+      const time = formatTimestamp(x[idx!] * 1000, zone).slice(5)
+      value.textContent = `${formatNumber(line!.values[idx!])}  ·  ${time}`
       element.style.transform = `translate(${Math.min(left + 74, chart.width - element.offsetWidth - 8)}px, ${Math.max(top - 46, 0)}px)`
     }
 
@@ -134,9 +138,7 @@ export function Chart(props: ChartProps) {
         legend: { show: false },
         focus: { alpha: isThin ? 0.18 : 0.35 },
         cursor: { focus: { prox: 24 }, drag: { x: true, y: false, setScale: false }, points: { size: 7 } },
-        ...(isUtc.value
-          ? { tzDate: (seconds: number) => uPlot.tzDate(new Date(seconds * 1000), 'Etc/UTC') }
-          : {}),
+        ...(zone ? { tzDate: (seconds: number) => uPlot.tzDate(new Date(seconds * 1000), zone) } : {}),
         scales: {
           x: { range: () => range },
           y: {
@@ -183,7 +185,7 @@ export function Chart(props: ChartProps) {
       observer.disconnect()
       chart.destroy()
     }
-  }, [x, lines, range[0], range[1], height, isUtc.value])
+  }, [x, lines, range[0], range[1], height, zone])
 
   useEffect(() => {
     const chart = plot.current!

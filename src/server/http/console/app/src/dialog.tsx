@@ -10,14 +10,16 @@ type Confirmation = {
   statement: string
   /** A name that the user must type to confirm. */
   name?: string
+  /** A consequence that the statement does not show. */
+  note?: string
   resolve(isConfirmed: boolean): void
 }
 
 const pending = signal<Confirmation | null>(null)
 
 /** Shows the dialog and resolves to whether the user confirmed. */
-export const askConfirmation = (title: string, statement: string, name?: string) =>
-  new Promise<boolean>(resolve => (pending.value = { title, statement, name, resolve }))
+export const askConfirmation = (title: string, statement: string, more?: { name?: string; note?: string }) =>
+  new Promise<boolean>(resolve => (pending.value = { title, statement, ...more, resolve }))
 
 /** Runs a statement after confirmation and shows the outcome in a toast. Returns whether it succeeded. */
 export async function confirmAndRun(
@@ -26,7 +28,7 @@ export async function confirmAndRun(
   options: { db?: string; name?: string; onSuccess?(): unknown } = {},
 ): Promise<boolean> {
   const masked = statement.replace(/(PASSWORD(?: FOR "(?:\\.|[^"\\])*" =)?) '(?:\\.|[^'\\])*'/, "$1 '••••'")
-  if (!(await askConfirmation(title, masked, options.name))) return false
+  if (!(await askConfirmation(title, masked, { name: options.name }))) return false
   try {
     await query(statement, { db: options.db, skipsQueue: true })
     showToast('Statement executed')
@@ -62,7 +64,8 @@ export function ConfirmDialog() {
         }}
       >
         <h2 id="confirm-title">{confirmation.title}</h2>
-        <pre>{confirmation.statement}</pre>
+        {confirmation.note && <p class="notice">{confirmation.note}</p>}
+        <pre tabIndex={0}>{confirmation.statement}</pre>
         {confirmation.name && (
           <label class="field">
             Type <b>{confirmation.name}</b> to confirm

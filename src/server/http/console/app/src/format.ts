@@ -58,11 +58,23 @@ export const durationMs = (text: string) =>
 /** Converts an RFC 3339 string to epoch milliseconds. Numbers are returned unchanged. */
 export const toEpochMs = (time: number | string) => (typeof time === 'number' ? time : Date.parse(time))
 
-/** Formats a date and time in the selected time zone. String inputs keep their nanoseconds. */
-export function formatTimestamp(time: number | string): string {
+/** Returns the name of a time zone if the browser knows it. */
+export function knownZone(timeZone: string | null): string | undefined {
+  try {
+    return timeZone && new Intl.DateTimeFormat('sv', { timeZone }).format() ? timeZone : undefined
+  } catch {
+    return undefined
+  }
+}
+
+/** Formats a date and time in `timeZone`, or else in the selected one. Strings keep their nanoseconds. */
+export function formatTimestamp(time: number | string, timeZone?: string): string {
   const date = new Date(toEpochMs(time))
   if (isNaN(+date)) return String(time)
-  const text = isUtc.value ? date.toISOString().slice(0, 19).replace('T', ' ') : date.toLocaleString('sv')
+  const text =
+    isUtc.value && !timeZone
+      ? date.toISOString().slice(0, 19).replace('T', ' ')
+      : date.toLocaleString('sv', timeZone ? { timeZone } : undefined)
   const fraction =
     typeof time === 'string'
       ? (/\.\d+/.exec(time)?.[0] ?? '')

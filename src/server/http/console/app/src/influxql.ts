@@ -10,7 +10,7 @@ const KEYWORDS = (
   'SELECT FROM WHERE GROUP BY ORDER LIMIT OFFSET SLIMIT SOFFSET FILL AND OR AS INTO DESC ASC SHOW DATABASES MEASUREMENTS SERIES CARDINALITY ' +
   'EXACT TAG FIELD KEYS VALUES WITH KEY IN RETENTION POLICIES POLICY ON CREATE DATABASE DROP DELETE ALTER DURATION REPLICATION DEFAULT QUERIES ' +
   'KILL QUERY USERS USER PASSWORD GRANT REVOKE ALL PRIVILEGES CONTINUOUS SUBSCRIPTIONS STATS DIAGNOSTICS SHARDS SERVERS EXPLAIN ANALYZE ' +
-  'ESTIMATE BEGIN END TIME HAVING NOT CASE WHEN THEN ELSE RENAME TO FUTURE PAST'
+  'ESTIMATE BEGIN END TIME HAVING NOT CASE WHEN THEN ELSE RENAME TO FUTURE PAST SORDER IS NULL'
 ).split(' ')
 
 const FUNCTIONS: Record<string, string> = {
@@ -43,6 +43,14 @@ const FUNCTIONS: Record<string, string> = {
   rate: 'growth of a counter per second',
   time_weighted_mean: 'average over time',
   date_part: "('dow', time)",
+  date_trunc: "('month', now())",
+  shift: '(aggregate, 1w)',
+  total: 'sum over all series',
+  time_of: 'time of a selected point',
+  now: 'current time',
+  cast: '(value AS type)',
+  coalesce: 'first value that is not null',
+  floor: 'round down',
   holt_winters: 'forecast',
 }
 
@@ -52,6 +60,16 @@ const PARAMETERS: [string, string][] = [
   ['$step', 'automatic GROUP BY interval'],
   ['$timeFilter', 'time range condition (Grafana)'],
 ]
+
+/** The places where only a few words can follow, by the text before them. */
+const FIXED_OPERANDS: [RegExp, string[]][] = [
+  [/\bcast\s*\((?:[^()]|\([^()]*\))*\sas\s+$/i, ['float', 'integer', 'unsigned', 'string', 'boolean']],
+  [/\bdate_trunc\s*\(\s*$/i, 'year quarter month week day hour minute second'.split(' ').map(quoteString)],
+  [/\(\*\)\s+as\s+$/i, ['*']],
+]
+
+/** Matches the text before a slash that starts a regex rather than a division. */
+const BEFORE_REGEX = /(?:^|[~,(.=]|\b(?:select|from|by))\s*$/i
 
 const keywords = new Set(KEYWORDS)
 
@@ -66,7 +84,8 @@ export const influxql = StreamLanguage.define({
     if (stream.match(/^"(?:\\.|[^"\\])*"?/)) return 'variableName'
     if (stream.match(/^'(?:\\.|[^'\\])*'?/)) return 'string'
     if (stream.match(/^\$\w+/)) return 'parameter'
-    if (stream.match(/^\/(?:\\.|[^/\\])+\//)) return 'string'
+    const startsRegex = stream.peek() === '/' && BEFORE_REGEX.test(stream.string.slice(0, stream.pos))
+    if (startsRegex && stream.match(/^\/(?:\\.|[^/\\])+\//)) return 'string'
     if (stream.match(/^\d+(?:\.\d+)?(?:ns|us|µ|u|ms|mo|s|m|h|d|w|y)?/)) return 'number'
     const word = stream.match(/^[A-Za-z_]\w*/) as RegExpMatchArray | null
     if (!word) {
@@ -82,8 +101,8 @@ export const influxql = StreamLanguage.define({
 const quoteIfNeeded = (name: string) =>
   /^[A-Za-z_]\w*$/.test(name) && !keywords.has(name.toUpperCase()) ? name : quoteIdent(name)
 
-/** Inserts a quoted tag value, replacing the closing quote if the editor has already added one. */
-function insertTagValue(view: EditorView, completion: Completion, from: number, to: number) {
+/** Inserts a value, replacing the closing quote if the editor has already added one. */
+function insertValue(view: EditorView, completion: Completion, from: number, to: number) {
   const end = view.state.sliceDoc(to, to + 1) === "'" ? to + 1 : to
   view.dispatch({
     changes: { from, to: end, insert: completion.label },
@@ -110,6 +129,9 @@ export async function complete(
   const name = source?.[1] ?? source?.[2] ?? ''
   const measurement = schema.measurements[name]
 
+  const operands = FIXED_OPERANDS.find(([pattern]) => pattern.test(before.slice(0, word.from)))?.[1]
+  if (operands) return { from: word.from, options: operands.map(label => ({ label, apply: insertValue })) }
+
   const comparison = /(?:"([^"]+)"|(\w+))\s*(?:=|!=|<>)\s*'?[^'\s]*$/.exec(before)
   const tag = comparison?.[1] ?? comparison?.[2]
   if (tag && measurement?.tags.includes(tag)) {
@@ -125,7 +147,7 @@ export async function complete(
         label: quoteString(value),
         type: 'text',
         detail: tag,
-        apply: insertTagValue,
+        apply: insertValue,
       })),
     }
   }

@@ -40,6 +40,8 @@ const COLORS = [
   ['#475569', '#a9b7c9'],
 ]
 
+export const colorAt = (at: number, isDark: boolean) => COLORS[at % COLORS.length][isDark ? 1 : 0]
+
 /** Returns `null` if there is nothing to plot. Labels omit tags that have the same value in every series. */
 export function toChartData(series: Series[], isDark: boolean): ChartData | null {
   const varyingTags = new Set<string>()
@@ -81,7 +83,7 @@ export function toChartData(series: Series[], isDark: boolean): ChartData | null
         .filter(group => group.lines.length)
     : groups
   const lines = visibleGroups.flatMap(group => group.lines)
-  lines.forEach((line, at) => (line.color = COLORS[at % COLORS.length][isDark ? 1 : 0]))
+  lines.forEach((line, at) => (line.color = colorAt(at, isDark)))
   const x = alignTimes(visibleGroups, lines)
   for (const line of lines) line.segments = splitAtGaps(x, line.values)
   return { x, lines, omitted: allLines.length - lines.length }

@@ -8,7 +8,7 @@ const ROW_PX = 29
 const RENDERED_ROWS = 60
 const OVERSCAN_ROWS = 10
 
-export function Table({ result }: { result: QueryResult }) {
+export function Table({ result, zone }: { result: QueryResult; zone?: string }) {
   const [top, setTop] = useState(0)
   const [order, setOrder] = useState<(SortOrder & { at: number }) | null>(null)
   const { head, rows: unsorted } = useMemo(() => toTable(result.series), [result])
@@ -32,7 +32,7 @@ export function Table({ result }: { result: QueryResult }) {
     ['number', 'bigint'].includes(typeof value) && !isTime[at]
   const cell = (value: Value | undefined, at: number) => {
     if (value === null || value === undefined) return <i>null</i>
-    return isTime[at] ? formatTimestamp(value as number | string) : String(value)
+    return isTime[at] ? formatTimestamp(value as number | string, zone) : String(value)
   }
   const spacer = (count: number) => <tr aria-hidden="true" style={{ height: `${count * ROW_PX}px` }} />
   return (

@@ -1,12 +1,45 @@
 // The schema browser next to the editor. Clicking a field plots it, and clicking a tag groups by it.
+import { useEffect, useState } from 'preact/hooks'
 import { quoteIdent } from './api'
-import { MEASUREMENTS_MAX, type Schema } from './schema'
+import { MEASUREMENTS_MAX, type Schema, schema as loadSchema } from './schema'
+
+const SEARCH_DEBOUNCE_MS = 250
+const NO_SCHEMA: Schema = { measurements: {}, hasMore: false }
+
+type SchemaStatus = 'loading' | 'loaded' | Error
+type Loaded = { db: string; rp: string; search: string; schema: Schema; error?: Error }
+
+/** Returns the schema of a retention policy, the status of its request, and a function that retries it. */
+export function useSchema(db: string, rp: string, search: string): [Schema, SchemaStatus, () => void] {
+  const [last, setLast] = useState<Loaded | null>(null)
+  const loaded = last?.db === db && last.rp === rp ? last : null
+  // The whole schema is filtered locally, without a request.
+  const isWhole = loaded && !loaded.error && !loaded.search && !loaded.schema.hasMore
+  const isLoading = Boolean(db) && !isWhole && loaded?.search !== search
+  useEffect(() => {
+    if (!isLoading) return
+    let isCurrent = true
+    const show = (schema: Schema, error?: Error) => isCurrent && setLast({ db, rp, search, schema, error })
+    const timer = setTimeout(
+      () => loadSchema(db, rp, search).then(show, error => show(NO_SCHEMA, error)),
+      search ? SEARCH_DEBOUNCE_MS : 0,
+    )
+    return () => {
+      isCurrent = false
+      clearTimeout(timer)
+    }
+  }, [db, rp, search, isLoading])
+  const status = isLoading ? 'loading' : (loaded?.error ?? 'loaded')
+  return [loaded?.schema ?? NO_SCHEMA, status, () => setLast(null)]
+}
 
 type TreeProps = {
   schema: Schema
+  status: SchemaStatus
   search: string
   q: string
   isOpen: boolean
+  onRetry(): void
   onSearch(text: string): void
   onField(measurement: string, field: string): void
   onTag(measurement: string, tag: string): void
@@ -14,7 +47,7 @@ type TreeProps = {
 
 const TYPE_ICONS: Record<string, string> = { string: 'ab', boolean: '01' }
 
-export function Tree({ schema, search, q, isOpen, onSearch, onField, onTag }: TreeProps) {
+export function Tree({ schema, status, search, q, isOpen, onRetry, onSearch, onField, onTag }: TreeProps) {
   const measurements = Object.entries(schema.measurements)
   const needle = search.toLowerCase()
   const visible = measurements
@@ -62,7 +95,18 @@ export function Tree({ schema, search, q, isOpen, onSearch, onField, onTag }: Tr
       {schema.hasMore && (
         <p class="dim">Showing the first {MEASUREMENTS_MAX} measurements. Search to find others.</p>
       )}
-      {!visible.length && <p class="dim">{search ? 'No matches' : 'No measurements'}</p>}
+      {status instanceof Error ? (
+        <p class="bad">
+          Failed to load measurements: {status.message}{' '}
+          <button class="link" onClick={onRetry}>
+            Retry
+          </button>
+        </p>
+      ) : (
+        !visible.length && (
+          <p class="dim">{status === 'loading' ? 'Loading…' : search ? 'No matches' : 'No measurements'}</p>
+        )
+      )}
     </aside>
   )
 }

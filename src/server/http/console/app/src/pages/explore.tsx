@@ -19,15 +19,14 @@ import { queryHistory, addToHistory } from '../history'
 import { Menu } from '../menu'
 import { OtherPolicies } from '../policy-choice'
 import { Preview } from '../preview'
-import { type Schema, chartQuery, clearSchemaCache, schema } from '../schema'
+import { chartQuery, clearSchemaCache } from '../schema'
 import { copyToClipboard, loadDatabases, showToast } from '../session'
 import { resolveTime, stepFor } from '../time-range'
-import { Tree } from '../tree'
+import { Tree, useSchema } from '../tree'
 import { type Expanded, expand, hasSecretInComment, parametersFor } from '../variables'
 import { Results } from './results'
 
 const PREVIEWS_MAX = 6
-const SEARCH_DEBOUNCE_MS = 250
 /** The maximum number of points per chart series. */
 const POINTS_MAX = 400
 /** The minimum horizontal space per point, which limits the points in a narrow chart. */
@@ -62,13 +61,11 @@ export type QueryRun = {
  */
 type Trigger = 'run' | 'url' | 'refresh'
 
-const NO_SCHEMA: Schema = { measurements: {}, hasMore: false }
-
 export function Explore() {
   const { q, rp, from, to } = route.value
   const db = selectedDatabase()
-  const [loadedSchema, setLoadedSchema] = useState(NO_SCHEMA)
   const [search, setSearch] = useState('')
+  const [loadedSchema, schemaStatus, reloadSchema] = useSchema(db, rp, search)
   const [text, setText] = useState(q)
   const [editorContent, setEditorContent] = useState({ text: q })
   const [lastRun, setLastRun] = useState<QueryRun | null>(null)
@@ -87,9 +84,6 @@ export function Explore() {
   const lastUrlQuery = useRef(q)
   /** The history entry shown in the editor, or -1 if the user is not browsing the history. */
   const historyIndex = useRef(-1)
-  /** The database and retention policy whose schema is fully loaded. */
-  const fullyLoadedSchemaKey = useRef('')
-  const schemaKey = JSON.stringify([db, rp])
   const error = failure?.message ?? ''
 
   const setEditorText = (q: string) => {
@@ -153,7 +147,7 @@ export function Explore() {
         signal,
         isReadOnly: parsed.effect === 'read',
         wantsAdvice: true,
-        hasExactTimes: !/\btime\s*\(/i.test(q),
+        times: parsed.windows ? 'ms' : 'rfc3339',
         onRows: trigger === 'refresh' ? undefined : setLoadedRows,
       })
       setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
@@ -183,25 +177,6 @@ export function Explore() {
   }
 
   useEffect(() => {
-    // If the whole schema is loaded, the schema browser filters it locally and no request is needed.
-    if (!db || (search && fullyLoadedSchemaKey.current === schemaKey)) return
-    let isCurrent = true
-    const show = (loaded: Schema) => {
-      if (!isCurrent) return
-      if (!search) fullyLoadedSchemaKey.current = loaded.hasMore ? '' : schemaKey
-      setLoadedSchema(loaded)
-    }
-    const timer = setTimeout(
-      () => schema(db, rp, search).then(show, () => show(NO_SCHEMA)),
-      search ? SEARCH_DEBOUNCE_MS : 0,
-    )
-    return () => {
-      isCurrent = false
-      clearTimeout(timer)
-    }
-  }, [schemaKey, search])
-
-  useEffect(() => {
     const isSubmitted = submittedQuery.current === q
     submittedQuery.current = null
     // Keep the editor's draft if only the range or policy changed, or if the user typed after clicking Run.
@@ -214,6 +189,9 @@ export function Explore() {
   const interval = lastRun?.parsed.effect === 'read' ? refreshMs() : undefined
   // A query with a password in a comment is not in the URL, so refresh it from the last run.
   const refreshQuery = lastRun && hasSecretInComment(lastRun.q) ? lastRun.q : q
+  // A delete may end after the user has moved on to another query.
+  const latestRefresh = useRef(() => {})
+  latestRefresh.current = () => void (inFlight.current || execute(refreshQuery, 'refresh'))
   useEffect(() => {
     if (!interval) return
     // A refresh is skipped while a request is in flight, so slow queries do not pile up.
@@ -287,9 +265,11 @@ export function Explore() {
     <div class="explore">
       <Tree
         schema={loadedSchema}
+        status={schemaStatus}
         search={search}
         q={text}
         isOpen={isTreeOpen}
+        onRetry={reloadSchema}
         onSearch={setSearch}
         onField={plotField}
         onTag={toggleGroupBy}
@@ -383,15 +363,16 @@ export function Explore() {
             run={lastRun}
             isStale={Boolean(error)}
             onDownload={downloadCsv}
+            onDeleted={() => latestRefresh.current()}
           />
         )}
-        {isBlank && !search && !names.length && <OtherPolicies db={db} rp={rp} />}
+        {isBlank && schemaStatus === 'loaded' && !search && !names.length && <OtherPolicies db={db} rp={rp} />}
         {isBlank &&
           names
             .slice(0, PREVIEWS_MAX)
             .map(name => (
               <Preview
-                key={[schemaKey, name, from, to].join()}
+                key={JSON.stringify([db, rp, name, from, to])}
                 db={db}
                 rp={rp}
                 measurement={name}

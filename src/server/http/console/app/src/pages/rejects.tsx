@@ -38,7 +38,7 @@ export function Rejects({ db, onEdit }: { db: string; onEdit(draft: Draft): void
   const [rejects, setRejects] = useState<Reject[]>([])
   usePolling(POLL_INTERVAL_MS, () => {
     if (!databases.value?.includes(db) || !hasPrivilege('WRITE', db)) return setRejects([])
-    query('SHOW REJECTS ON ' + quoteIdent(db), { hasExactTimes: true, isReadOnly: true }).then(
+    query('SHOW REJECTS ON ' + quoteIdent(db), { times: 'rfc3339', isReadOnly: true }).then(
       result => setRejects(records(result) as Reject[]),
       () => setRejects([]),
     )

@@ -1,14 +1,24 @@
 // Shows a query result as a chart, a table or JSON, with summary statistics.
 import { useMemo, useState } from 'preact/hooks'
 import { navigate, route } from '../address'
-import { type QueryResult, ROWS_MAX, query } from '../api'
+import { type Parsed, type QueryResult, type Series, ROWS_MAX, query } from '../api'
+import { Bars, toBars } from '../bars'
 import { Chart } from '../chart'
 import { RefreshPicker } from '../controls'
-import { formatBytes, formatCount, formatNumber, formatDuration, formatTimestamp, toEpochMs } from '../format'
+import { deleteRows } from '../deletion'
+import {
+  formatBytes,
+  formatCount,
+  formatNumber,
+  formatDuration,
+  formatTimestamp,
+  knownZone,
+  toEpochMs,
+} from '../format'
 import { type ChartData, toChartData } from '../lines'
 import { OtherPolicies } from '../policy-choice'
 import { toJson } from '../rows'
-import { copyToClipboard, isDark } from '../session'
+import { canModify, copyToClipboard, hasPrivilege, isDark } from '../session'
 import { Table } from '../table'
 import { type Range, axisRange } from '../time-range'
 import type { QueryRun } from './explore'
@@ -23,18 +33,43 @@ const VIEWS = new Map([
 ])
 
 /** `isStale` means that a later query failed, so `run` is the previous result. */
-type ResultsProps = { run: QueryRun; isStale: boolean; onDownload(): void }
+type ResultsProps = { run: QueryRun; isStale: boolean; onDownload(): void; onDeleted(): void }
 
-export function Results({ run, isStale, onDownload }: ResultsProps) {
+/** Returns the query's own time zone. Without `tz()`, months start in UTC. */
+const zoneOf = ({ timeZone, windows }: Parsed) =>
+  knownZone(timeZone ?? (windows === 'calendar' ? 'UTC' : null))
+
+/** Returns whether a column after the time has text, which a chart would hide. */
+const hasText = ({ values }: Series) =>
+  values.some(row => row.some((value, at) => at > 0 && typeof value === 'string'))
+
+export function Results({ run, isStale, onDownload, onDeleted }: ResultsProps) {
   const {
     result,
     step,
     parsed,
     expanded: { usesPicker, usesStep },
   } = run
-  const chartData = useMemo(() => toChartData(result.series, isDark.value), [result, isDark.value])
-  const selected = VIEWS.has(route.value.view) ? route.value.view : 'chart'
-  const view = selected === 'chart' && !chartData ? 'table' : selected
+  const zone = zoneOf(parsed)
+  const bars = useMemo(() => toBars(result.series, parsed, zone), [result])
+  const chartData = useMemo(
+    () => (bars ? null : toChartData(result.series, isDark.value)),
+    [result, isDark.value],
+  )
+  const defaultView = useMemo(() => (result.series.some(hasText) ? 'table' : 'chart'), [result])
+  const selected = VIEWS.has(route.value.view) ? route.value.view : defaultView
+  const view = selected === 'chart' && !chartData && !bars ? 'table' : selected
+  const [isDeleting, setDeleting] = useState(false)
+  const [deleteError, setDeleteError] = useState('')
+  const sourceDb = ('db' in parsed.deletion && parsed.deletion.db) || run.db
+  const offersDelete =
+    canModify.value && hasPrivilege('WRITE', sourceDb) && parsed.source && !parsed.windows && result.rows > 0
+  const startDelete = async () => {
+    setDeleteError('')
+    setDeleting(true)
+    await deleteRows(run, onDeleted).catch(error => setDeleteError(error.message))
+    setDeleting(false)
+  }
   // The time range picker has no effect on a query with its own time range, so zooming such a query changes
   // only the chart's axis.
   const [zoom, setZoom] = useState<Range | null>(null)
@@ -53,6 +88,7 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
     formatBytes(result.bytes),
     usesStep && `${formatDuration(step * 1000)} interval`,
     chartData && !usesPicker && 'time picker not used',
+    zone && `times in ${zone}`,
     result.isTruncated && `truncated at ${formatCount(ROWS_MAX)} rows; download CSV for all rows`,
   ].filter(Boolean)
   return (
@@ -63,7 +99,7 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
             <button
               role="tab"
               aria-selected={view === name}
-              disabled={name === 'chart' && !chartData}
+              disabled={name === 'chart' && !chartData && !bars}
               onClick={() => navigate({ view: name }, 'replace')}
             >
               {label}
@@ -88,9 +124,20 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
             <button class="ghost" onClick={onDownload}>
               CSV
             </button>
+            {/* A chart can hide rows, by its zoom or its legend. */}
+            {offersDelete && view === 'table' && (
+              <button class="ghost bad" disabled={isStale || isDeleting} onClick={startDelete}>
+                Delete rows…
+              </button>
+            )}
           </>
         )}
       </div>
+      {deleteError && (
+        <p class="error" role="alert">
+          {deleteError}
+        </p>
+      )}
       {result.warnings.map(warning => (
         <p class="notice">{warning}</p>
       ))}
@@ -103,10 +150,12 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
         <EmptyResult run={run} />
       ) : view === 'json' ? (
         <Json result={result} />
+      ) : view === 'chart' && bars ? (
+        <Bars {...bars} />
       ) : view === 'chart' && axis ? (
         <ChartWithLegend chartData={chartData} run={run} axis={axis} onZoom={setRange} />
       ) : (
-        <Table result={result} />
+        <Table result={result} zone={zone} />
       )}
     </>
   )
@@ -234,6 +283,7 @@ function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps)
         range={[axis[0] / 1000, axis[1] / 1000]}
         isLastWindowPartial={isLastWindowPartial}
         height={innerWidth < 700 ? 240 : 330}
+        zone={zoneOf(run.parsed)}
         onZoom={onZoom}
       />
       {chartData.omitted > 0 && (
@@ -311,7 +361,7 @@ function EmptyResult({ run: { db, rp, parsed, expanded, result } }: { run: Query
       )}
       {newest && (
         <p>
-          The newest point in {measurement} is at {formatTimestamp(newest)}.{' '}
+          The newest point in {measurement} is at {formatTimestamp(newest, zoneOf(parsed))}.{' '}
           {expanded.usesPicker && (
             <button
               class="link"

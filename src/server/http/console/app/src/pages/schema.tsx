@@ -210,7 +210,7 @@ function MeasurementDetails({
                     page: 'explore',
                     db,
                     rp,
-                    view: 'chart',
+                    view: '',
                     find: '',
                     q: chartQuery(name, field, type),
                   })}

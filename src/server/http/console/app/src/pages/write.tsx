@@ -105,7 +105,7 @@ export function Write({ isOnboarding }: { isOnboarding?: boolean }) {
         rp: policy,
         from: 'now-1h',
         to: 'now',
-        view: 'chart',
+        view: '',
         q: chartQuery(name, field, type, tags.slice(0, 1)),
       })
   }
