@@ -64,10 +64,10 @@ def median_ms(database: duckdb.DuckDBPyConnection, sql: str) -> float:
     return median_low(samples[1:] or samples)
 
 
-def response_rows(path: Path, has_time: bool) -> list[Row]:
+def response_rows(response: bytes, has_time: bool) -> list[Row]:
     """Flattens an InfluxQL response. Each row starts with its series' tags, in key order."""
     rows: list[Row] = []
-    for series in json.loads(path.read_bytes())["results"][0]["series"]:
+    for series in json.loads(response)["results"][0]["series"]:
         tags = [value for _, value in sorted(series.get("tags", {}).items())]
         rows += ((*tags, *(values if has_time else values[1:])) for values in series["values"])
     return rows
@@ -100,7 +100,7 @@ def count_differences(database: duckdb.DuckDBPyConnection, query: dict[str, str]
     candidates = Counter(database.execute(query["candidates"]).fetchall()) if query["candidates"] else None
     count = 0
     for directory in saved:
-        rows = response_rows(directory / f"{query['name']}-0.json", has_time)
+        rows = response_rows((directory / f"{query['name']}-0.json").read_bytes(), has_time)
         if text := difference(rows, expected, candidates):
             print(f"{query['name']} on {directory.name}: {text}", file=sys.stderr)
             count += 1
