@@ -18,7 +18,7 @@ from .generator import Generator
 from .inheritance import resolve
 from .mistakes import add_mistake
 from .model import Query, Row
-from .oracle import ZONES, Oracle
+from .oracle import NOW, ZONES, Oracle
 from .sql import translate
 
 MISTAKE_SHARE = 0.06
@@ -89,7 +89,7 @@ class Tester:
     def expected_rows(self, query: Query, now: int) -> list[Row]:
         if query.error:
             return []
-        sql = translate(self.oracle, query, now)
+        sql = translate(self.oracle, query, now).replace(NOW, str(now))
         if self.show_sql:
             print(sql)
         return self.oracle.run(sql)

@@ -40,11 +40,12 @@ def selected(query: Query) -> str:
 
 
 class Aggregation:
-    def __init__(self, oracle: Oracle, query: Query, source: str, now: int) -> None:
+    def __init__(self, oracle: Oracle, query: Query, calls: dict[int, Call], source: str, now: int) -> None:
+        self.calls = calls
         self.query = query
         self.source = source
         self.now = now
-        self.keys = ", ".join(["series", *query.tags])
+        self.keys = query.keys
         self.direction = "DESC" if query.descending else "ASC"
         self.start, self.end = query.read_range
         self.windows = self.all_windows = f"(SELECT {self.start}::BIGINT lo, {self.end} hi)"
@@ -59,28 +60,38 @@ class Aggregation:
         query = self.query
         if not query.aggregated:
             argument = query.calls[0].argument.sql
-            return self.transformed(f"SELECT *, {argument} a0 FROM ({self.source}) WHERE {selected(query)}")
-        sql = self.groups()
+            sql = f"SELECT *, {argument} a0 FROM ({self.source}) WHERE {selected(query)}"
+        else:
+            sql = self.groups()
         unfilled = query.fill == "none" or (query.fill == "null" and (query.outer or query.into))
         if query.window and not query.parts and not unfilled:
-            values = ", ".join(f"{self.filled(n, call)} AS a{n}" for n, call in enumerate(query.calls))
+            values = ", ".join(f"{self.filled(n, call)} AS a{n}" for n, call in self.calls.items())
             sql = f"""
                 WITH grouped AS MATERIALIZED ({sql}) SELECT {self.keys}, t, {values}
                 FROM (SELECT DISTINCT {self.keys} FROM grouped) CROSS JOIN (SELECT lo t FROM {self.windows})
                 FULL JOIN grouped USING ({self.keys}, t)"""
             if query.fill == "linear":
                 sql += f" JOIN {self.all_windows} ON lo = t"
-        return self.transformed(sql) if query.transformation else sql
-
-    def transformed(self, sql: str) -> str:
-        query = self.query
-        name = query.transformation.removeprefix("non_negative_")
         reads_results = any(
             inner.calls or inner.order or inner.row_limit or inner.series_limit for inner in query.levels[1:]
         )
-        if reads_results and query.read_range[0] < query.result_start:
+        return self.transformed(sql, reads_results) if query.transformation else sql
+
+    def selected_times(self) -> str:
+        """Returns the time of the point that the only call selects in each group, in the column `v`."""
+        [call] = self.calls.values()
+        time = SELECTOR_TIMES[call.function].format(v="arg", p=call.parameter)
+        return f"""
+            SELECT {self.keys}, {time} AS v, lo AS t
+            FROM (SELECT {self.keys}, t, {call.argument.sql} AS arg FROM ({self.source}))
+            {self.in_window} AND arg IS NOT NULL GROUP BY {self.keys}, lo HAVING v IS NOT NULL"""
+
+    def transformed(self, sql: str, reads_results: bool) -> str:
+        query = self.query
+        name = query.transformation.removeprefix("non_negative_")
+        if reads_results and query.read_range[0] < query.result_range[0]:
             # Of the rows before the first window, only the last counts.
-            first = f"(SELECT max(lo) FROM {self.all_windows} WHERE lo <= {query.result_start})"
+            first = f"(SELECT max(lo) FROM {self.all_windows} WHERE lo <= {query.result_range[0]})"
             sql = f"""
                 FROM ({sql}) WHERE a0 IS NOT NULL
                 QUALIFY lead(t) OVER (PARTITION BY {self.keys} ORDER BY t) >= {first} OR t >= {first}"""
@@ -91,7 +102,7 @@ class Aggregation:
 
     def groups(self) -> str:
         """Returns a row for each group in which any call has a value."""
-        calls = dict(enumerate(self.query.calls))
+        calls = self.calls
         classic = {n: call for n, call in calls.items() if call.function not in COUNTERS}
         selects = [self.classic(classic)] if classic else []
         selects += [self.counter(n, call) for n, call in calls.items() if n not in classic]
@@ -107,8 +118,9 @@ class Aggregation:
     def classic(self, calls: dict[int, Call]) -> str:
         query = self.query
         time = "lo"
-        if len(query.calls) == 1 and not query.window and not query.parts:
-            time = SELECTOR_TIMES.get(calls[0].function, "lo").format(v="arg0", p=calls[0].parameter)
+        if len(self.calls) == 1 and not (query.window or query.parts or query.derived):
+            [(n, call)] = calls.items()
+            time = SELECTOR_TIMES.get(call.function, "lo").format(v=f"arg{n}", p=call.parameter)
         values = []
         for n, call in calls.items():
             wraps = call.function == "sum" and call.argument.huge and call.argument.kind == "integer"

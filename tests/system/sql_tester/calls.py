@@ -14,8 +14,8 @@ SLOTS_MAX = 100_000
 DAY_PARTS = ["day", "dow", "isodow", "doy", "week", "month", "quarter", "year"]
 # The date parts that have one value in each of these windows. The other generated windows have none.
 CONSTANT_PARTS = {
-    "12h": DAY_PARTS, "1d": DAY_PARTS, "1mo": ["month", "quarter", "year"], "3mo": ["quarter", "year"],
-    "1y": ["year"],
+    "1h": DAY_PARTS, "12h": DAY_PARTS, "1d": DAY_PARTS, "1mo": ["month", "quarter", "year"],
+    "3mo": ["quarter", "year"], "1y": ["year"],
 }
 
 
@@ -34,7 +34,7 @@ def counter_functions(query: Query) -> list[str]:
     """Returns the counter functions that a query accepts."""
     if query.parts or query.transformation or any("date_part" in term.influxql for term in query.where):
         return []
-    if query.subquery and "date_part" in render(query.subquery):
+    if query.computed or (query.subquery and "date_part" in render(query.subquery)):
         return []
     # Date parts that were chosen earlier could divide the windows of a subquery.
     has_parts = query.schedule or any("date_part" in call.argument.influxql for call in query.calls)
@@ -54,7 +54,7 @@ def counter_functions(query: Query) -> list[str]:
 def functions(query: Query, argument: Expr) -> list[str]:
     """Returns the functions that have a specified result for an argument."""
     names = [*CARRIED, "count", "sum", "sum", "spread"] if argument.numeric else ["count", "first", "last"]
-    plain = "CASE" not in argument.influxql
+    plain = " " not in argument.influxql
     # Otherwise, a selector returns the time of its point, for which ties matter.
     grouped = query.window or query.parts
     if plain and argument.fields == ("k",):
@@ -116,8 +116,8 @@ def add_call(random: Random, query: Query, function: str, argument: Expr) -> Exp
     return Expr(text, f"a{query.calls.index(call)}", kind, precision, huge=huge)
 
 
-def transform(random: Random, query: Query, value: Expr) -> Expr:
-    """Replaces the query's transformation with one that suits `value`, and applies it."""
+def transform(random: Random, query: Query, value: Expr) -> tuple[str, Expr]:
+    """Returns the name of a transformation that suits `value`, and its result."""
     # As in InfluxDB, a moving average keeps a running sum, in which a huge float leaves its rounding error.
     names = ["cumulative_sum" if value.huge and value.kind == "float" else "moving_average"]
     if value.precision != Precision.APPROXIMATE:
@@ -127,10 +127,10 @@ def transform(random: Random, query: Query, value: Expr) -> Expr:
         names += ["difference", "cumulative_sum"]
         if query.window or not (query.outer or value.precision == Precision.APPROXIMATE):
             names.append("derivative")
-    name = query.transformation = random.choice(names)
+    name = random.choice(names)
     suffix = ", 1d" if "derivative" in name else ", 2" if name == "moving_average" else ""
     text = f"{name}({value.influxql}{suffix})"
     huge = value.huge or ("derivative" in name and not query.window)
     if suffix or value.precision != Precision.EXACT:
-        return Expr(text, value.sql, "float", Precision.APPROXIMATE, huge=huge)
-    return Expr(text, value.sql, value.kind, huge=huge)
+        return name, Expr(text, value.sql, "float", Precision.APPROXIMATE, huge=huge)
+    return name, Expr(text, value.sql, value.kind, huge=huge)

@@ -5,6 +5,7 @@ For the same reason, `mode` only reads the constant field `k`. Floats are multip
 
 Some names are absent from most time ranges. Only the first pod has the tags `rack` and `state`, only early
 points have the field `old`, and only late ones have the field `state`. `never` is not stored at all.
+The field `mixed` is text in early shards and a float in late ones.
 """
 
 from collections import Counter
@@ -19,6 +20,11 @@ FUTURE = 3_155_760_000 * 10**9  # 2070-01-01
 FUTURE_END = FUTURE + 100 * DAY
 # The weeks around 2023-03-29 and 2023-11-01 have clock changes, and enough points for daily windows.
 BUSY = [START + 271 * DAY, START + 488 * DAY]
+# The hours around these clock changes, and those a day away, have enough points for hourly windows.
+CLOCK_CHANGES = {
+    1_679_792_400 * 10**9: "Europe/Berlin", 1_698_541_200 * 10**9: "Europe/Berlin",
+    1_699_164_000 * 10**9: "America/New_York",
+}
 MEASUREMENTS = ["power", "flow", "net"]
 TAGS = {"host": ["a", "b", "B", ""], "site": ["east", "west", ""]}
 # Hosts that replace each other.
@@ -28,10 +34,12 @@ FIRST_POD_TAGS = {"rack": "ok", "state": "busy"}
 FIELDS: dict[str, Kind] = {
     "f": "float", "i": "integer", "c": "integer", "d": "float", "k": "integer", "s": "string", "b": "boolean",
     "huge": "integer", "old": "float", "state": "string", "never": "float",
+    "txt": "string", "mixed": "string",
 }
 # The sum of two such values overflows, and a float cannot tell their neighbors apart.
 HUGE = 3 * 2**61
 STRINGS = ["ok", "busy", "Down", "été"]
+TEXTS = ["12.75", " 7 ", "-3.5", "-0.25", "0", "+4", "1e2", "21", "TRUE", "f", "5 kW", "NaN", "inf"]
 SQL_TYPES = {"float": "DOUBLE", "integer": "BIGINT", "string": "VARCHAR", "boolean": "BOOLEAN"}
 COLUMNS = dict.fromkeys(["m", *TAGS, "rack", "state_tag", "stored_tags"], "VARCHAR") | {"t": "BIGINT"}
 COLUMNS |= {field: SQL_TYPES[kind] for field, kind in FIELDS.items()}
@@ -42,9 +50,12 @@ PAST_POINTS, FUTURE_POINTS = 350, 12
 
 def timestamp(random: Random, boundaries: list[int]) -> int:
     draw = random.random()
-    if draw < 0.35:
+    if draw < 0.12:
+        day = random.choice(list(CLOCK_CHANGES)) + random.randint(-1, 1) * DAY
+        return day + random.randrange(-8, 8) * HOUR // 4
+    if draw < 0.42:
         return random.randrange(START, END)
-    if draw < 0.6:
+    if draw < 0.65:
         return random.choice(BUSY) + random.randrange(-7 * 48, 7 * 48) * HOUR // 2
     return random.choice(boundaries) + random.choice([0, 0, 0, -1, -1, 1, HOUR // 2, -HOUR // 2, HOUR])
 
@@ -59,6 +70,7 @@ def choose_series(random: Random, series: list[tuple[str, str]], time: int) -> t
 
 def choose_fields(random: Random, time: int) -> list[str]:
     stored = {"old": time < EARLY, "state": LATE <= time < END, "never": False}
+    stored["mixed"] = not EARLY <= time < LATE
     return [field for field in FIELDS if stored.get(field, True) and random.random() < 0.65] or ["f"]
 
 
@@ -77,12 +89,14 @@ def generate(random: Random, boundaries: list[int]) -> tuple[str, str]:
                 "f": quarters / 4, "i": random.randint(-3, 9), "c": counter, "d": counter / 4,
                 "k": len(name), "s": random.choice(STRINGS), "b": random.random() < 0.5,
                 "huge": HUGE + counter, "old": counter / 2, "state": random.choice(STRINGS),
+                "txt": random.choice(TEXTS), "mixed": f"{counter / 4:g}",
             }
             present = choose_fields(random, time)
             tags = dict(zip(TAGS, key, strict=True))
             tags |= FIRST_POD_TAGS if key[0] == PODS[0] else dict.fromkeys(FIRST_POD_TAGS, "")
             tag_set = "".join(f",{tag}={value}" for tag, value in tags.items() if value)
-            fields = ",".join(f"{f}={LINE_FORMATS[FIELDS[f]].format(values[f])}" for f in present)
+            kinds = {**FIELDS, "mixed": "string" if time < EARLY else "float"}
+            fields = ",".join(f"{f}={LINE_FORMATS[kinds[f]].format(values[f])}" for f in present)
             lines.append(f"{name}{tag_set} {fields} {time}")
             cells = [str(values[field]) if field in present else "null" for field in FIELDS]
             rows.append(",".join([name, *tags.values(), "/".join(key), str(time), *cells]))

@@ -1,10 +1,10 @@
 """Generates conditions, CASE and arithmetic, in InfluxQL and SQL at once."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
-from .data import HUGE, PODS, SQL_TYPES, STRINGS, TAGS
-from .model import Expr, Kind, Precision
+from .data import END, HUGE, PODS, SQL_TYPES, START, STRINGS, TAGS
+from .model import Expr, Kind, Precision, Query
 from .oracle import PARTS, part_sql
 
 PATTERNS = ["^(a|east|ok)$", "(?i)^b", "st$", "t.", "^$", ".*"]
@@ -15,7 +15,19 @@ def date_part(part: str, zone: str) -> Expr:
 
 
 def tag(name: str) -> Expr:
-    return Expr(name, name, "string")
+    return Expr(name, name, "string", is_tag=True)
+
+
+def group_tag(query: Query, name: str) -> Expr:
+    """Returns a GROUP BY tag as its own query sorts and compares it."""
+    key = query.computed.get(name)
+    if not key or not key.numeric:
+        return tag(name)
+    return replace(key, influxql=name, sql=f"TRY_CAST({name} AS {SQL_TYPES[key.kind]})", fields=())
+
+
+def nullable(value: Expr) -> Expr:
+    return replace(value, sql=f"nullif({value.sql}, '')") if value.is_tag else value
 
 
 def combine(template: str, operands: list[Expr], kind: Kind = "boolean", sql: str = "") -> Expr:
@@ -32,6 +44,8 @@ def combine(template: str, operands: list[Expr], kind: Kind = "boolean", sql: st
 @dataclass
 class Expressions:
     random: Random
+    # The share of comparisons that are IS NULL or IS NOT NULL.
+    null_tests: float
 
     def literal(self, kind: Kind) -> Expr:
         text = {
@@ -43,16 +57,20 @@ class Expressions:
         return Expr(text, f"({text})::{SQL_TYPES[kind]}", kind)
 
     def likely_value(self, operand: Expr) -> str:
-        if operand.influxql in TAGS:
+        if operand.is_tag and operand.influxql in TAGS:
             return repr(self.random.choice([*TAGS[operand.influxql], self.random.choice(PODS)]))
         if operand.influxql.startswith("date_part"):
             return str(self.random.randint(*PARTS[operand.influxql.split("'")[1]]))
+        if operand.is_time:
+            return str(self.random.randrange(START, END))
         if operand.huge:
             return str(HUGE + self.random.randrange(60))
         return self.literal(operand.kind).influxql
 
     def comparison(self, operand: Expr) -> Expr:
         random = self.random
+        if random.random() < self.null_tests and not operand.influxql.startswith("date_part"):
+            return combine(f"{{}} IS {random.choice(['NULL', 'NOT NULL'])}", [nullable(operand)])
         if operand.precision == Precision.APPROXIMATE:
             # No result is close enough to this threshold for rounding to matter.
             return combine(f"{{}} {random.choice('<>')} {random.randrange(30)}.0137", [operand])

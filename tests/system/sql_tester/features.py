@@ -4,12 +4,13 @@ import re
 from collections.abc import Callable
 
 from . import data
+from .influxql import has_expression_argument, uses
 from .model import COUNTERS, HOUR, Query, Row
 
 PATTERNS = {
     "calendar window": r"time\(\d+(mo|y)", "calendar offset": r"time\(\w+,", "date_part": "date_part",
     "GROUP BY date_part": r"GROUP BY (time\([^)]*\), )?date_part", "HAVING": "HAVING",
-    "ORDER BY": r"ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
+    "ORDER BY": r" ORDER BY (?!time DESC )", "time DESC": "ORDER BY time DESC ", "join": r"\([a-z]+\.[a-z]",
     "IN": "(?<!NOT) IN ", "NOT IN": "NOT IN", "CASE": "CASE", "CASE argument": r"\w\(CASE",
     "increase": "increase", "rate": "rate", "time_weighted_mean": "time_weighted_mean",
     "fill(carry)": "carry", "fill(linear)": "linear", "fill(previous)": "previous",
@@ -28,6 +29,7 @@ def is_regrouped(level: Query) -> bool:
 # A query has one of these features if any of its levels does.
 PROPERTIES: dict[str, Callable[[Query], object]] = {
     "inherited zone": lambda level: level.omits_zone and level.zone != "UTC",
+    "hourly window": lambda level: level.window and level.window.hours == 1,
     "inherited window": lambda level: level.inherits_window,
     "regrouped subquery": is_regrouped,
     "  raw transformation": lambda level: is_regrouped(level) and level.transformation and not level.window,
@@ -39,14 +41,34 @@ PROPERTIES: dict[str, Callable[[Query], object]] = {
     "counter with date_part": lambda level: level.schedule and level.calls_any(COUNTERS),
     "maximum age": lambda level: level.carry_age or any(call.age for call in level.calls),
 }
-FEATURES = [*PATTERNS, *PROPERTIES, "short-lived series", "expected error", "all"]
+# About half of the queries use one of these.
+ADVANCED_PATTERNS = {
+    "SORDER BY": "SORDER", "shift": "shift", "total": "total", "time_of": "time_of", "CAST": "CAST",
+    "coalesce": "coalesce", "IS NULL": " IS ", "now()": r"now\(", "date_trunc": "date_trunc",
+    "month arithmetic": r"[-+] \d+(mo|y)",
+}
+ADVANCED_PROPERTIES: dict[str, Callable[[Query], object]] = {
+    "expression argument": has_expression_argument,
+    "computed tag": lambda level: level.computed,
+    "running total per period": lambda level: any(d.length and d.function != "shift" for d in level.derived),
+    "transformed expression": lambda level: any(
+        not d.length and d.function not in ("total", "time_of") for d in level.derived
+    ),
+    "  of a counter": lambda level: uses(level, r"(difference|derivative|_sum|_average)\(+(increase|rate)"),
+}
+ADVANCED = [*ADVANCED_PATTERNS, *ADVANCED_PROPERTIES]
+ANY_ADVANCED = f"any of the {len(ADVANCED)} above"
+FEATURES = [*ADVANCED, ANY_ADVANCED, *PATTERNS, *PROPERTIES, "short-lived series", "expected error", "all"]
 
 
 def features(query: Query, statement: str, rows: list[Row]) -> list[str]:
     if query.error:
         return ["expected error", "all"]
-    names = [name for name, pattern in PATTERNS.items() if re.search(pattern, statement + " ")]
-    names += [name for name, applies in PROPERTIES.items() if any(map(applies, query.levels))]
+    patterns, properties = PATTERNS | ADVANCED_PATTERNS, PROPERTIES | ADVANCED_PROPERTIES
+    names = [name for name, pattern in patterns.items() if re.search(pattern, statement + " ")]
+    names += [name for name, applies in properties.items() if any(map(applies, query.levels))]
+    if any(name in ADVANCED for name in names):
+        names.append(ANY_ADVANCED)
     if any(row[1] in data.PODS for row in rows):
         names.append("short-lived series")
     return [*names, "all"]

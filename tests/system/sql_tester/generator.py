@@ -5,11 +5,23 @@ from dataclasses import replace
 from random import Random
 
 from . import data
-from .calls import AGES, add_call, date_parts, functions, transform
-from .expressions import Expressions, combine, date_part, tag
+from .calls import AGES, add_call, date_parts, transform
+from .derived import CALENDAR_PERIODS, SHORT_PERIODS, Derivations, add_derived
+from .expressions import combine, date_part, group_tag, tag
 from .influxql import uses
-from .model import ALL_TIME, COUNTERS, DAY, Expr, Precision, Query, Window
-from .oracle import ZONES
+from .model import (
+    ALL_TIME,
+    COUNTERS,
+    DAY,
+    HOUR,
+    NUMBERS,
+    Expr,
+    Precision,
+    Query,
+    Window,
+)
+from .oracle import PARTS, ZONES
+from .scalars import MIXED, TIME, Scalars, truncate
 
 CALENDAR_WINDOWS = [
     *[Window("1mo", 1)] * 5, Window("3mo", 3), Window("5mo", 5), Window("1y", 12), Window("2y", 24),
@@ -25,12 +37,15 @@ CALENDAR_WINDOWS = [
 ]
 SHORT_WINDOWS = [Window("12h", hours=12), *[Window("1d", hours=24)] * 3, Window("1w", hours=168)]
 LONG_WINDOWS = [Window("1w", hours=168), Window("30d", hours=720)]
-SHORT_RANGE = 20 * DAY
+SHORT_RANGE, HOURLY_RANGE = 20 * DAY, 2 * DAY
+HOURLY = Window("1h", hours=1)
 # Its clock changes skip midnight, where InfluxDB's fixed windows overlap.
 CALENDAR_ONLY_ZONE = "America/Asuncion"
 # The chance that a query reads a subquery, by its own depth.
 NESTING = [0.33, 0.25, 0]
-NUMBERS = ["0", "-7"]
+DIRECTIONS = ["", " ASC", " DESC", " DESC"]
+# The share of statements that may use the features in `features.ADVANCED`.
+ADVANCED_SHARE = 0.64
 
 
 def stored_field(name: str) -> Expr:
@@ -39,8 +54,8 @@ def stored_field(name: str) -> Expr:
 
 
 RARE_FIELDS = [stored_field(name) for name in ("old", "state", "never")]
-COMMON_FIELDS = [field for field in map(stored_field, data.FIELDS) if field not in RARE_FIELDS]
-RARE_TAGS = [tag("rack"), Expr("state::tag", "state_tag", "string")]
+COMMON_FIELDS = [field for field in map(stored_field, data.FIELDS) if field not in [*RARE_FIELDS, MIXED]]
+RARE_TAGS = [tag("rack"), Expr("state::tag", "state_tag", "string", is_tag=True)]
 
 
 def source_fields(query: Query) -> list[Expr]:
@@ -55,7 +70,7 @@ def source_fields(query: Query) -> list[Expr]:
 def source_tags(query: Query) -> list[Expr]:
     if query.subquery:
         return [tag(name) for name in query.subquery.tags]
-    return [tag(name) for name in data.TAGS] * 3 + RARE_TAGS
+    return [tag(name) for name in data.TAGS if name not in query.computed] * 3 + RARE_TAGS
 
 
 def outer_queries(query: Query) -> list[Query]:
@@ -69,6 +84,9 @@ def windows(query: Query) -> list[Window]:
     start, end = ranges[-1]
     if end > data.FUTURE:
         return [window for window in CALENDAR_WINDOWS if window.months >= 12 or start >= data.FUTURE]
+    changes = [time for time, zone in data.CLOCK_CHANGES.items() if zone == query.zone]
+    if end - start <= HOURLY_RANGE and any(abs(start - time) <= HOURLY_RANGE for time in changes):
+        return [HOURLY] * 8 + SHORT_WINDOWS
     if end - start <= SHORT_RANGE:
         return CALENDAR_WINDOWS[:1] + ([] if query.zone == CALENDAR_ONLY_ZONE else SHORT_WINDOWS * 2)
     return CALENDAR_WINDOWS + ([] if query.zone == CALENDAR_ONLY_ZONE else LONG_WINDOWS)
@@ -86,14 +104,24 @@ def qualify(field: Expr, measurement: str) -> Expr:
     return replace(field, influxql=f"{measurement}.{field.influxql}", sql=sql)
 
 
+def as_argument(value: Expr) -> Expr:
+    """Limits an expression to the points that have any of its fields."""
+    present = " OR ".join(f"{name} IS NOT NULL" for name in value.fields)
+    return replace(value, sql=f"CASE WHEN {present} THEN {value.sql} END")
+
+
 class Generator:
     def __init__(self, random: Random, boundaries: dict[str, list[int]]) -> None:
         self.random = random
         self.boundaries = boundaries
-        self.expressions = Expressions(random)
+        self.is_advanced = self.chance(ADVANCED_SHARE)
+        self.expressions = Scalars(random, null_tests=0.12 if self.is_advanced else 0)
 
     def chance(self, probability: float) -> bool:
         return self.random.random() < probability
+
+    def advanced(self, probability: float) -> bool:
+        return self.is_advanced and self.chance(probability)
 
     def some_parts(self, query: Query, count: int = 1, of_results: bool = False) -> list[Expr]:
         """Returns `count` date parts, or none if the query accepts none."""
@@ -107,7 +135,8 @@ class Generator:
         measurements = [self.random.choice(data.MEASUREMENTS)]
         aggregated = self.chance(0.62 if outer else 0.8)
         query = Query(self.random.choice(ZONES), measurements, tags, aggregated, outer)
-        if outer and (self.chance(0.7) or query.zone == CALENDAR_ONLY_ZONE):
+        hourly = any(level.window == HOURLY for level in outer_queries(query))
+        if outer and (self.chance(0.7) or hourly or query.zone == CALENDAR_ONLY_ZONE):
             query.zone, query.omits_zone = outer.zone, self.chance(0.7)
         windowed = aggregated and self.chance(0.65)
         self.choose_time_range(query, required=windowed or (aggregated and outer is not None))
@@ -117,8 +146,10 @@ class Generator:
             query.window = next((level.window for level in outer_queries(query) if level.window), None)
             query.inherits_window = query.window is not None
         self.choose_source(query)
-        if (query.join or len(query.measurements) == 1) and self.chance(0.04):
+        if (query.join or len(query.measurements) == 1) and self.chance(0.06):
             query.into = target
+        if self.advanced(0.22):
+            self.choose_computed_tags(query)
         if aggregated:
             self.choose_grouping(query)
         self.choose_where(query)
@@ -131,6 +162,8 @@ class Generator:
                 term for term in query.where if not any(f"{name}." in term.influxql for name in unread)
             ]
         self.choose_order(query)
+        if self.advanced(0.28 if query.tags else 0.04):
+            self.choose_ranking(query)
         self.choose_limits(query)
         return query
 
@@ -146,6 +179,22 @@ class Generator:
             if query.join or not query.outer:
                 query.measurements = self.random.sample(data.MEASUREMENTS, self.random.choice([2, 2, 3]))
 
+    def choose_computed_tags(self, query: Query) -> None:
+        if not query.aggregated and any(inner.aggregated for inner in query.levels):
+            return
+        operands = source_tags(query) + ([] if query.join else source_fields(query))
+        operands = [o for o in operands if o.precision == Precision.EXACT and not o.huge]
+        # These sort before, between and after the stored tags. The last replaces one.
+        names = [f"{name}{len(query.levels)}" for name in ("bucket", "kind", "zone")]
+        names += [] if query.subquery or "site" in query.tags else ["site"]
+        for name in self.random.sample(names, self.random.choice([1, 1, 1, 2]) if operands else 0):
+            key = self.expressions.group_key(self.random.choice(operands), operands)
+            if date_parts(query) == list(PARTS) and self.chance(0.12):
+                quarter = truncate(TIME, "quarter", query.zone)
+                key = self.random.choice([quarter, date_part("dow", query.zone)])
+            query.computed[name] = key
+        query.tags = sorted([*query.tags, *query.computed])
+
     def choose_grouping(self, query: Query) -> None:
         if len(date_parts(query)) >= 2 and self.chance(0.12):
             query.parts = self.random.sample(date_parts(query), self.random.randint(1, 2))
@@ -154,7 +203,8 @@ class Generator:
             fills = ["null", "null", "none", "none", "previous", "linear"]
             if not uses(query.levels[-1], "old|never|::field"):
                 fills += NUMBERS
-            query.fill = self.random.choice(fills if query.subquery else [*fills, "carry", "carry"])
+            fills += [] if query.subquery or query.computed else ["carry", "carry"]
+            query.fill = self.random.choice(fills)
             if query.fill == "carry" and self.chance(0.5):
                 query.carry_age = self.random.choice(AGES)
 
@@ -174,6 +224,12 @@ class Generator:
             elif self.chance(0.25):
                 start = random.choice(data.BUSY) - random.randrange(8 * DAY)
                 end = start + random.randrange(SHORT_RANGE)
+            elif not query.outer and self.advanced(0.12):
+                change, query.zone = random.choice(list(data.CLOCK_CHANGES.items()))
+                start = change + random.randrange(-12, 4) * HOUR // 2 + random.choice([0, 0, DAY])
+                end = start + DAY + random.randrange(16) * HOUR // 2
+            elif self.advanced(0.12):
+                start, query.start_text = self.expressions.bound(start, query.zone)
             query.time_range = (start, max(end, start + DAY))
 
     def choose_where(self, query: Query) -> None:
@@ -189,7 +245,10 @@ class Generator:
                 query.where.append(replace(term, sql=f"(m != '{name}' OR {term.sql})"))
             else:
                 others = parts if parts and self.chance(0.2) else operands
-                query.where.append(self.expressions.condition(self.random.choice(operands), others))
+                operand = self.random.choice(operands)
+                if self.advanced(0.2):
+                    operand = self.expressions.scalar(operand, operands)
+                query.where.append(self.expressions.condition(operand, others))
 
     def add_column(self, query: Query, column: Expr) -> None:
         name = f"{'x' if query.outer else 'v'}{len(query.columns)}"
@@ -199,10 +258,12 @@ class Generator:
 
     def derive(self, query: Query, value: Expr, values: list[Expr], others: list[Expr]) -> Expr:
         """Returns `value`, or an expression that uses it."""
+        if self.advanced(0.1 if query.aggregated else 0.3):
+            value = self.expressions.scalar(value, values + others)
         if self.chance(0.18):
             return self.expressions.case(value, values, others)
         if value.numeric and not value.huge and self.chance(0.6 if query.join else 0.15):
-            right = self.random.choice([other for other in values if other.numeric and not other.huge])
+            right = self.random.choice([o for o in values if o.numeric and not o.huge] or [value])
             return self.expressions.arithmetic(value, right, query.outer is not None)
         return value
 
@@ -218,10 +279,21 @@ class Generator:
         if query.aggregated:
             self.choose_aggregates(query)
         elif query.transformation:
-            value = add_call(self.random, query, "", self.random.choice(numbers))
-            self.add_column(query, transform(self.random, query, value))
+            self.choose_raw_transformation(query, self.random.choice(numbers))
         else:
             self.choose_raw_columns(query)
+
+    def choose_raw_transformation(self, query: Query, argument: Expr) -> None:
+        if self.advanced(0.3):
+            argument = as_argument(self.expressions.formula(argument, source_fields(query)))
+        value = add_call(self.random, query, "", argument)
+        if not value.huge and self.advanced(0.4):
+            short = query.bounds[1] < data.FUTURE and query.zone != CALENDAR_ONLY_ZONE
+            period = self.random.choice(CALENDAR_PERIODS + SHORT_PERIODS * short)
+            query.transformation, value = "", add_derived(query, "cumulative_sum", value, period)
+        else:
+            query.transformation, value = transform(self.random, query, value)
+        self.add_column(query, value)
 
     def choose_raw_columns(self, query: Query) -> None:
         fields, tags = source_fields(query), source_tags(query)
@@ -229,13 +301,20 @@ class Generator:
             self.add_column(query, self.derive(query, field, fields, tags + self.some_parts(query)))
         if date_parts(query) and self.chance(0.3):
             self.add_column(query, self.some_parts(query)[0])
+        if date_parts(query) == list(PARTS) and self.advanced(0.35):
+            self.add_column(query, self.expressions.time_value(TIME, query.zone))
+        if not query.outer and self.advanced(0.08):
+            self.add_column(query, self.expressions.age(TIME))
+        if not query.subquery and self.advanced(0.2):
+            text = self.random.choice([MIXED, stored_field("txt")])
+            self.add_column(query, self.expressions.conversion(text, numeric=False))
         start, end = query.bounds
         if start < data.LATE < end - 30 * DAY and not (query.subquery or query.outer) and self.chance(0.3):
             # The time range has the field, which takes precedence over the tag.
             state = replace(stored_field("state"), influxql="state")
             self.add_column(query, self.expressions.case(state, fields, tags))
 
-    def call(self, query: Query) -> Expr:
+    def argument(self, query: Query) -> Expr:
         fields = source_fields(query)
         if query.transformation or query.fill not in ("null", "none", "previous", "carry"):
             fields = [field for field in fields if field.numeric]
@@ -243,22 +322,38 @@ class Generator:
         # InfluxDB's fill(previous) copies a value from the preceding series if a call has no points at all.
         same_points = query.fill == "previous"
         if query.join:
-            argument = qualify(argument, query.measurements[len(query.calls) % len(query.measurements)])
+            name = query.measurements[len(query.calls) % len(query.measurements)]
+            argument = qualify(argument, name)
+            if query.fill != "carry" and self.advanced(0.15):
+                formula = self.expressions.formula(argument, [qualify(field, name) for field in fields])
+                argument = replace(formula, sql=qualify(as_argument(formula), name).sql)
         elif same_points and query.calls:
             argument = query.calls[0].argument
         elif query.fill != "carry" and self.chance(0.12):
             others = source_tags(query) + self.some_parts(query)
-            case = self.expressions.case(argument, fields, others, numeric=True)
-            present = " OR ".join(f"{name} IS NOT NULL" for name in case.fields)
-            argument = replace(case, sql=f"CASE WHEN {present} THEN {case.sql} END")
-        function = self.random.choice(functions(query, argument))
-        result = add_call(self.random, query, function, argument)
-        return transform(self.random, query, result) if query.transformation else result
+            argument = as_argument(self.expressions.case(argument, fields, others, numeric=True))
+        elif query.fill != "carry" and self.advanced(0.18):
+            if not query.subquery and self.chance(0.2):
+                text = self.random.choice([MIXED, stored_field("txt")])
+                return self.expressions.conversion(text, numeric=True)
+            argument = as_argument(self.expressions.formula(argument, fields))
+        return argument
+
+    def derivations(self, query: Query) -> Derivations:
+        return Derivations(self.expressions, query, lambda: self.argument(query))
+
+    def call(self, query: Query) -> Expr:
+        if not query.transformation and self.advanced(0.4):
+            return self.derivations(query).result()
+        result = self.derivations(query).call()
+        if query.transformation:
+            query.transformation, result = transform(self.random, query, result)
+        return result
 
     def choose_aggregates(self, query: Query) -> None:
         count = 1 if query.transformation else self.random.choice([2, 2, 3] if query.join else [1, 1, 2, 3])
         results = [self.call(query) for _ in range(count)]
-        tags = [tag(name) for name in query.tags]
+        tags = [group_tag(query, name) for name in query.tags]
         for result in results:
             self.add_column(query, self.derive(query, result, results, []))
         if not query.join and self.chance(0.15):
@@ -281,7 +376,7 @@ class Generator:
 
     def choose_order(self, query: Query) -> None:
         keys = [replace(column, influxql=f'"{name}"') for name, column in query.columns.items()]
-        keys += [tag(name) for name in query.tags]
+        keys += [group_tag(query, name) for name in query.tags]
         keys += [Expr(f'"{part}"', f"p{n}") for n, part in enumerate(query.parts)]
         if not query.calls and not query.subquery:
             ungrouped = [name for name in [*data.TAGS, "rack"] if name not in query.tags]
@@ -291,9 +386,25 @@ class Generator:
             keys = self.random.sample(keys, self.random.randint(1, min(3, len(keys))))
             if self.chance(0.2):
                 keys.insert(self.random.randint(0, len(keys)), Expr("time", "t"))
-            query.order = [(key, self.random.choice(["", " ASC", " DESC", " DESC"])) for key in keys]
+            query.order = [(key, self.random.choice(DIRECTIONS)) for key in keys]
         elif not query.outer:
             query.descending = self.chance(0.25)
+
+    def choose_ranking(self, query: Query) -> None:
+        ranking = Query(query.zone, query.measurements, query.tags, True, query.outer, query.subquery)
+        ranking.join, ranking.computed, ranking.time_range = query.join, query.computed, query.time_range
+        ranking.where, ranking.schedule = query.where, query.schedule
+        derivations = self.derivations(ranking)
+        for _ in range(self.random.choice([1, 1, 2])):
+            if query.tags and self.chance(0.15):
+                key = group_tag(query, self.random.choice(query.tags))
+            else:
+                key = derivations.result(ranking=True) if self.chance(0.2) else derivations.call()
+                if self.chance(0.15):
+                    key = derivations.formula(key)
+            if key.precision != Precision.APPROXIMATE:
+                ranking.order.append((key, self.random.choice(DIRECTIONS)))
+        query.ranking = ranking if ranking.order else None
 
     def choose_limits(self, query: Query) -> None:
         if query.reads_ties and not query.aggregated:
@@ -305,10 +416,12 @@ class Generator:
             offsets = [0] if query.aggregated and not (query.window or query.parts) else [0, 0, 1, 3]
             query.row_limit = (self.random.randint(1, 8), self.random.choice(offsets))
         # In other queries, SLIMIT also counts the series that have no rows, as in InfluxDB.
-        extended = query.having or query.join or query.parts or query.fill == "carry"
-        if self.chance(0.4 if query.order else 0.1 if extended or query.calls_any(COUNTERS) else 0):
+        extended = query.having or query.join or query.parts or query.fill == "carry" or query.computed
+        counts_rows = extended or query.calls_any(COUNTERS)
+        if self.chance(0.7 if query.ranking else 0.4 if query.order else 0.1 if counts_rows else 0):
             offsets = [0, 0, 1, 2] if query.tags else [0]
             query.series_limit = (self.random.randint(1, 4), self.random.choice(offsets))
-        if query.outer and query.tags == list(data.TAGS) and not (query.subquery or query.order):
+        plain = not (query.subquery or query.order or query.ranking or query.computed)
+        if query.outer and query.tags == list(data.TAGS) and plain:
             # The host determines the rare tags, so they add no groups.
             query.groups_by_wildcard = self.chance(0.5)

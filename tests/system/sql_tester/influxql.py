@@ -5,13 +5,22 @@ from dataclasses import replace
 
 from .model import Query
 
-CALENDAR = r"date_part|time\(\d+(mo|y)"
+CALENDAR = r"date_part|date_trunc|\d(mo|y)\b|shift"
 EXTENSION = CALENDAR + r"|HAVING|ORDER BY|CASE|increase|rate|time_weighted_mean|carry|\([a-z]+\.[a-z]"
+EXTENSION += r"|CAST|coalesce| IS |now\("
 
 
 def uses(query: Query, pattern: str) -> bool:
     """Returns whether a query matches a pattern outside its subquery."""
     return bool(re.search(pattern, render(replace(query, subquery=None))))
+
+
+def has_expression_argument(query: Query) -> bool:
+    return any(call.argument.influxql.startswith(("(", "CAST", "coalesce")) for call in query.calls)
+
+
+def uses_extension(query: Query) -> bool:
+    return bool(query.derived or query.computed) or has_expression_argument(query) or uses(query, EXTENSION)
 
 
 def clause(keyword: str, items: list[str], separator: str = ", ") -> str:
@@ -24,11 +33,12 @@ def render(query: Query) -> str:
     text += clause("FROM", [f"({render(query.subquery)})"] if query.subquery else query.measurements)
     terms = [term.influxql for term in query.where + query.schedule]
     if query.time_range:
-        terms += [f"time >= {query.time_range[0]}", f"time < {query.time_range[1]}"]
+        terms += [f"time >= {query.start_text or query.time_range[0]}", f"time < {query.time_range[1]}"]
     text += clause("WHERE", terms, " AND ")
     groups = [f"time({query.window.influxql})"] if query.window and not query.inherits_window else []
     groups += [f"date_part('{part}', time)" for part in query.parts]
-    text += clause("GROUP BY", groups + (["*"] if query.groups_by_wildcard else query.tags))
+    tags = [f"{query.computed[n].influxql} AS {n}" if n in query.computed else n for n in query.tags]
+    text += clause("GROUP BY", groups + (["*"] if query.groups_by_wildcard else tags))
     if query.fill != "null":
         text += f" fill({query.fill}, {query.carry_age}ns)" if query.carry_age else f" fill({query.fill})"
     if query.having:
@@ -36,6 +46,8 @@ def render(query: Query) -> str:
     keys = [key.influxql + direction for key, direction in query.order]
     text += clause("ORDER BY", ["time DESC"] if query.descending and not query.outer else keys)
     for prefix, limit in (("", query.row_limit), ("S", query.series_limit)):
+        if prefix and query.ranking:
+            text += clause("SORDER BY", [key.influxql + direction for key, direction in query.ranking.order])
         if limit:
             text += f" {prefix}LIMIT {limit[0]}" + (f" {prefix}OFFSET {limit[1]}" if limit[1] else "")
     if not query.omits_zone and (query.outer or query.zone != "UTC"):

@@ -1,22 +1,42 @@
 """Decides the zone, direction and time range in which each level of a finished query runs."""
 
-from .influxql import CALENDAR, EXTENSION, uses
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import pairwise
+
+from .influxql import CALENDAR, uses, uses_extension
 from .model import HOUR, Query, Range
 from .oracle import Oracle
 
 
 def resolve(oracle: Oracle, query: Query) -> None:
-    passes_zone = uses(query, CALENDAR) or any(uses(inner, EXTENSION) for inner in query.levels[1:])
-    for level in query.levels:
-        start, end = level.bounds
-        if outer := level.outer:
-            level.descending = outer.descending and not level.order
-            # Unless its range is narrower, a subquery reads as far as the outer query does.
-            start = outer.read_range[0] if start == outer.bounds[0] else start
-            end = outer.read_range[1] if end == outer.bounds[1] else end
-            if level.omits_zone and not passes_zone:
-                level.zone = "UTC"
-        level.read_range, level.result_start = widened(oracle, level, start, end), start
+    passes_zone = uses(query, CALENDAR) or any(map(uses_extension, query.levels[1:]))
+    for inner in query.levels[1:]:
+        if inner.omits_zone and not passes_zone:
+            inner.zone = "UTC"
+    set_range(oracle, query, query.bounds)
+
+
+def set_range(oracle: Oracle, query: Query, results: Range) -> None:
+    query.result_range, query.read_range = results, widened(oracle, query, *results)
+    if inner := query.subquery:
+        inner.descending = query.descending and not inner.order
+        # Unless its range is narrower, a subquery reads as far as the outer query does.
+        start, end = inner.bounds
+        start = query.read_range[0] if start == query.bounds[0] else start
+        end = query.read_range[1] if end == query.bounds[1] else end
+        set_range(oracle, inner, (start, end))
+
+
+def over_range(
+    oracle: Oracle, query: Query, results: Range, move: Callable[[Range], Range] = lambda bounds: bounds
+) -> Query:
+    """Returns a copy of a query for another range. `move` changes the range in each level's WHERE."""
+    levels = [replace(level, time_range=move(level.bounds)) for level in query.levels]
+    for outer, inner in pairwise(levels):
+        outer.subquery, inner.outer = inner, outer
+    set_range(oracle, levels[0], results)
+    return levels[0]
 
 
 def widened(oracle: Oracle, query: Query, start: int, end: int) -> Range:

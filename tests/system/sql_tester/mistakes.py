@@ -5,8 +5,9 @@ from random import Random
 from typing import Literal
 
 from . import data
+from .generator import HOURLY_RANGE
 from .influxql import uses
-from .model import COUNTERS, DAY, Expr, Query
+from .model import COUNTERS, Expr, Query
 
 # Where to add which text, and a part of the error message.
 Mistake = tuple[Literal["CASE", "SELECT", "WHERE", "inner WHERE", "HAVING", "ORDER BY"], str, str]
@@ -46,6 +47,18 @@ def type_mistakes(random: Random, query: Query) -> Iterator[Mistake]:
         yield "WHERE", "state = 'ok'", AMBIGUOUS
 
 
+def function_mistakes(query: Query) -> Iterator[Mistake]:
+    if not query.aggregated or query.parts or query.transformation:
+        return
+    if query.window:
+        yield "SELECT", "shift(max(f), 90m)", "whole number"
+        yield "SELECT", "cumulative_sum(max(f), 90m)", "whole number"
+    if query.computed:
+        yield "SELECT", "increase(c)", "subquery"
+    if query.derived:
+        yield "SELECT", "time_of(mean(f))", "time_of"
+
+
 def schedule_mistakes(query: Query) -> Iterator[Mistake]:
     if query.subquery:
         yield "inner WHERE", MORNING, "date_part"
@@ -63,9 +76,9 @@ def returns_counter_result(query: Query) -> bool:
 
 
 def division_mistakes(query: Query) -> Iterator[Mistake]:
-    """Yields conditions on date parts that change within a window. All windows are longer than an hour."""
+    """Yields conditions on date parts that change within a window."""
     start, end = query.levels[-1].bounds
-    if min(end, data.LATE) - max(start, data.EARLY) <= 2 * DAY:
+    if min(end, data.LATE) - max(start, data.EARLY) <= HOURLY_RANGE:
         return
     if query.subquery and returns_counter_result(query.subquery):
         yield "WHERE", MORNING, DIVIDES
@@ -83,11 +96,12 @@ def add_mistake(random: Random, query: Query) -> None:
     if not level.join:
         if not level.subquery:
             mistakes += type_mistakes(random, level)
+            mistakes += function_mistakes(level)
         # A function of a field without values has no result that could be wrong.
         if level.calls_any(COUNTERS) and not uses(level.levels[-1], "old|never"):
             mistakes += schedule_mistakes(level)
         mistakes += division_mistakes(level)
-    if level.transformation:
+    if level.transformation or (level.derived and not level.aggregated):
         mistakes = [mistake for mistake in mistakes if mistake[0] != "CASE"]
     if not mistakes:
         return

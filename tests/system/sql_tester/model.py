@@ -12,6 +12,8 @@ Row = tuple[Any, ...]
 Range = tuple[int, int]
 ALL_TIME = (0, 2**62)
 COUNTERS = ["increase", "rate", "time_weighted_mean"]
+# The constant fills.
+NUMBERS = ["0", "-7"]
 
 
 class Precision(IntEnum):
@@ -31,6 +33,8 @@ class Expr:
     fields: tuple[str, ...] = ()
     # Whether the values are so large that arithmetic could overflow, or leave only a rounding error.
     huge: bool = False
+    is_tag: bool = False
+    is_time: bool = False
 
     @property
     def numeric(self) -> bool:
@@ -50,12 +54,22 @@ class Call:
 
 @dataclass(frozen=True)
 class Window:
-    """The arguments of `GROUP BY time()`. Either `months` or `hours` is zero."""
+    """The arguments of `GROUP BY time()`, a period or a shift. Either `months` or `hours` is zero."""
 
     influxql: str
     months: int = 0
     hours: int = 0
     sql_offset: str = "0 days"
+
+
+@dataclass(frozen=True)
+class Derived:
+    """`time_of`, `total`, `shift` or a transformation, applied to the results of other calls."""
+
+    function: str
+    value: Expr
+    # The length of a shift, or the period of a running total.
+    length: Window | None = None
 
 
 @dataclass(eq=False)
@@ -72,18 +86,24 @@ class Query:
     join: bool = False
     into: str = ""
     time_range: Range | None = None
-    # Set by `inheritance.resolve`. A transformation reads from before the start of its results.
+    # An expression for the start of the time range, if it is not written as a number.
+    start_text: str = ""
+    # Set by `inheritance.resolve`. A transformation reads beyond the range of its results.
     read_range: Range = ALL_TIME
-    result_start: int = 0
+    result_range: Range = ALL_TIME
     # The AND terms of WHERE. Those that test only date parts form the schedule.
     where: list[Expr] = field(default_factory=list)
     schedule: list[Expr] = field(default_factory=list)
     window: Window | None = None
     parts: list[str] = field(default_factory=list)
+    # The expressions of those `tags` that are computed.
+    computed: dict[str, Expr] = field(default_factory=dict)
     fill: str = "null"
     carry_age: int = 0
     # In SQL, the result of call N is the column `aN`.
     calls: list[Call] = field(default_factory=list)
+    # In SQL, these results are the columns `dN`.
+    derived: list[Derived] = field(default_factory=list)
     # Applies to the only call.
     transformation: str = ""
     columns: dict[str, Expr] = field(default_factory=dict)
@@ -91,6 +111,8 @@ class Query:
     # Keys and their directions. Empty if the order is only by time, which `descending` then describes.
     order: list[tuple[Expr, str]] = field(default_factory=list)
     descending: bool = False
+    # A query without windows, whose `order` has the keys of SORDER BY.
+    ranking: "Query | None" = None
     # Each is a limit and an offset.
     row_limit: tuple[int, int] | None = None
     series_limit: tuple[int, int] | None = None
@@ -103,6 +125,11 @@ class Query:
         return [self, *(self.subquery.levels if self.subquery else [])]
 
     @property
+    def keys(self) -> str:
+        """The SQL columns that identify a series."""
+        return ", ".join(["series", *self.tags])
+
+    @property
     def bounds(self) -> Range:
         """The time range, which the generator keeps within those of the outer queries."""
         return self.time_range or (self.outer.bounds if self.outer else ALL_TIME)
@@ -111,7 +138,7 @@ class Query:
     def reads_ties(self) -> bool:
         """Whether the input rows of one group can share a timestamp, so that their order is unspecified."""
         inner = next((level for level in self.levels[1:] if level.aggregated), None)
-        return bool(inner and (inner.parts or inner.tags != self.tags))
+        return bool(inner and (inner.parts or inner.tags != self.tags or self.computed))
 
     def calls_any(self, functions: list[str]) -> bool:
         return any(call.function in functions for call in self.calls)

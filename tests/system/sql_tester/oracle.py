@@ -1,6 +1,7 @@
 """The DuckDB connection and its calendar arithmetic."""
 
 import re
+from bisect import bisect_right
 
 import duckdb  # type: ignore[import-not-found]
 
@@ -20,8 +21,11 @@ RESOLUTIONS = {
     "minute": 60 * 10**9, "second": 10**9, "epoch": 10**9, "millisecond": 10**6, "microsecond": 1000,
     "nanosecond": 1,
 }
+# Stands for `now()` in SQL until a query runs.
+NOW = "$now"
 
 # `instant` does not use DuckDB's conversion, because the first occurrence of a repeated time must win.
+# A macro copies its argument for each use, which the lambdas avoid.
 SETUP = """
 SET threads = 1;
 SET TimeZone = 'UTC';
@@ -31,6 +35,18 @@ CREATE MACRO candidate(clock, z, shift) AS epoch_ns(clock) - utc_offset(epoch_ns
 CREATE MACRO instant(clock, z) AS CASE
     WHEN wall(candidate(clock, z, -2), z) != clock AND wall(candidate(clock, z, 2), z) = clock
     THEN candidate(clock, z, 2) ELSE candidate(clock, z, -2) END;
+CREATE MACRO unit_start(unit, t, z) AS
+    list_transform([date_trunc(unit, wall(t, z))::TIMESTAMP], lambda clock: instant(clock, z))[1];
+CREATE MACRO add_months(t, n, z) AS
+    list_transform([wall(t, z) + to_months(n)], lambda clock: instant(clock, z))[1] + t % 1000;
+CREATE MACRO hour_start(t, z) AS list_max(list_filter(
+    list_transform([t - t % 900000000000], lambda q: range(q, q - 7200000000000, -900000000000))[1],
+    lambda q: minute(wall(q, z)) = 0 OR hour(wall(q, z)) != hour(wall(q - 1000, z))));
+CREATE MACRO parse_number(s) AS TRY_CAST(regexp_extract(trim(s), '^[-+0-9.e]+$') AS DOUBLE);
+CREATE MACRO parse_boolean(s) AS CASE
+    WHEN lower(s) IN ('true', 't') THEN true WHEN lower(s) IN ('false', 'f') THEN false
+    ELSE parse_number(s) != 0 END;
+CREATE MACRO format_float(x) AS regexp_replace((x::DOUBLE + 0)::VARCHAR, '[.]0$', '');
 """
 
 
@@ -58,6 +74,7 @@ class Oracle:
         unused = [name for (name,) in self.run("FROM duckdb_optimizers()") if name not in useful]
         self.run(f"SET disabled_optimizers = '{','.join(unused)}'")
         self.window_tables: dict[tuple[Window, str], str] = {}
+        self.starts: dict[str, list[int]] = {}
 
     def run(self, sql: str) -> list[Row]:
         return list(self.connection.execute(sql).fetchall())
@@ -72,12 +89,29 @@ class Oracle:
                 step, per_year = f"to_hours(n * {window.hours})", 8766 / window.hours
             # In years since 1970. Only long windows are used with time ranges that reach the future.
             first, last = (51, 56) if 0 < window.hours <= 24 else (42, 62 if window.hours else 110)
+            start = f"instant(clock, '{zone}')"
+            if window.hours == 1:
+                # A repeated hour is a window of its own.
+                first, last = 52, 54
+                start = f"epoch_ns(clock) - (SELECT utc_offset({10**18}, '{zone}'))"
             self.run(f"""
                 CREATE TABLE {name} AS SELECT n, lo, lead(lo) OVER (ORDER BY n) hi FROM (
-                    SELECT n, instant(clock, '{zone}') lo FROM (
+                    SELECT n, {start} lo FROM (
                         SELECT n, TIMESTAMP '1970-01-01' + {step} + INTERVAL '{window.sql_offset}' AS clock
                         FROM range({int(first * per_year) - 2}, {int(last * per_year) + 4}) r(n)))""")
         return self.window_tables[window, zone]
+
+    def window_starts(self, window: Window, zone: str) -> list[int]:
+        table = self.windows(window, zone)
+        if table not in self.starts:
+            self.starts[table] = [start for (start,) in self.run(f"SELECT lo FROM {table} ORDER BY n")]
+        return self.starts[table]
+
+    def window_index(self, window: Window, zone: str, time: int) -> int:
+        return bisect_right(self.window_starts(window, zone), time) - 1
+
+    def window_start(self, window: Window, zone: str, time: int) -> int:
+        return self.window_starts(window, zone)[self.window_index(window, zone, time)]
 
     def boundaries(self, zone: str, start: int, end: int) -> list[int]:
         """Returns a zone's month starts and, three times each to give them weight, its clock changes."""

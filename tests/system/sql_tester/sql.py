@@ -1,33 +1,50 @@
 """Translates a query to SQL that returns the series name, the tags, the time and the columns, in order."""
 
 import re
+from dataclasses import replace
 
-from .aggregates import Aggregation, conjunction, selected
+from .aggregates import conjunction, selected
 from .data import COLUMNS
+from .expressions import group_tag
+from .inheritance import over_range
 from .model import Query
 from .oracle import Oracle
+from .results import Results
+from .scalars import cast
 
 
 def source(oracle: Oracle, query: Query, now: int) -> str:
     """Returns the points that satisfy WHERE, apart from its time range and schedule."""
     terms = conjunction(query.where)
+    tags = "".join(f", coalesce({cast(key, 'string').sql}, '') AS {n}" for n, key in query.computed.items())
     if query.subquery:
-        return f"FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
+        return f"SELECT *{tags} FROM ({translate(oracle, query.subquery, now)}) WHERE {terms}"
     name = repr("_".join(query.measurements)) if query.join else "m"
     measurements = ", ".join(map(repr, query.measurements))
     # DuckDB spends most of its time planning, and that time grows with the number of columns.
     expressions = [*query.columns.values(), *(call.argument for call in query.calls), *dict(query.order)]
     used = {"t", "stored_tags", *query.tags, *re.findall(r"\w+", " ".join(e.sql for e in expressions))}
-    columns = ", ".join(column for column in COLUMNS if column in used)
-    return f"SELECT {columns}, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+    columns = ", ".join(column for column in COLUMNS if column in used and column not in query.computed)
+    return f"SELECT {columns}{tags}, {name} AS series FROM points WHERE m IN ({measurements}) AND {terms}"
+
+
+def results(oracle: Oracle, now: int) -> Results:
+    return Results(oracle, lambda query: source(oracle, query, now), now)
+
+
+def ranks(oracle: Oracle, query: Query, ranking: Query, now: int) -> str:
+    """Returns the keys of SORDER BY that call functions, as the columns `rankN` of each series."""
+    ranking = over_range(oracle, replace(ranking, zone=query.zone), query.result_range)
+    keys = {n: key for n, (key, _) in enumerate(ranking.order) if key.influxql not in query.tags}
+    values = ", ".join(f"{key.sql} AS rank{n}" for n, key in keys.items())
+    return f"SELECT {query.keys}, {values} FROM ({results(oracle, now).sql(ranking, list(keys.values()))})"
 
 
 def unordered_rows(oracle: Oracle, query: Query, now: int) -> str:
-    sql = source(oracle, query, now)
     if query.calls:
-        sql = Aggregation(oracle, query, sql, now).sql()
+        sql = results(oracle, now).sql(query, [*query.columns.values(), *filter(None, [query.having])])
         return f"FROM ({sql}) WHERE {query.having.sql}" if query.having else sql
-    sql += f" AND {selected(query)}"
+    sql = f"{source(oracle, query, now)} AND {selected(query)}"
     if query.subquery:
         # Every row of a subquery is returned, even if the selected columns are null.
         return sql
@@ -52,25 +69,34 @@ def translate(oracle: Oracle, query: Query, now: int) -> str:
     identity = ["series", *query.tags]
     parts = [f"p{n}" for n in range(len(query.parts))]
     # As in InfluxDB, ORDER BY time DESC also reverses the series.
-    reverse = " DESC" if query.descending else ""
+    reverse = " DESC NULLS FIRST" if query.descending else ""
     # DuckDB sorts nulls last in both directions.
     keys = [f"key{n}{direction}" for n, (_, direction) in enumerate(query.order)]
     row_order = ", ".join([*keys, f"t{reverse}", *parts])
-    by_tags = identity if keys else ["series", *outer_tags_first(query)]
+    by_tags = identity if keys or query.ranking or query.computed else ["series", *outer_tags_first(query)]
+    by_tags = [group_tag(query, name).sql for name in by_tags]
     series_order = ", ".join([f"first_{key}" for key in keys] + [name + reverse for name in by_tags])
     in_series = f"OVER (PARTITION BY {', '.join(identity)} ORDER BY {row_order})"
     if keys:
         values = ", ".join(f"{key.sql} AS key{n}" for n, (key, _) in enumerate(query.order))
         sql = f"SELECT *, {values} FROM ({sql})"
     sql = keep(sql, f"row_number() {in_series}", query.row_limit)
-    if keys:
+    if ranking := query.ranking:
+        ranked = [
+            (key.sql if key.influxql in query.tags else f"rank{n}") + direction
+            for n, (key, direction) in enumerate(ranking.order)
+        ]
+        series_order = ", ".join(ranked + by_tags)
+        if any(key.influxql not in query.tags for key, _ in ranking.order):
+            sql = f"FROM ({sql}) LEFT JOIN ({ranks(oracle, query, ranking, now)}) USING ({query.keys})"
+    elif keys:
         firsts = ", ".join(f"first_value(key{n}) {in_series} first_key{n}" for n in range(len(keys)))
         sql = f"SELECT *, {firsts} FROM ({sql})"
     sql = keep(sql, f"dense_rank() OVER (ORDER BY {series_order})", query.series_limit)
     columns = [f'{column.sql} AS "{name}"' for name, column in query.columns.items()]
     if query.outer:
         # The tags that tell series apart for a counter function.
-        stored = f"concat_ws(',', {', '.join(identity)})" if query.calls else "stored_tags"
+        stored = f"concat_ws(',', {', '.join(identity)})" if query.calls or query.computed else "stored_tags"
         columns.append(f"{stored} AS stored_tags")
     sql = f"SELECT {', '.join([*identity, 't', *columns, *parts])} FROM ({sql})"
     if query.into:

@@ -1,0 +1,103 @@
+"""Translates the calls that some expressions use, and the functions of those calls, to SQL.
+
+A function that needs another time range is computed by a copy of the query, and joined to the other results.
+The output is that of `aggregates`, with a column `dN` for each function of aggregates.
+"""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from .aggregates import Aggregation
+from .clock import counterpart, shifted_bound
+from .inheritance import over_range, widened
+from .model import ALL_TIME, NUMBERS, Derived, Expr, Query, Range, Window
+from .oracle import Oracle
+
+
+def references(query: Query, expressions: list[Expr], prefix: str) -> list[int]:
+    """Returns the numbers of the columns `aN` or `dN` that expressions use, directly or in a total."""
+    text = " ".join(expression.sql for expression in expressions)
+    for number, derived in reversed(list(enumerate(query.derived))):
+        if derived.function == "total" and re.search(rf"\bd{number}\b", text):
+            text += " " + derived.value.sql
+    return sorted({int(number) for number in re.findall(rf"\b{prefix}(\d+)\b", text)})
+
+
+@dataclass
+class Results:
+    oracle: Oracle
+    # Returns the SQL for the input of a query.
+    source: Callable[[Query], str]
+    now: int
+
+    def aggregation(self, query: Query, numbers: list[int]) -> Aggregation:
+        calls = {number: query.calls[number] for number in numbers}
+        return Aggregation(self.oracle, query, calls, self.source(query), self.now)
+
+    def sql(self, query: Query, expressions: list[Expr]) -> str:
+        calls = references(query, expressions, "a")
+        derived = {n: query.derived[n] for n in references(query, expressions, "d")}
+        joined = {n: function for n, function in derived.items() if function.function != "total"}
+        parts = [self.aggregation(query, calls).sql()] if calls else []
+        parts += [f"SELECT {query.keys}, t, v d{n} FROM ({self.part(query, joined[n])})" for n in joined]
+        sql = parts[0]
+        if len(parts) > 1:
+            missing = query.fill if query.fill in NUMBERS else "NULL"
+            values = [f"coalesce(max(a{n}), {missing}) a{n}" for n in calls]
+            values += [f"max(d{n}) d{n}" for n in joined]
+            rows = " UNION ALL BY NAME ".join(f"({part})" for part in parts)
+            sql = f"SELECT {query.keys}, t, {', '.join(values)} FROM ({rows}) GROUP BY ALL"
+        for n in sorted(derived.keys() - joined.keys()):
+            total = f"sum(({derived[n].value.sql})::DOUBLE) OVER (PARTITION BY series, t)"
+            sql = f"SELECT *, {total} d{n} FROM ({sql})"
+        return sql
+
+    def values(self, query: Query, value: Expr, name: str = "v") -> str:
+        return f"SELECT {query.keys}, t, {value.sql} AS {name} FROM ({self.sql(query, [value])})"
+
+    def part(self, query: Query, derived: Derived) -> str:
+        """Returns the rows of one function, with its result in the column `v`."""
+        value = derived.value
+        if derived.function == "time_of":
+            return self.aggregation(query, references(query, [value], "a")).selected_times()
+        if derived.length:
+            translate = self.shifted if derived.function == "shift" else self.running_total
+            return translate(query, value, derived.length)
+        outer = replace(query, transformation=derived.function)
+        outer.read_range = widened(self.oracle, outer, *query.read_range)
+        inner = over_range(self.oracle, query, outer.read_range)
+        rows = self.values(inner, value, "a0")
+        sql = Aggregation(self.oracle, outer, {}, "", self.now).transformed(rows, reads_results=True)
+        return f"SELECT *, a0 v FROM ({sql})"
+
+    def shifted(self, query: Query, value: Expr, length: Window) -> str:
+        def move(bounds: Range) -> Range:
+            start, end = bounds
+            end = shifted_bound(self.now if end == ALL_TIME[1] else end, length, query.zone)
+            return start and shifted_bound(start, length, query.zone), end
+
+        rows = self.values(over_range(self.oracle, query, move(query.read_range), move), value)
+        start, end = query.read_range
+        if not (window := query.window):
+            return f"SELECT {query.keys}, {start}::BIGINT t, v FROM ({rows})"
+        starts = self.oracle.window_starts(window, query.zone)
+        first, last = (self.oracle.window_index(window, query.zone, time) for time in (start, end - 1))
+        later = starts[first : last + 1]
+        if window.months:
+            earlier = [starts[n - length.months // window.months] for n in range(first, last + 1)]
+        else:
+            earlier = [counterpart(time, length, query.zone) or -1 for time in later]
+        pairs = f"SELECT unnest('{earlier}'::BIGINT[]) t, unnest('{later}'::BIGINT[]) later"
+        return f"SELECT {query.keys}, later AS t, v FROM ({rows}) JOIN ({pairs}) USING (t)"
+
+    def running_total(self, query: Query, value: Expr, period: Window) -> str:
+        start, end = query.read_range
+        if query.window:
+            start = self.oracle.window_start(query.window, query.zone, start)
+        first = start and self.oracle.window_start(period, query.zone, start)
+        rows = self.values(over_range(self.oracle, replace(query, descending=False), (first, end)), value)
+        return f"""
+            SELECT {query.keys}, t, sum(v) OVER (PARTITION BY {query.keys}, lo ORDER BY t) AS v
+            FROM (FROM ({rows}) WHERE v IS NOT NULL)
+            JOIN {self.oracle.windows(period, query.zone)} ON t >= lo AND t < hi QUALIFY t >= {start}"""
