@@ -2,6 +2,7 @@
 //!
 //! The parser, the query layer and the storage engine share this crate. It depends on none of them.
 
+pub mod arithmetic;
 pub mod date_part;
 pub mod months;
 pub mod time_zone;

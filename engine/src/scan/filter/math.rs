@@ -13,6 +13,8 @@ use crate::model::Value;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Function {
     Abs,
+    /// Separate from `Rounding` so that it is vectorized, because histograms apply it to every point.
+    Floor,
     /// Leaves integers unchanged.
     Rounding(fn(f64) -> f64),
     /// Returns a float for any number.
@@ -26,7 +28,7 @@ impl Function {
     pub(crate) fn by_name(name: &str) -> Option<Self> {
         Some(match name {
             "abs" => Self::Abs,
-            "floor" => Self::Rounding(f64::floor),
+            "floor" => Self::Floor,
             "ceil" => Self::Rounding(f64::ceil),
             "round" => Self::Rounding(f64::round),
             "sin" => Self::Unary(f64::sin),
@@ -55,7 +57,7 @@ impl Function {
     }
 
     fn preserves_type(self) -> bool {
-        matches!(self, Self::Abs | Self::Rounding(_))
+        matches!(self, Self::Abs | Self::Floor | Self::Rounding(_))
     }
 
     #[cfg(test)]
@@ -97,12 +99,20 @@ fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand
                 return Operand::Constant(value);
             }
             Operand::Integer(..) | Operand::Unsigned(..) => return argument,
+            Operand::Float(mut values, present) if matches!(function, Function::Floor) => {
+                let numbers = values.to_mut();
+                crate::dispatch!(|| for number in numbers {
+                    *number = number.floor();
+                });
+                return Operand::Float(values, present);
+            }
             _ => {}
         }
     }
     let Some(numbers) = argument.floats() else { return Operand::Absent };
     let apply: fn(f64) -> f64 = match function {
         Function::Abs => f64::abs,
+        Function::Floor => f64::floor,
         Function::Rounding(apply) | Function::Unary(apply) => apply,
         Function::Atan2 | Function::Pow | Function::Log => return Operand::Absent,
     };

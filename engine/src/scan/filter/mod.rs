@@ -32,10 +32,13 @@ use crate::model::{Bitmap, Column, ColumnData, StringColumn, Value};
 mod case;
 mod math;
 mod operate;
+mod scalar;
 
 pub use case::result_type as case_type;
 pub use operate::IntegerDivision;
 use operate::{Operand, is_comparison, is_logical, to_bitmap};
+use scalar::Scalar;
+pub use scalar::cast_value;
 
 /// A compiled expression that can be specialized for each series. One per query and core.
 #[derive(Debug, Clone)]
@@ -71,6 +74,7 @@ enum Node {
     Time,
     DatePart(DatePart, Zone),
     Case(Vec<Node>),
+    Scalar(Scalar, Vec<Node>),
     /// `None` is an absent value.
     Constant(Option<Value>),
     Binary {
@@ -237,6 +241,10 @@ impl Node {
             Expr::Call { name, arguments } if name == "date_part" => Self::date_part(arguments)
                 .ok_or_else(|| Error::Invalid("date_part: unknown part or time zone".to_owned()))?,
             Expr::Call { name, arguments } => {
+                if let Some((function, arguments)) = Scalar::of(name, arguments) {
+                    let arguments = arguments.iter().map(|argument| Self::compile(argument, fields));
+                    return Ok(Self::Scalar(function, arguments.collect::<Result<_>>()?));
+                }
                 let function = math::Function::by_name(name)
                     .filter(|function| function.arity() == arguments.len())
                     .ok_or_else(|| {
@@ -273,6 +281,9 @@ impl Node {
             Self::Case(arguments) => {
                 Self::Case(arguments.iter().map(|argument| argument.specialize(tag, division)).collect())
             }
+            Self::Scalar(function, arguments) => {
+                Self::Scalar(*function, arguments.iter().map(|it| it.specialize(tag, division)).collect())
+            }
             Self::Binary { op, left, right } => {
                 let left = Box::new(left.specialize(tag, division));
                 let right = Box::new(right.specialize(tag, division));
@@ -294,7 +305,9 @@ impl Node {
         let is_constant = match &specialized {
             Self::Binary { left, right, .. } => left.is_constant() && right.is_constant(),
             Self::Matches { left, .. } => left.is_constant(),
-            Self::Call { arguments, .. } | Self::Case(arguments) => arguments.iter().all(Self::is_constant),
+            Self::Call { arguments, .. } | Self::Case(arguments) | Self::Scalar(_, arguments) => {
+                arguments.iter().all(Self::is_constant)
+            }
             _ => false,
         };
         if is_constant {
@@ -334,6 +347,10 @@ impl Node {
             Self::Case(arguments) => {
                 let arguments = arguments.iter().map(|argument| argument.evaluate(times, columns, division));
                 case::evaluate(arguments, times.len())
+            }
+            Self::Scalar(function, arguments) => {
+                let arguments = arguments.iter().map(|argument| argument.evaluate(times, columns, division));
+                function.call(arguments.collect(), times.len())
             }
             Self::Constant(Some(value)) => Operand::Constant(Cow::Borrowed(value)),
             Self::Constant(None) => Operand::Absent,
@@ -422,6 +439,7 @@ fn result_type(node: &Node, types: &[Option<FieldType>], division: IntegerDivisi
         Node::Case(arguments) => {
             case_type(arguments.chunks(2).filter_map(|pair| result_type(pair.last()?, types, division)))
         }
+        Node::Scalar(..) => unreachable!("the tests of types use no such function"),
         Node::Constant(value) => value.as_ref().map(Value::field_type),
         Node::Matches { .. } => Some(FieldType::Boolean),
         Node::Binary { op, .. } if is_logical(*op) || is_comparison(*op) => Some(FieldType::Boolean),

@@ -71,6 +71,17 @@ impl<'a> Operand<'a> {
         }
     }
 
+    pub(super) fn from_owned(column: Column) -> Self {
+        let present = column.present.map(Cow::Owned);
+        match column.data {
+            ColumnData::Float(values) => Self::Float(Cow::Owned(values), present),
+            ColumnData::Integer(values) => Self::Integer(Cow::Owned(values), present),
+            ColumnData::Unsigned(values) => Self::Unsigned(Cow::Owned(values), present),
+            ColumnData::Boolean(values) => Self::Boolean(Cow::Owned(values), present),
+            ColumnData::String(values) => Self::String(Cow::Owned(values), present),
+        }
+    }
+
     pub(crate) fn from_times(times: &'a [i64]) -> Self {
         Self::Integer(Cow::Borrowed(times), None)
     }
